@@ -7,7 +7,6 @@ the kernel ends this process, too.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ctypes
 import gc
@@ -20,6 +19,7 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from kvorum.core.errors import InternalError, KvorumError
+from kvorum.node import loops
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
@@ -61,22 +61,13 @@ def main(arguments: Sequence[str]) -> int:
         arena = Arena.attach(file, settings.capacity_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=aside))
         _spare_the_collector()
-        _run(process, connection, boot)
+        loops.run(process.serve(connection, boot))
     except KvorumError as error:
         # Before the port serves; after it, nothing raises these.
         with contextlib.suppress(OSError):
             connection.sendall(frame(Answer.ERROR, identity, ERROR.encode(error)))
         return 1
     return 0
-
-
-def _run(process: DataProcess, connection: socket.socket, boot: tuple[int, int]) -> None:
-    try:
-        import uvloop  # noqa: PLC0415  # not there on every system
-    except ImportError:
-        asyncio.run(process.serve(connection, boot))
-    else:
-        uvloop.run(process.serve(connection, boot))
 
 
 def _boot(connection: socket.socket) -> tuple[int, DataSettings]:
