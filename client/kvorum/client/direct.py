@@ -15,8 +15,8 @@ from kvorum.client.bulk.asking import Told, nothing
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.getting import Getting
 from kvorum.client.bulk.located import Located
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.staged import storing_at
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.calls import FetchCall, LookupCall, StoreCall
 from kvorum.client.coded import noting
 from kvorum.client.health import NodeHealth

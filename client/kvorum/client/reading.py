@@ -16,9 +16,9 @@ from kvorum.client.bulk import asking
 from kvorum.client.bulk.alike import Blocks, Whole
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.getting import Getting
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.reads import Request
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.caller import (
     CALL_S_MIN,
     Caller,

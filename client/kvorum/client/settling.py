@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from kvorum.client.bulk import asking
 from kvorum.client.bulk.channel import Channel
-from kvorum.client.bulk.stream import Patience
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.calls import FetchCall
 from kvorum.client.coder import Coder
 from kvorum.client.reading import GetCall, Lines

@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from kvorum.client.bulk import asking
-from kvorum.client.bulk.stream import Patience
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.viewing import Look, Viewed, look
 from kvorum.client.calls import ViewCall
 from kvorum.client.operations import Operations

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.client.bulk.channel import Channel
-from kvorum.client.bulk.stream import Patience
+from kvorum.client.bulk.patience import Patience
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError
 from kvorum.v1.bulk import LAST, Opcode, Parts, Same, parse_parts, parse_same

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.located import Located
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.putting import Offer, put, put_once
 from kvorum.client.bulk.shared import SharedMemory
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.prefix import LookupAnswer, Seen
 from kvorum.client.reasons import miss_of
 from kvorum.client.results import NodeLease

@@ -9,9 +9,10 @@ from typing import Final
 
 from kvorum.client.bulk.endpoints import Endpoint, connect
 from kvorum.client.bulk.framing import close_all
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.requests import Requests
 from kvorum.client.bulk.shared import SharedMemory, Stage
-from kvorum.client.bulk.stream import Patience, Stream
+from kvorum.client.bulk.stream import Stream
 from kvorum.client.settings import Transport
 from kvorum.core.errors import (
     ChecksumError,

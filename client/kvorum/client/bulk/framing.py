@@ -6,7 +6,8 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn, TypeVar
 
-from kvorum.client.bulk.stream import Patience, Stream
+from kvorum.client.bulk.patience import Patience
+from kvorum.client.bulk.stream import Stream
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.v1.bulk import FDS, HEADER_BYTES, Header, check_body, parse_header
 

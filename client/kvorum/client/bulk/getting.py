@@ -17,9 +17,9 @@ from kvorum.client.bulk.alike import check_run, paired, same_checker
 from kvorum.client.bulk.answers import answers, views
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.checking import CHUNK_BYTES, Checker, chunks
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.reads import Request
 from kvorum.client.bulk.shared import SharedMemory
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.reasons import miss_of
 from kvorum.client.results import MissReason
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError

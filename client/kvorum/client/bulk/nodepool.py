@@ -9,8 +9,8 @@ from typing import Final
 
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.endpoints import Endpoint
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.shared import SharedMemory
-from kvorum.client.bulk.stream import Patience
 from kvorum.core.errors import KvorumError
 from kvorum.v1.bulk import ViewLease
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.checking import copy_summed, frame_sums
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.shared import Stage
-from kvorum.client.bulk.stream import Patience
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.client.bulk.framing import Framing
-from kvorum.client.bulk.stream import Patience, Stream
+from kvorum.client.bulk.patience import Patience
+from kvorum.client.bulk.stream import Stream
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, IncarnationError, KvorumError
 from kvorum.v1.bulk import (

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 
 from kvorum.client.bulk.asking import Storing, exchange, is_brief
 from kvorum.client.bulk.channel import Channel
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.putting import put_staged
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.outcomes import answered_error
 from kvorum.client.sources import Source
 from kvorum.client.writing import PutCall

@@ -15,12 +15,13 @@ import ssl
 import struct
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from kvorum.client.bulk.looking import look
+from kvorum.client.bulk.patience import Patience
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.polling import Polling
+from kvorum.v1.bulk.records import burst
 
 PIECES_MAX: Final = 512
 """Runs of memory that one system call takes; Linux allows 1,024."""
@@ -36,23 +37,6 @@ _SLACK: Final = 0.2
 _FRESH_S: Final = 0.001
 _now: Final = time.monotonic
 _FIRST_S: Final = 1.0
-
-
-@dataclass(slots=True)
-class Patience:
-    """How long a transfer may take.
-
-    Attributes:
-        end: when it has to be over, in seconds of the monotonic clock.
-        stall_s: seconds without a byte after which the peer counts as hung.
-    """
-
-    end: float
-    stall_s: float
-
-    def wait_s(self) -> float:
-        """Return how long the next wait may be; 0 or less if the time is over."""
-        return min(self.end - time.monotonic(), self.stall_s)
 
 
 class Stream:
@@ -73,7 +57,6 @@ class Stream:
         self.open = True
         self._sock = sock
         self._wrapped = isinstance(sock, ssl.SSLSocket)
-        self._whole = 0 if self._wrapped else _ALL
         self._polling = Polling(0.0 if self._wrapped else poll_s)
         self._given_up = False
         self._fresh_until = 0.0
@@ -153,12 +136,24 @@ class Stream:
         while True:
             try:
                 if self._wrapped:
-                    return self._sock.send(pieces[0])
+                    return self._records(self._sock.send, pieces)
                 return self._sock.sendmsg(pieces)
             except (BlockingIOError, TimeoutError):
                 self._waits_on(_SND, until, patience)
             except OSError as error:
                 self._fail(error)
+
+    def _records(
+        self, move: Callable[[memoryview], int], pieces: Sequence[bytes | memoryview]
+    ) -> int:
+        """Move the records of TLS that need no wait; if there are none, wait for one."""
+        self._sock.settimeout(0)
+        try:
+            with contextlib.suppress(BlockingIOError):
+                return burst(move, pieces)
+        finally:
+            self._sock.settimeout(self._timeouts[_RCV])
+        return move(memoryview(next(filter(None, pieces))))
 
     # ------------------------------------------------------------ receiving
 
@@ -225,7 +220,7 @@ class Stream:
             UnavailableError: the connection broke.
         """
         size = len(into)
-        at = self._receive(into, patience, self._whole) if size else 0
+        at = self.receive_some(into, patience) if size else 0
         while at < size:
             at += self.receive_some(into[at:], patience)
 
@@ -235,7 +230,9 @@ class Stream:
         Raises:
             DeadlineError, UnavailableError: see `receive`.
         """
-        return self._receive(into, patience, self._whole)
+        if self._wrapped:
+            return self._scatter_some((into,), patience)
+        return self._receive(into, patience, _ALL)
 
     def _receive(self, into: memoryview, patience: Patience, flags: int) -> int:
         got = self._look(lambda flags: self._sock.recv_into(into, 0, flags), patience.end)
@@ -283,16 +280,17 @@ class Stream:
                     some = behind(some, got)
 
     def _scatter_some(self, views: Sequence[memoryview], patience: Patience) -> int:
-        if self._wrapped or len(views) == 1:
-            return self.receive_some(views[0], patience)
         got = self._look(lambda flags: self._sock.recvmsg_into(views, 0, flags)[0], patience.end)
         if got:
             return got
         until = self._bound(_RCV, patience)
         while True:
             try:
-                got = self._sock.recvmsg_into(views, 0, _ALL)[0]
-            except BlockingIOError:
+                if self._wrapped:
+                    got = self._records(self._sock.recv_into, views)
+                else:
+                    got = self._sock.recvmsg_into(views, 0, _ALL)[0]
+            except (BlockingIOError, TimeoutError):
                 self._waits_on(_RCV, until, patience)
                 continue
             except OSError as error:
@@ -392,6 +390,6 @@ def behind(pieces: Sequence[bytes | memoryview], count: int) -> list[memoryview]
     """Return what is left of pieces of memory behind their first `count` bytes."""
     for index, piece in enumerate(pieces):
         if count < len(piece):
-            return [memoryview(piece)[count:], *(memoryview(rest) for rest in pieces[index + 1 :])]
+            return [memoryview(piece)[count:], *map(memoryview, pieces[index + 1 :])]
         count -= len(piece)
     return []

@@ -11,8 +11,8 @@ from kvorum.client.bulk.alike import Blocks, same_checker
 from kvorum.client.bulk.answers import views
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.checking import Checker
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.shared import SharedMemory
-from kvorum.client.bulk.stream import Patience
 from kvorum.client.results import LocatedBlock
 from kvorum.client.tensors import Array
 from kvorum.core.checksum import crc32c

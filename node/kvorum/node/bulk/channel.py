@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 from kvorum.node.arena import Arena
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
+from kvorum.v1.bulk.records import burst
 
 _NONE_IN_FLIGHT: Final = 0
 
@@ -179,10 +180,7 @@ class TlsChannel:
 
     def receive(self, views: Sequence[memoryview]) -> int:
         """See `Channel`."""
-        try:
-            return self._socket.recv_into(views[0])
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
-            raise BlockingIOError from error
+        return burst(self._socket.recv_into, views)
 
     def pending(self) -> bool:
         """See `Channel`."""
@@ -191,10 +189,7 @@ class TlsChannel:
     def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
         """See `Channel`."""
         del files, more  # TLS passes no descriptors and makes records of its own
-        try:
-            return self._socket.send(data)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
-            raise BlockingIOError from error
+        return burst(self._socket.send, (data,))
 
     def send_arena(self, offset: int, size: int) -> int:
         """See `Channel`."""

@@ -16,8 +16,9 @@ import numpy as np
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.endpoints import Endpoint
 from kvorum.client.bulk.getting import Getting
+from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.reads import Request
-from kvorum.client.bulk.stream import Patience, Stream
+from kvorum.client.bulk.stream import Stream
 from kvorum.client.destinations import PackedDestination
 from kvorum.client.results import MissReason
 from kvorum.client.settings import Transport
