@@ -33,12 +33,12 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-import trustme
 
+from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
 from kvorum.cli.ports import free_ports
-from kvorum.client import Client, NamespacePolicy, Tls
+from kvorum.client import Client, NamespacePolicy
 
 SIZE: Final = 1 << 20
 KEYS: Final = 16
@@ -111,40 +111,14 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
-class Certificates:
-    """One authority, and one certificate for whoever takes part."""
-
-    def __init__(self, folder: Path) -> None:
-        authority = trustme.CA()
-        issued = authority.issue_cert("127.0.0.1", *(f"kvorum-{zone}-0" for zone in "abc"))
-        self.paths = {name: folder / f"{name}.pem" for name in ("ca", "cert", "key")}
-        authority.cert_pem.write_to_path(self.paths["ca"])
-        issued.private_key_pem.write_to_path(self.paths["key"])
-        self.paths["cert"].write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
-
-    def context(self) -> ssl.SSLContext:
-        """Return what a socket of a client shows and expects."""
-        context = ssl.create_default_context(cafile=self.paths["ca"])
-        context.load_cert_chain(self.paths["cert"], self.paths["key"])
-        return context
-
-
-def _tls(certificates: Certificates | None) -> Tls | None:
-    if certificates is None:
-        return None
-    paths = certificates.paths
-    return Tls.from_files(ca=paths["ca"], cert=paths["cert"], key=paths["key"])
-
-
 @contextmanager
 def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
     """Three zones of one node each."""
-    paths = {} if certificates is None else certificates.paths
     settings = LocalSettings(
         memory_bytes=64 << 20,
         directory=folder,
         drain_s=0.0,
-        node_flags={f"tls-{name}": str(path) for name, path in paths.items()},
+        node_flags=certificates.flags if certificates else {},
     )
     with LocalCluster(settings) as cluster:
         client = Client(
@@ -153,7 +127,7 @@ def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
             fingerprint=FINGERPRINT,
             policy=NamespacePolicy(tier="strong"),
             zone=cluster.members[0].zone,
-            tls=_tls(certificates),
+            tls=certificates.tls if certificates else None,
         )
         data = os.urandom(SIZE)
 
@@ -168,7 +142,7 @@ def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
             _wait(lambda: bool(client.store([0] * 16, [data], overwrite=True)))
             nodes = [psutil.Process(cluster.process(m.name).pid) for m in cluster.members]
             pids = [one.pid for node in nodes for one in (node, *node.children())]
-            yield System("kvorum+tls" if paths else "kvorum", pids, put)
+            yield System("kvorum+tls" if certificates else "kvorum", pids, put)
 
 
 @contextmanager
