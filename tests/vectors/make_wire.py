@@ -194,6 +194,7 @@ def _writes() -> list[dict[str, Any]]:
         bulk.PutItem(PARENT, KEY, 4, 0, 0, 1, (8, 7), checksums(data[12:], 8, 7), codec=1, size=15),
     ]
     staged = [items[0]._replace(offset=4_096)]
+    blank = [items[0]._replace(frame_crc32c=bytes(8))]
     chosen = [items[0]._replace(if_group=99)]
     results = [
         bulk.PutResult(1, None, 1, 101, ("a",), 2),
@@ -219,6 +220,16 @@ def _writes() -> list[dict[str, Any]]:
             bulk.pack_put(chosen, "engine-1", bulk.IF_GROUP),
             bulk.Storing(bulk.IF_GROUP, "engine-1", chosen, 12),
             data[:12],
+            handle=1,
+            count=1,
+        ),
+        frame(
+            "put with a trailer",
+            bulk.Opcode.PUT,
+            bulk.pack_put(blank, "engine-1"),
+            bulk.Storing(bulk.IF_ABSENT, "engine-1", blank, 12),
+            data[:12] + items[0].frame_crc32c,
+            flags=bulk.TRAILER,
             handle=1,
             count=1,
         ),

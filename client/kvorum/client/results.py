@@ -286,7 +286,7 @@ class StoreResult:
         return not self.refused
 
     def _count(self, outcome: StoreOutcome) -> int:
-        return sum(block.outcome is outcome for block in self.blocks)
+        return [block.outcome for block in self.blocks].count(outcome)
 
     @property
     def stored(self) -> int:

@@ -6,8 +6,10 @@ of the caller's memory wherever they are long enough to be worth it.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import product
 from typing import ClassVar, Final, Protocol, TypeGuard
 
@@ -25,7 +27,7 @@ from kvorum.client.tensors import (
     is_array,
 )
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
@@ -76,7 +78,7 @@ class BufferSource:
         return [self.buffers[position]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TensorSource:
     """One tensor [layers, 2, kv_heads, tokens, head_size] over all blocks.
 
@@ -101,9 +103,14 @@ class TensorSource:
         by_row = block.strides[3:] == (block.shape[4] * block.itemsize, block.itemsize)
         if run_bytes < _RUN_BYTES_MIN or not by_row:
             return [np.ascontiguousarray(block).reshape(-1).view(np.uint8).data]
-        octets = block.view(np.uint8)
-        heads = product(*(range(size) for size in block.shape[:3]))
-        return [octets[head].data.cast("B") for head in heads]
+        begin = position * run_bytes
+        return [head[begin : begin + run_bytes] for head in self._heads]
+
+    @cached_property
+    def _heads(self) -> list[memoryview]:
+        """All tokens of each head: cutting these takes a tenth of what asking NumPy does."""
+        octets = self.array.view(np.uint8)
+        return [octets[head].data.cast("B") for head in product(*map(range, octets.shape[:3]))]
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:
@@ -111,19 +118,9 @@ def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[i
 
     `frame_sizes` add up to the bytes of the runs.
     """
-    sums: list[int] = []
-    pending = iter(runs)
-    run = memoryview(b"")
-    for size in frame_sizes:
-        left, crc = size, 0
-        while left:
-            if not run.nbytes:
-                run = next(pending)
-            crc = crc32c(run[:left], crc)
-            taken = min(left, run.nbytes)
-            left, run = left - taken, run[taken:]
-        sums.append(crc)
-    return tuple(sums)
+    sums = FrameSums(frame_sizes)
+    sums.take(runs)
+    return struct.unpack(f"<{len(frame_sizes)}I", sums.packed)
 
 
 def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:

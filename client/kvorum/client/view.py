@@ -16,7 +16,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.keys import SALT_BYTES, Chain, blocks_per_segment, chain_from, root_key
+from kvorum.core.keys import SALT_BYTES, Chain, blocks_per_segment, chain_of, root_key
 from kvorum.core.layout import BlockLayout
 from kvorum.placement import ClusterMap, Member, SlotMap, SlotRun
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
@@ -100,8 +100,7 @@ class View:
         chain = self.chains.get(ids)
         if chain is None:
             # Of the copy: if the caller's array changes meanwhile, no chain is kept for other ids.
-            copied = np.frombuffer(ids, dtype=tokens.dtype)
-            chain = chain_from(self.root, self.fingerprint.block_tokens, copied)
+            chain = chain_of(self.root, self.fingerprint.block_tokens, ids)
             self.chains.keep(ids, chain)
         return chain
 

@@ -21,6 +21,37 @@ crc32c: Final[_Sum] = crc32.iscsi  # not a function around it: that takes as lon
 """Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of bytes, going on from another one."""
 
 
+class FrameSums:
+    """The CRC-32C of consecutive frames, whose bytes pass by in pieces of any size.
+
+    Attributes:
+        packed: those of the frames that are complete, 4 little-endian bytes each.
+
+    Args:
+        frame_sizes: bytes of each frame, none 0. Bytes behind the last frame are passed over.
+    """
+
+    __slots__ = ("_crc", "_left", "_sizes", "packed")
+
+    def __init__(self, frame_sizes: Iterable[int]) -> None:
+        self.packed = b""
+        self._sizes = iter(frame_sizes)
+        self._left = next(self._sizes, 0)
+        self._crc = 0
+
+    def take(self, pieces: Iterable[memoryview]) -> None:
+        """Take the next bytes."""
+        left, crc = self._left, self._crc
+        for piece in pieces:
+            rest = piece
+            while 0 < left <= len(rest):
+                self.packed += crc32c(rest[:left], crc).to_bytes(4, "little")
+                rest, left, crc = rest[left:], next(self._sizes, 0), 0
+            if rest:
+                left, crc = left - len(rest), crc32c(rest, crc)
+        self._left, self._crc = left, crc
+
+
 def frame_views(data: memoryview, frame_sizes: Iterable[int]) -> list[memoryview]:
     """Cut `data` into consecutive frames of so many bytes, without a copy.
 

@@ -35,6 +35,7 @@ PARSERS: dict[str, Callable[[bulk.Header, bytes], Any]] = {
     "report answered": bulk.parse_verdicts,
     "put": bulk.parse_put,
     "put if group": bulk.parse_put,
+    "put with a trailer": bulk.parse_put,
     "put answered": bulk.parse_results,
     "stage": lambda _, body: bulk.parse_stage(body),
     "stage answered": lambda _, body: bulk.parse_stage(body),

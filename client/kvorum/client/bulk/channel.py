@@ -24,6 +24,7 @@ from kvorum.core.errors import (
 from kvorum.v1.bulk import (
     DESCRIBE,
     LOCATE,
+    TRAILER,
     Found,
     Header,
     Opcode,
@@ -63,6 +64,7 @@ class Channel(Requests):
         node: name of the node.
         endpoint: where it is connected to.
         welcome: what the connection may do; set once the session was shown.
+        takes_trailers: whether checksums may follow the bytes of a store.
         shared: the node's shared memory, if it came with the connection.
         stage: the connection's staging area, once opened.
         handles: numbers of the namespaces that it has opened, by name and fingerprint.
@@ -80,6 +82,7 @@ class Channel(Requests):
         super().__init__(stream, with_descriptors=endpoint.is_unix, epoch=epoch)
         self.endpoint = endpoint
         self._is_unix, self._way = endpoint.is_unix, endpoint.transport.value
+        self.takes_trailers = False
         self.shared: SharedMemory | None = None
         self.stage: Stage | None = None
         self._map_digest = map_digest
@@ -239,6 +242,7 @@ class Channel(Requests):
             self.incarnation = header.incarnation
             self.check(header, body, request, Opcode.AUTH)
             self.welcome = self.parsed(lambda _, data: parse_welcome(data), header, body)
+            self.takes_trailers = bool(header.flags & TRAILER)
             if self.welcome.node != self.node:
                 self.refuse(
                     IncarnationError(f"{self.welcome.node} answers where {self.node} was asked")

@@ -10,11 +10,8 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-import numpy as np
-
-from kvorum.client.sources import checksums
 from kvorum.client.tensors import Array
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums, crc32c
 
 CHUNK_BYTES: Final = 256 << 10
 
@@ -63,8 +60,9 @@ def frame_sums(runs: Sequence[memoryview], sizes: Sequence[int]) -> bytes:
     """
     if len(runs) == len(sizes) == 1:
         return crc32c(runs[0]).to_bytes(4, "little")
-    sums = checksums(runs, sizes)
-    return struct.pack(f"<{len(sums)}I", *sums)
+    sums = FrameSums(sizes)
+    sums.take(runs)
+    return sums.packed
 
 
 def copy_summed(target: Array, runs: Sequence[memoryview], sizes: Sequence[int]) -> bytes:
@@ -73,36 +71,30 @@ def copy_summed(target: Array, runs: Sequence[memoryview], sizes: Sequence[int])
     The copy's checksums, piece by piece while it is in the processor's cache: for 4 MiB that takes
     two thirds of what checksums first and a copy afterwards take.
     """
-    if len(runs) == len(sizes) == 1:
-        return _copy_one(target.data, runs[0])
-    at = 0
-    for run in runs:
-        end = at + len(run)
-        target[at:end] = np.frombuffer(run, dtype=np.uint8)
-        at = end
-    return frame_sums((target.data,), sizes)
+    sums, octets, at = FrameSums(sizes), target.data, 0
+    for chunk in chunks(runs):
+        begin = at
+        for piece in chunk:
+            end = at + len(piece)
+            octets[at:end] = piece
+            at = end
+        sums.take((octets[begin:at],))
+    return sums.packed
 
 
-def _copy_one(target: memoryview, run: memoryview) -> bytes:
-    crc = 0
-    for begin in range(0, len(run), CHUNK_BYTES):
-        piece = target[begin : begin + CHUNK_BYTES]
-        piece[:] = run[begin : begin + CHUNK_BYTES]
-        crc = crc32c(piece, crc)
-    return crc.to_bytes(4, "little")
-
-
-def chunks(pieces: Iterable[memoryview]) -> Iterator[list[memoryview]]:
-    """Yield pieces of memory in groups of `CHUNK_BYTES`; only the last one may be smaller."""
+def chunks(
+    pieces: Iterable[memoryview], chunk_bytes: int = CHUNK_BYTES
+) -> Iterator[list[memoryview]]:
+    """Yield pieces of memory in groups of so many bytes; only the last one may be smaller."""
     group: list[memoryview] = []
-    room = CHUNK_BYTES
+    room = chunk_bytes
     for piece in pieces:
         at, size = 0, len(piece)
         while size - at >= room:
             group.append(piece[at : at + room])
             at += room
             yield group
-            group, room = [], CHUNK_BYTES
+            group, room = [], chunk_bytes
         if at < size:
             group.append(piece[at:] if at else piece)
             room -= size - at

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from kvorum.client.bulk.channel import Channel
-from kvorum.client.bulk.checking import copy_summed, frame_sums
+from kvorum.client.bulk.checking import chunks, copy_summed, frame_sums
 from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.shared import Stage
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -18,7 +20,16 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.v1.bulk import LAST, Opcode, PutItem, PutResult, pack_put, parse_results, usual_results
+from kvorum.v1.bulk import (
+    LAST,
+    TRAILER,
+    Opcode,
+    PutItem,
+    PutResult,
+    pack_put,
+    parse_results,
+    usual_results,
+)
 
 OFFER_BYTES: Final = 4 << 20
 """Bytes of the items of one offer, unless a single item has more."""
@@ -29,6 +40,11 @@ PENDING_MAX: Final = 8
 STAGE_BYTES: Final = 16 << 20
 """Staging memory that a channel asks for."""
 
+TRAILER_BYTES_MIN: Final = 512 << 10
+"""Smaller blocks are summed in less time than two more system calls take."""
+
+_SUMMED_BYTES: Final = 1 << 20
+"""Bytes that are sent before they are summed: the processor's cache has them still."""
 
 _PUT: Final = int(Opcode.PUT)
 _COMMIT: Final = int(Opcode.COMMIT)
@@ -81,8 +97,10 @@ class Offer:
 
 def _completed(item: PutItem, sums: bytes, offset: int) -> PutItem:
     """Return an item with its checksums and its offset."""
-    *head, _, if_group, codec, _, size = item
-    return _NEW(PutItem, (*head, sums, if_group, codec, offset, size))
+    key, parent, index, slot, part, parts, sizes, _, if_group, codec, _, size = item
+    return _NEW(
+        PutItem, (key, parent, index, slot, part, parts, sizes, sums, if_group, codec, offset, size)
+    )
 
 
 def put_once(channel: Channel, offer: Offer, patience: Patience) -> list[PutResult]:
@@ -219,16 +237,34 @@ class _Putting:
 
 def _send(channel: Channel, offer: Offer, size: int, patience: Patience) -> int:
     """Send an offer with its bytes; return the number of the request."""
-    items, count = offer.summed(), len(offer.items)
-    body = pack_put(items, offer.writer, offer.condition)
-    frame = channel.frame(_PUT, 0, offer.handle, count, body, patience.end, size)
+    is_one = len(offer.items) == offer.items[0].parts == 1
     try:
-        channel.stream.send((frame, *[run for runs in offer.runs for run in runs]), patience)
+        if is_one and size >= TRAILER_BYTES_MIN and channel.takes_trailers:
+            _send_trailed(channel, offer, patience)
+        else:
+            body = pack_put(offer.summed(), offer.writer, offer.condition)
+            frame = channel.frame(_PUT, 0, offer.handle, len(offer.items), body, patience.end, size)
+            channel.stream.send((frame, *chain.from_iterable(offer.runs)), patience)
     except (DeadlineError, UnavailableError):
         channel.explain()
         raise
     offer.sent(size)
     return channel.number
+
+
+def _send_trailed(channel: Channel, offer: Offer, patience: Patience) -> None:
+    """Send one block with its checksums behind it: they are computed while the node receives."""
+    (item,), (runs,), send = offer.items, offer.runs, channel.stream.send
+    blank = bytes(4 * len(item.frame_sizes))
+    body = pack_put([_completed(item, blank, 0)], offer.writer, offer.condition)
+    size = item.size + len(blank)
+    # By itself: the node finds memory while the kernel copies the first bytes.
+    send((channel.frame(_PUT, TRAILER, offer.handle, 1, body, patience.end, size),), patience)
+    sums = FrameSums(item.frame_sizes)
+    for chunk in chunks(runs, _SUMMED_BYTES):
+        send(chunk, patience)
+        sums.take(chunk)
+    send((sums.packed,), patience)
 
 
 def _commit(channel: Channel, offer: Offer, stage: Stage, at: int, patience: Patience) -> int:

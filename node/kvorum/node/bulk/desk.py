@@ -152,7 +152,7 @@ class Desk:
             zone=role.zone,
         )
         files = () if board is None else (read_only(plane.arena.file), board.descriptor())
-        return self._with_files(header, bulk.pack_welcome(welcome), files)
+        return self._with_files(header, bulk.pack_welcome(welcome), files, bulk.TRAILER)
 
     def _open(self, header: bulk.Header, body: memoryview) -> Answer:
         opening = bulk.parse_open(body)
@@ -265,6 +265,9 @@ class Desk:
     def _put(self, header: bulk.Header, body: memoryview) -> Answer:
         space = self._space(header)
         storing = _storing(header, body)
+        if header.flags & bulk.TRAILER:
+            bulk.check_payload(header, storing.size + _trailer_bytes(storing))
+            return Single(self._plane, space, storing, is_trailed=True)
         bulk.check_payload(header, storing.size)
         if header.count == 1:
             return Single(self._plane, space, storing)
@@ -312,8 +315,10 @@ class Desk:
             )
         return space
 
-    def _with_files(self, header: bulk.Header, body: bytes, files: tuple[int, ...]) -> Outgoing:
-        flags = bulk.FDS if files else 0
+    def _with_files(
+        self, header: bulk.Header, body: bytes, files: tuple[int, ...], flags: int = 0
+    ) -> Outgoing:
+        flags |= bulk.FDS if files else 0
         head = reply(self._plane.role, header.opcode, header.request_id, body, flags=flags)
         return Outgoing(head, files=files)
 
@@ -334,6 +339,23 @@ def _states(
 def _storing(header: bulk.Header, body: memoryview) -> bulk.Storing:
     one = single.put_one(body) if header.count == 1 else None
     return bulk.parse_put(header, body) if one is None else one
+
+
+def _trailer_bytes(storing: bulk.Storing) -> int:
+    """Return the bytes of the checksums that follow a store.
+
+    Raises:
+        InvalidArgumentError: it is more or less than one block. A part that is sent again is known
+            by its checksums, before its bytes come.
+    """
+    first = storing.items[0]
+    if len(storing.items) > 1 or first.parts > 1:
+        raise InvalidArgumentError(
+            f"TRAILER came with {len(storing.items)} items, of blocks of {first.parts} parts",
+            field="header.flags",
+            limit="one item, of a block of one part",
+        )
+    return len(first.frame_crc32c)
 
 
 def _no_sharing(verb: str) -> InvalidArgumentError:

@@ -138,7 +138,7 @@ class Put:
         views = self._writing.views
         while count:
             left = self._frame_left
-            size = min(left, count)
+            size = left if left < count else count  # noqa: FURB136  # `min` takes ten times as long
             view = views.get(self._item)
             crc = 0
             if view is not None:
@@ -197,8 +197,9 @@ class Put:
         self._crc = 0
         writing = self._writing
         index, frame = self._item, self._frame
-        _, _, _, _, _, _, sizes, checksums, *_ = writing.items[index]
-        if is_wanted and crc != _CRC.unpack_from(checksums, 4 * frame)[0]:
+        item = writing.items[index]
+        sizes = item.frame_sizes
+        if is_wanted and crc != _CRC.unpack_from(item.frame_crc32c, 4 * frame)[0]:
             writing.corrupt(index, frame)
             is_wanted = False
         frame += 1

@@ -9,10 +9,9 @@ back at once.
 
 from __future__ import annotations
 
-import struct
 from typing import Final
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import KvorumError
 from kvorum.node.bulk.plane import Plane
 from kvorum.node.bulk.space import Space
@@ -35,7 +34,6 @@ from kvorum.node.engine.events import (
 )
 from kvorum.v1 import bulk
 
-_CRC: Final = struct.Struct("<I")
 _FIRST: Final = (0,)
 
 
@@ -46,6 +44,7 @@ class Single:
         plane: what connections share.
         space: where to store.
         storing: what was announced.
+        is_trailed: whether the checksums follow the bytes, in place of those announced.
 
     Attributes:
         left: see `Incoming`.
@@ -54,9 +53,6 @@ class Single:
 
     __slots__ = (
         "_at",
-        "_crc",
-        "_frame",
-        "_frame_end",
         "_freed",
         "_grant_id",
         "_item",
@@ -64,13 +60,16 @@ class Single:
         "_result",
         "_space",
         "_storing",
+        "_sums",
+        "_trailer",
         "_view",
         "failure",
         "left",
     )
 
-    def __init__(self, plane: Plane, space: Space, storing: bulk.Storing) -> None:
-        self.left = storing.size
+    def __init__(
+        self, plane: Plane, space: Space, storing: bulk.Storing, *, is_trailed: bool = False
+    ) -> None:
         self.failure: KvorumError | None = None
         self._plane = plane
         self._space = space
@@ -80,8 +79,10 @@ class Single:
         self._result: bulk.PutResult | None = None
         self._grant_id = 0
         self._freed = 0
-        self._at = self._frame = self._crc = 0
-        self._frame_end = item.frame_sizes[0]
+        self._at = 0
+        self._sums = FrameSums(item.frame_sizes)
+        self._trailer = bytearray(len(item.frame_crc32c) if is_trailed else 0)
+        self.left = storing.size + len(self._trailer)
 
     def targets(self, size: int) -> list[memoryview]:
         """See `Incoming`."""
@@ -92,7 +93,11 @@ class Single:
             view = self._open()
         if view is None:
             return [self._plane.scratch[: min(size, self.left)]]
-        return [view[self._at : self._at + size]]
+        start, end = self._at, self._at + size
+        if end <= len(view) or not self._trailer:
+            return [view[start:end]]
+        trailer = memoryview(self._trailer)[max(start - len(view), 0) : end - len(view)]
+        return [view[start:], trailer] if start < len(view) else [trailer]
 
     def arrived(self, count: int) -> None:
         """See `Incoming`."""
@@ -100,21 +105,15 @@ class Single:
         view = self._view
         if view is None:
             return
-        start, crc, frame_end = self._at, self._crc, self._frame_end
-        self._at = end = start + count
-        while end >= frame_end:
-            crc = crc32c(view[start:frame_end], crc)
-            if crc != _CRC.unpack_from(self._item.frame_crc32c, 4 * self._frame)[0]:
-                self._damaged()
-                return
-            self._frame += 1
-            if self._frame == len(self._item.frame_sizes):
-                self._commit()
-                return
-            start, crc = frame_end, 0
-            frame_end += self._item.frame_sizes[self._frame]
-        self._frame_end = frame_end
-        self._crc = crc32c(view[start:end], crc) if end > start else crc
+        self._sums.take((view[self._at : self._at + count],))
+        self._at += count
+        if self._trailer and self.left:
+            return  # there is nothing to compare with yet
+        wanted = self._trailer or self._item.frame_crc32c
+        if not wanted.startswith(self._sums.packed):
+            self._damaged(wanted)
+        elif not self.left:
+            self._commit()
 
     @property
     def is_over(self) -> bool:
@@ -172,15 +171,18 @@ class Single:
 
     def _commit(self) -> None:
         plane = self._plane
-        (answer,) = plane.driver.tell(CommitWriteBatch(self._grant_id, _FIRST))
+        (answer,) = plane.driver.tell(
+            CommitWriteBatch(self._grant_id, _FIRST, bytes(self._trailer))
+        )
         self._view = None
         plane.granted.give(self._space.namespace.tenant, self._item.size)
         self._end(answer)
 
-    def _damaged(self) -> None:
+    def _damaged(self, wanted: bytes | bytearray) -> None:
+        wrong = next(at for at, octet in enumerate(self._sums.packed) if octet != wanted[at])
         self._plane.counters.crc_failures += 1
         self._give_back(is_corrupt=True)
-        self._end(damaged(0, self._frame, self._item))
+        self._end(damaged(0, wrong // 4, self._item))
 
     def _give_back(self, *, is_corrupt: bool) -> None:
         if self._view is not None:

@@ -36,7 +36,7 @@ CONDITIONS: Final = {
     bulk.OVERWRITE: Condition.OVERWRITE,
     bulk.IF_GROUP: Condition.IF_GROUP,
 }
-_OUTCOMES: Final = {outcome: outcome.value for outcome in Outcome}
+_STAGED: Final = Outcome.STAGED  # an enumeration looks its members up, and their `value`, in Python
 _WRITE_FIELDS: Final = len(WriteItem._fields)
 # Half the time of calling the class.
 _NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
@@ -126,8 +126,9 @@ class Writing:
             else:
                 for index in ready:
                     del self.views[index]
+            plane, results = self._plane, self._results
             for index, reply in zip(ready, replies, strict=True):
-                self._answer(index, reply)
+                results[index] = result_of(plane, reply)
         self.abort()
 
     def abort(self) -> None:
@@ -199,7 +200,7 @@ class Writing:
                 self.views[index] = view(offset, size)
                 granted += size
             else:
-                self._answer(index, answer)
+                self._results[index] = result_of(self._plane, answer)
         self._granted = granted
         self._plane.granted.take(self._space.namespace.tenant, granted)
 
@@ -231,9 +232,6 @@ class Writing:
         if unwanted:
             stretches.append(unwanted)
         return stretches
-
-    def _answer(self, index: int, reply: WriteReply | KvorumError) -> None:
-        self._results[index] = result_of(self._plane, reply)
 
     def _release(self, size: int) -> None:
         self._granted -= size
@@ -284,5 +282,5 @@ def result_of(plane: Plane, answer: WriteReply | KvorumError) -> bulk.PutResult:
         return bulk.PutResult(bulk.REFUSED, answer)
     outcome, group, replicas = answer
     plane.counters.items_stored += 1
-    zones = () if outcome is Outcome.STAGED else (plane.role.zone,)
-    return _NEW_RESULT((_OUTCOMES[outcome], None, _TIER_EVENTUAL, group, zones, replicas))
+    zones = () if outcome is _STAGED else (plane.role.zone,)
+    return _NEW_RESULT((outcome._value_, None, _TIER_EVENTUAL, group, zones, replicas))

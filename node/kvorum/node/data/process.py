@@ -66,6 +66,7 @@ TICK_S: Final = 0.25
 
 SETTLE_S: Final = 2.0
 """Seconds that making a delete durable may take before its caller is told so."""
+_TOMBSTONES: Final = (ReplicateTombstone, KeepTombstone)
 
 
 class DataProcess:
@@ -289,10 +290,10 @@ class DataProcess:
     def _carry_out(self, effect: Effect) -> None:
         if self._tiers is not None:
             self._tiers.carry_out(effect)  # a store behind it hears of what is deleted, too
-        if isinstance(effect, ReplicateTombstone | KeepTombstone):
+        if isinstance(effect, _TOMBSTONES):
             self._note(effect)
-        if isinstance(effect, KeepTombstone):
-            return
+            if isinstance(effect, KeepTombstone):
+                return
         if isinstance(effect, DropCold):
             if self._tiers is None:
                 raise InternalError("a block has a cold copy, and there is no cold tier")

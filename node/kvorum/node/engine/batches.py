@@ -128,12 +128,16 @@ class CommitWriteBatch(Event["list[WriteReply | KvorumError]"]):
     `positions` count the items of the batch from 0. A position that has no span, or is committed
     or aborted already, is answered with an `InternalError`. The grant ends with its last span.
 
+    `checksums` are for a batch of one whole block whose writer told them only after its bytes:
+    they take the place of those announced, and are as many.
+
     Raises:
         InternalError: no such grant is open.
     """
 
     grant_id: int
     positions: Sequence[int]
+    checksums: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

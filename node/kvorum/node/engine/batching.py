@@ -40,7 +40,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.parts import groups_of, packed
 from kvorum.node.engine.state import State
-from kvorum.node.engine.validation import Items, are_plain, check_item
+from kvorum.node.engine.validation import Items, are_in_order, are_plain, check_item
 from kvorum.node.engine.writes import Writes
 
 # From so many items on columns are faster than a loop.
@@ -119,6 +119,9 @@ class Batching:
     def commit(self, event: CommitWriteBatch) -> list[WriteReply | KvorumError]:
         """Keep parts whose bytes arrived."""
         batch = self._open(event.grant_id)
+        if event.checksums:
+            (run,) = batch.runs.values() or map(self._writes.run_of, batch.singles.values())
+            self._parts.set_checksums(run, event.checksums)
         replies = self._commit_direct(batch, event.positions)
         if replies is None:
             is_alone = len(event.positions) == 1
@@ -299,7 +302,7 @@ class Batching:
             return None
         columns = tuple(zip(*map(batch.items.__getitem__, positions), strict=True))
         keys, parents, indexes, slots, _, _, frames, checksums, *_ = columns
-        if not namespace.rows.keys().isdisjoint(keys) or not _are_in_order(keys, parents):
+        if not namespace.rows.keys().isdisjoint(keys) or not are_in_order(keys, parents):
             return None
         runs = list(map(batch.runs.pop, positions))
         groups = groups_of(keys, batch.writer, frames, map(packed, checksums))
@@ -390,11 +393,3 @@ class Batching:
     def _release(self, batch: _Batch) -> None:
         for row in batch.held:
             self._retention.release(row)
-
-
-def _are_in_order(keys: Sequence[bytes], parents: Sequence[bytes]) -> bool:
-    """Whether no block comes before the one that it continues."""
-    if set(keys).isdisjoint(parents):
-        return True
-    places = {key: place for place, key in enumerate(keys)}
-    return all(places.get(parent, -1) < place for place, parent in enumerate(parents))

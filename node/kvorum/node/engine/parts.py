@@ -64,10 +64,14 @@ class Parts:
         runs.codec[run] = codec
         runs.owner[run] = runs.next[run] = NOTHING
         self._shape(run, frames, self.shapes.number(frames))
-        if len(frames) == 1:
-            runs.crc[run] = int.from_bytes(checksums, "little")
+        self.set_checksums(run, checksums)
+
+    def set_checksums(self, run: int, checksums: bytes) -> None:
+        """Note the checksums of a run's frames, 4 little-endian bytes each."""
+        if len(checksums) == _CRC_BYTES:
+            self.runs.crc[run] = int.from_bytes(checksums, "little")
         else:
-            runs.crcs[run] = bytes(checksums)
+            self.runs.crcs[run] = bytes(checksums)
 
     def _shape(self, run: int, frames: tuple[int, ...], number: int) -> None:
         self.runs.shape[run] = number
@@ -165,10 +169,7 @@ class Parts:
             table.all_crc[many] = np.frombuffer(b"".join(checksums), "<u4")
             return
         for run, crcs in zip(runs, checksums, strict=True):
-            if len(crcs) > _CRC_BYTES:
-                table.crcs[run] = bytes(crcs)
-            else:
-                table.crc[run] = int.from_bytes(crcs, "little")
+            self.set_checksums(run, crcs)
 
     def frames(self, run: int) -> int:
         """Return the number of a part's frames."""

@@ -178,14 +178,18 @@ class Room:
         the blocks next to each other go, in one step: less would not end up in one place.
         """
         need, is_one = sum(map(granule_bytes, sizes)), len(sizes) == 1
+        if is_one and self._allocator.fits(need):
+            return None
+        return self._evict_ahead(need, freed, is_one=is_one)
+
+    def _evict_ahead(self, need: int, freed: int, *, is_one: bool) -> int | None:
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
         average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
-        is_there = is_one and allocator.fits(need)
         short = need if is_one else need - allocator.free_bytes
         # Past the bound others take what goes, and the store itself sees to its room.
         is_lost = freed > _PREPARED_MAX * need or not self._may_fit(need)
-        if is_there or is_lost or short <= _STEP_BLOCKS * average:
+        if is_lost or short <= _STEP_BLOCKS * average:
             return None
         if self._sweeps.reclaim(_RECLAIM_STEP):
             return freed

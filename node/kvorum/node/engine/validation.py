@@ -65,6 +65,14 @@ def are_plain(namespace: Namespace, items: Items) -> bool:
     return all(_are_frames(namespace, *shape) for shape in shapes)
 
 
+def are_in_order(keys: tuple[bytes, ...], parents: tuple[bytes, ...]) -> bool:
+    """Return whether none of some blocks that differ comes before the one that it continues."""
+    if keys[:-1] == parents[1:]:  # one chain
+        return parents[0] not in keys
+    places = {key: place for place, key in enumerate(keys)}
+    return all(places.get(parent, -1) < place for place, parent in enumerate(parents))
+
+
 def _are_within(numbers: Sequence[int], end: int) -> bool:
     return min(numbers) >= 0 and max(numbers) < end
 

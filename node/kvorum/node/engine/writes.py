@@ -87,6 +87,10 @@ class Writes:
             self._staging.end(group)
             return error
 
+    def run_of(self, grant_id: int) -> int:
+        """Return the run of a grant that is open."""
+        return self._tickets[grant_id].run
+
     def abort(self, event: AbortWrite) -> None:
         """Give a part's memory back.
 
@@ -231,7 +235,7 @@ class Writes:
             KvorumError: it may not be stored; its memory is still staged.
         """
         row = self._store.find(namespace, item.key)
-        checksums = packed(item.frame_crc32c)
+        checksums = self._parts.checksums(run)
         head = _group_head(writer, item.frame_sizes)
         digest = hashlib.sha3_256(item.key + head + checksums).digest()
         number = int.from_bytes(digest[:8], "little") or 1  # `group_of`, in a third of the time

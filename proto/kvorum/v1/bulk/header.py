@@ -58,6 +58,8 @@ class Flag(enum.IntFlag):
         FDS: file descriptors come with this frame, as ancillary data of its first byte.
         LOCATE: in LOOKUP with DESCRIBE: say where in shared memory the blocks lie, if that can be
             said; in its answer: places follow the states.
+        TRAILER: in PUT of one whole block: its checksums follow its bytes, as the payload's end;
+            in the answer to AUTH: the node takes such stores.
     """
 
     REPLY = 1
@@ -66,6 +68,7 @@ class Flag(enum.IntFlag):
     FATAL = 8
     FDS = 16
     LOCATE = 32
+    TRAILER = 64
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -74,6 +77,7 @@ DESCRIBE: Final = int(Flag.DESCRIBE)
 FATAL: Final = int(Flag.FATAL)
 FDS: Final = int(Flag.FDS)
 LOCATE: Final = int(Flag.LOCATE)
+TRAILER: Final = int(Flag.TRAILER)
 
 
 class Header(NamedTuple):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
@@ -98,6 +99,11 @@ class PutResult(NamedTuple):
     replicas: int = 0
 
 
+# A third of the time of calling the class.
+_NEW_ITEM: Final = partial(tuple.__new__, PutItem)
+_NEW_RESULT: Final = partial(tuple.__new__, PutResult)
+
+
 def pack_put(items: Sequence[PutItem], writer: str, condition: int = IF_ABSENT) -> bytes:
     """Return the body of PUT or COMMIT; `count` of the header is the number of items."""
     name = writer.encode()
@@ -134,9 +140,8 @@ def parse_put(header: Header, body: Octets) -> Storing:
     writer = _writer(bytes(body[max(name_at, start) :]), name_bytes)
     records = list(_ITEM.iter_unpack(body[_PUT.size : start]))
     shapes = parse_shapes([r[10] for r in records], [r[5] for r in records], body[:name_at], start)
-    make = PutItem._make
     items = [
-        make((key, parent, index, slot, part, parts, sizes, crcs, if_group, codec, at, size))
+        _NEW_ITEM((key, parent, index, slot, part, parts, sizes, crcs, if_group, codec, at, size))
         for (key, parent, if_group, at, index, _, codec, slot, part, parts, _), (
             size,
             sizes,
@@ -149,8 +154,9 @@ def parse_put(header: Header, body: Octets) -> Storing:
 
 def pack_results(results: Sequence[PutResult]) -> bytes:
     """Return the body of the answer to PUT or COMMIT; `count` is the number of results."""
-    names = list(dict.fromkeys(name for result in results for name in result.zones))
-    bits = {zones: sum(1 << names.index(name) for name in zones) for zones in _zones(results)}
+    distinct = dict.fromkeys([result.zones for result in results])
+    names = list(dict.fromkeys(name for zones in distinct for name in zones))
+    bits = {zones: sum(1 << names.index(name) for name in zones) for zones in distinct}
     numbers: dict[bytes, int] = {}
     records = []
     for outcome, error, tier, group, zones, replicas in results:
@@ -186,32 +192,32 @@ def parse_results(header: Header, body: Octets) -> list[PutResult]:
         error, at = parse_error_at(body, at)
         found.append(error)
     check_length(body, at)
-    records = _RESULT.iter_unpack(body[_RESULTS.size : start])
-    return [_result(record, names, found) for record in records]
+    records = list(_RESULT.iter_unpack(body[_RESULTS.size : start]))
+    held = {bits: _zones(bits, names) for bits in {record[2] for record in records}}
+    return [
+        PutResult(outcome, _error(number, found), tier, group, held[bits])
+        if outcome == REFUSED
+        else _NEW_RESULT((outcome, None, tier, group, held[bits], number))
+        for outcome, tier, bits, number, group in records
+    ]
 
 
-def _zones(results: Sequence[PutResult]) -> set[tuple[str, ...]]:
-    return {result.zones for result in results}
-
-
-def _result(
-    record: tuple[int, int, int, int, int], names: Sequence[str], errors: Sequence[KvorumError]
-) -> PutResult:
-    outcome, tier, bits, number, group = record
+def _zones(bits: int, names: Sequence[str]) -> tuple[str, ...]:
     if bits >> len(names):
         raise InvalidArgumentError(
             "a result names a zone that is not listed", field="results.zones", limit=str(len(names))
         )
-    zones = tuple([name for place, name in enumerate(names) if bits >> place & 1])
-    if outcome != REFUSED:
-        return PutResult(outcome, None, tier, group, zones, number)
+    return tuple([name for place, name in enumerate(names) if bits >> place & 1])
+
+
+def _error(number: int, errors: Sequence[KvorumError]) -> KvorumError:
     if number >= len(errors):
         raise InvalidArgumentError(
             "a result has an error that is not listed",
             field="results.error",
             limit=str(len(errors)),
         )
-    return PutResult(outcome, errors[number], tier, group, zones)
+    return errors[number]
 
 
 def _names(body: Octets, count: int, at: int) -> tuple[list[str], int]:

@@ -152,3 +152,26 @@ def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
         assert put_once(channel, offer(bytes(5_000)), patience()) == [STORED]
     assert got[0][0].opcode == bulk.Opcode.PUT
     assert got[0][2] == bytes(5_000)
+
+
+@pytest.mark.parametrize(("is_taken", "parts"), [(True, 1), (False, 1), (True, 2)])
+def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
+    is_taken: bool, parts: int
+) -> None:
+    data, got = memoryview(os.urandom(2_500_000)), []
+    sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
+    large = offer(bytes(data))
+    large.items = [large.items[0]._replace(parts=parts, frame_sizes=(1_500_000, 1_000_000))]
+    large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]]
+
+    def script(peer: Peer) -> None:
+        got.append(peer.take())
+        peer.answer(got[0], bulk.pack_results([STORED]), count=1)
+
+    with playing(script) as channel:
+        channel.takes_trailers = is_taken
+        assert put_once(channel, large, patience()) == [STORED]
+    header, body, payload = got[0]
+    told = header.flags, bulk.parse_put(header, body).items[0].frame_crc32c, payload[len(data) :]
+    assert payload[: len(data)] == data
+    assert told == ((bulk.TRAILER, bytes(8), sums) if is_taken and parts == 1 else (0, sums, b""))

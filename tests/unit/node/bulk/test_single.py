@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 
-from kvorum.core.errors import ChecksumError, DrainingError, NotOwnerError, OverloadedError
-from kvorum.node.bulk.incoming import Put
+from kvorum.core.errors import (
+    ChecksumError,
+    DrainingError,
+    InvalidArgumentError,
+    NotOwnerError,
+    OverloadedError,
+)
+from kvorum.node.bulk.incoming import Put, fill
 from kvorum.node.bulk.single import Single
 from kvorum.node.bulk.space import Space
 from kvorum.node.bulk.writing import Writing
@@ -95,3 +102,58 @@ async def test_a_store_that_is_given_up_gives_its_memory_back_at_once() -> None:
         while straight.left:
             straight.arrived(sum(map(len, straight.targets(1 << 20))))
         straight.abort()
+
+
+def blank(one: bulk.PutItem) -> bulk.PutItem:
+    return one._replace(frame_crc32c=bytes(len(one.frame_crc32c)))
+
+
+@pytest.mark.parametrize(("flaw", "frame"), [(None, 0), (0, 0), (59, 1), (60, 0), (67, 1)])
+async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: int) -> None:
+    """Goal: a wrong bit in the 60 bytes, or in the two checksums behind them, names its frame."""
+    async with running() as rig:
+        plane, draw = rig.server._plane, random.Random(6)
+        assert plane is not None
+        for _ in range(60):
+            one = item(DATA[:60], 20, 40)
+            sent = bytearray(DATA[:60] + one.frame_crc32c)
+            if flaw is not None:
+                sent[flaw] ^= 1
+            storing = bulk.Storing(1, "w", [blank(one)], one.size)
+            store = Single(plane, Space(SPACE, OPAQUE.digest()), storing, is_trailed=True)
+            while store.left:
+                fill(store, memoryview(sent)[-store.left :][: draw.randint(1, 30)])
+            (result,) = store.results()
+            assert refused([result]) == [None if flaw is None else ChecksumError]
+            assert flaw is None or f"frame {frame} of 2" in str(result.error)
+        assert rig.server.status()["granted_bytes"] == rig.stand.open_grants == 0
+
+
+@pytest.mark.parametrize("sizes", [(MIB,), (1_000, MIB - 1_000)])
+async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[int, ...]) -> None:
+    """Goal: readers get its true checksums, and replicas its true group; new, and overwritten."""
+    async with running() as rig:
+        client, key = await rig.client(), DATA[:64]
+        for data in (DATA[:MIB], DATA[MIB:]):
+            one = item(data, *sizes, key=key)
+            put = partial(rig.call, client.put, condition=bulk.OVERWRITE)
+            (first,) = await put(blank(one), payload=data + one.frame_crc32c, flags=bulk.TRAILER)
+            ((part, found),) = await rig.call(client.get, wanted(one))
+            assert (found, part.frame_crc32c) == (data, one.frame_crc32c)
+            (again,) = await put(one, payload=data)
+            assert (first.outcome, again.outcome, again.group) == (1, 2, first.group)
+
+
+async def test_a_trailer_is_for_one_whole_block_and_goes_with_what_is_refused() -> None:
+    async with running() as rig:
+        client = await rig.client()
+        put = partial(rig.call, client.put, flags=bulk.TRAILER)
+        for items in ([item(b"ab"), item(b"cd")], [item(b"abcd", parts=2)]):
+            with pytest.raises(InvalidArgumentError, match="TRAILER"):
+                await put(*items, payload=bytes(8))
+        one = item(DATA)
+        with pytest.raises(InvalidArgumentError, match="payload"):
+            await put(one, payload=DATA)
+        for outcome in (1, 2, 2):
+            (result,) = await put(blank(one), payload=DATA + one.frame_crc32c)
+            assert result.outcome == outcome
