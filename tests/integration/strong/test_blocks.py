@@ -22,6 +22,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.strong.collector import Collector
+from kvorum.node.strong.disk import PayloadDiskError
 from kvorum.node.strong.put import STAGE_MS, Stored
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.strong.zones import KEY, NAMESPACE, Zone, Zones, get, item, put, until
@@ -300,5 +301,25 @@ def test_a_payload_that_the_manifest_does_not_name_is_never_served(tmp_path: Pat
             await store.write(incoming, memoryview(other))
             await store.finish(incoming, hashlib.sha256(other).digest())
             assert (await get(zones[0]))[0] == DATA
+
+    run(scenario())
+
+
+def test_a_disk_that_fails_under_another_store_leaves_this_one_to_the_other_zones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Goal: bytes that are not written here are checked all the same, or they count as wrong."""
+
+    async def scenario() -> None:
+        async with Zones(tmp_path) as zones:
+            store, write = zones[0].store, zones[0].store.write
+
+            async def write_once(*arguments: Any, **options: Any) -> None:
+                await write(*arguments, **options)
+                store.broken = PayloadDiskError("cannot make payloads durable: EIO")
+
+            monkeypatch.setattr(store, "write", write_once)
+            assert (await stored(zones[0])).zones == 0b110
+            assert (await get(zones[1]))[0] == DATA
 
     run(scenario())

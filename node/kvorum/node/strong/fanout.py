@@ -253,6 +253,8 @@ class Fanout:
             )
         item.written += data.nbytes
         self._open(item)
+        if self._store.broken is not None:  # it would refuse the bytes before they are checked
+            self._give_up(item, self._store.broken)
         try:
             if item.incoming is None or item.local.done():
                 await self._store.work(lambda: item.check.feed(data))
