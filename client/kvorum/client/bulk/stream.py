@@ -153,7 +153,7 @@ class Stream:
                 return burst(move, pieces)
         finally:
             self._sock.settimeout(self._timeouts[_RCV])
-        return move(memoryview(next(filter(None, pieces))))
+        return move(next(memoryview(piece) for piece in pieces if piece))
 
     # ------------------------------------------------------------ receiving
 
@@ -390,6 +390,6 @@ def behind(pieces: Sequence[bytes | memoryview], count: int) -> list[memoryview]
     """Return what is left of pieces of memory behind their first `count` bytes."""
     for index, piece in enumerate(pieces):
         if count < len(piece):
-            return [memoryview(piece)[count:], *map(memoryview, pieces[index + 1 :])]
+            return [memoryview(piece)[count:], *(memoryview(rest) for rest in pieces[index + 1 :])]
         count -= len(piece)
     return []
