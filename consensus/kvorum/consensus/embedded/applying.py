@@ -13,7 +13,7 @@ import msgspec
 
 from kvorum.consensus.consensus import Applied, AppliedThrough
 from kvorum.consensus.embedded.messages import Incarnation, Name
-from kvorum.consensus.embedded.records import Admission
+from kvorum.consensus.embedded.records import FOUNDED, Admission
 from kvorum.consensus.embedded.replication import Replication
 from kvorum.consensus.embedded.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.embedded.upstream import NO_OP, READMIT, REGULAR
@@ -37,10 +37,15 @@ ProposeDone: TypeAlias = Callable[["Applied | KvorumError"], None]
 
 
 class Readmission(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """An entry of the engine's own: a voter that lost its disk is known by a new incarnation."""
+    """An entry of the engine's own: a voter that lost its disk is known by a new incarnation.
+
+    `founders` has the incarnations of the voters that were never replaced. The lost disk knew them,
+    and without them the new one would welcome whoever comes first under their names.
+    """
 
     node: Name
     incarnation: Incarnation
+    founders: dict[Name, Incarnation] = {}
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -101,10 +106,10 @@ class Applying(Replication):
             self._enqueue(REGULAR + command, deadline_s, done)
 
     def propose_readmission(
-        self, node: str, incarnation: int, deadline_s: float, done: ProposeDone
+        self, readmission: Readmission, deadline_s: float, done: ProposeDone
     ) -> None:
         """Let the group know a voter that lost its disk by its new incarnation."""
-        payload = _encode(Readmission(node, incarnation))
+        node, payload = readmission.node, _encode(readmission)
         refusal = self._refusal(payload)
         if node not in self.progress:
             refusal = InvalidArgumentError(f"{node!r} isn't another voter", field="node")
@@ -258,6 +263,10 @@ class Applying(Replication):
 
     def _readmit(self, index: int, payload: bytes) -> None:
         readmission = _readmission.decode(payload)
+        for node, incarnation in readmission.founders.items():
+            if node in self.nodes and node != readmission.node and node not in self.readmitted:
+                self.readmitted[node] = Admission(incarnation, FOUNDED)
+                self.host.readmit(node, self.readmitted[node])
         if readmission.node in self.nodes:
             admission = Admission(readmission.incarnation, index)
             self.readmitted[readmission.node] = admission

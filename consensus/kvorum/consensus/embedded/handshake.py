@@ -24,7 +24,7 @@ from kvorum.consensus.embedded.messages import (
     Refuse,
     Welcome,
 )
-from kvorum.consensus.embedded.records import Admission, Standing
+from kvorum.consensus.embedded.records import FOUNDED, Admission, Standing
 from kvorum.consensus.embedded.settings import FORMAT_VERSION
 
 if TYPE_CHECKING:
@@ -95,6 +95,12 @@ class Handshakes:
         """Index of the entry that took this replica in again; 0 if none did."""
         own = self._wal.admissions.get(self._identity.node)
         return 0 if own is None else own.index
+
+    def founders(self) -> dict[str, int]:
+        """Return the incarnation of each voter that was never readmitted."""
+        known = {self._identity.node: Admission(self._identity.incarnation, 0)}
+        known.update(self._wal.admissions)
+        return {name: one.incarnation for name, one in known.items() if one.index <= FOUNDED}
 
     def refused(self, peer: str) -> str:
         """Return why one side refused the other when they last met; empty if neither did."""
@@ -234,7 +240,7 @@ class Handshakes:
         """The group accepts `node` in this way, unless an entry that came later says otherwise."""
         if node == self._identity.node:
             if admission.incarnation == self._identity.incarnation and (
-                self._wal.standing is Standing.JOINING
+                self._wal.standing is Standing.JOINING and admission.index > FOUNDED
             ):
                 self._wal.admit(node, admission)
                 self.stand(Standing.MEMBER)

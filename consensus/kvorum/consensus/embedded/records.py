@@ -65,13 +65,17 @@ class Standing(enum.IntEnum):
     MEMBER = 3
 
 
+FOUNDED: Final = 1
+"""Index of a founder's admission once the log names it: any readmission outdoes it."""
+
+
 class Admission(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The only incarnation under which a voter is accepted.
 
     Attributes:
         incarnation: of its disk.
         index: of the entry by which the group took it in for one that lost its disk; 0 for one
-            that was born with the group. A later entry outdoes an earlier one.
+            that was born with the group, or `FOUNDED`. A later entry outdoes an earlier one.
     """
 
     incarnation: int

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.consensus.consensus import Halted, PeerStatus, Role, Status
 from kvorum.consensus.embedded import identity as identities
 from kvorum.consensus.embedded import installing, wal
+from kvorum.consensus.embedded.applying import Readmission
 from kvorum.consensus.embedded.engine import Engine
 from kvorum.consensus.embedded.guarding import GuardedClock, GuardedDisk
 from kvorum.consensus.embedded.handshake import Handshakes
@@ -312,11 +313,9 @@ class Replica:
         self, node: str, incarnation: int, deadline_s: float, done: ProposeDone
     ) -> None:
         """Propose to know a voter that lost its disk by its new incarnation."""
+        entry = Readmission(node, incarnation, self._handshakes.founders())
         self._ask(
-            done,
-            lambda: self.engine.propose_readmission(
-                node, incarnation, self._moment(deadline_s), done
-            ),
+            done, lambda: self.engine.propose_readmission(entry, self._moment(deadline_s), done)
         )
 
     def read_barrier(self, deadline_s: float, done: ReadDone) -> None:

@@ -35,7 +35,8 @@ class SnapshotHead(msgspec.Struct, array_like=True, forbid_unknown_fields=True, 
         version: of the format.
         salt: of the blocks that follow.
         index, term: last entry that it holds.
-        readmitted: how a voter that lost its disk was taken in again, by name.
+        readmitted: how a voter that lost its disk was taken in again, by name; once one was, the
+            founders too.
     """
 
     version: int

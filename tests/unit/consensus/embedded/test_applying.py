@@ -19,6 +19,7 @@ from kvorum.core.errors import (
 )
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
+from tests.unit.consensus.embedded.test_handshake import lose_disk
 from tests.unit.consensus.embedded.world import World
 
 
@@ -225,3 +226,41 @@ def test_close_answers_whoever_waits() -> None:
     assert isinstance(queued[0], ReplicaStoppedError)
     assert isinstance(reads[0], ReplicaStoppedError)
     assert isinstance(rig.world.propose("n0", "a=1")[0], ReplicaStoppedError)
+
+
+SLOW = {"election_min_s": 20.0, "election_max_s": 40.0, "quorum_silence_s": 30.0}
+"""A leader that takes long to notice that it is none, as one does that was stopped."""
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+def test_a_readmitted_voter_knows_the_disks_that_it_never_met(*, by_snapshot: bool) -> None:
+    """Else, as a leader of the past, it has a quorum with an empty disk that knows no better."""
+    often: dict[str, object] = {"snapshot_entries": 20, "keep_entries": 0, "segment_bytes": 500}
+    world = World(settings=often if by_snapshot else {})
+    world.boot()
+    sound = world.leader()
+    first, second = (name for name in world.names if name != sound)
+    lose_disk(world, first)
+    world.isolate(first)
+    world.boot(first, rejoin=True, **SLOW)
+    fresh = world.replicas[first].identity.incarnation
+    world.replicas[sound].readmission(first, fresh, 2.0, lambda _: None)
+    world.write(sound, *[f"k{number}=v" for number in range(60)])
+    world.severed.remove(frozenset((first, sound)))
+    world.connect_all()
+    world.run(2.0)
+    world.replicas[sound].transfer(first, 2.0, lambda _: None)
+    world.run(1.0)
+    assert world.leader() == first
+
+    world.isolate(first)
+    world.run(3.0)
+    world.write(world.leader(), "a=1")
+    lose_disk(world, second)
+    world.severed.remove(frozenset((first, second)))
+    world.boot(second, rejoin=True)
+    assert world.replicas[first].engine.leads
+    outcomes = world.propose(first, "a=2")
+    world.run(2.0)
+    assert not any(isinstance(outcome, Applied) for outcome in outcomes)
+    assert "lost its disk" in world.replicas[first].status().peers[second].refused

@@ -266,7 +266,7 @@ def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> N
     rig.say("n2", AppendReply(rig.term, beat, last + 1, matches=True, rejected=False))
     rig.world.run(0.0)
     rig.replica._work()
-    assert rig.replica.engine.readmitted == {"n1": Admission(777, last)}
+    assert rig.replica.engine.readmitted["n1"] == Admission(777, last)
     late = AppendReply(rig.term, beat + 9, last + 1, matches=True, rejected=False)
     rig.replica.received("n1", epoch, encode(late))
     assert rig.replica.engine.match_index("n1") == 0
@@ -355,3 +355,16 @@ def test_a_malformed_frame_costs_the_connection_and_nothing_else(frame: bytes) -
     assert not rig.replica.halted
     assert not rig.replica.status().peers["n1"].connected
     assert rig.replica.status().peers["n2"].connected
+
+
+def test_a_disk_that_not_all_peers_met_has_promised_nothing() -> None:
+    world = World()
+    world.isolate("n2")
+    world.boot()
+    world.run(5.0)
+    assert {replica.engine.term for replica in world.replicas.values()} == {0}
+    lose_disk(world, "n2")
+    world.boot("n2")
+    world.heal()
+    world.write(world.leader(), "a=1")
+    assert world.replicas["n2"].status().is_voter
