@@ -56,6 +56,7 @@ class ClientSettings:
             there is one; six times as many on the strong tier.
         attempts_max: times that replicas are asked for, or offered, one block of a fetch or store
             before it counts as missing or refused; a busy replica is asked again after the others.
+            One that fell silent is asked until the deadline, but not by a store of the strong tier.
         hedge_quantile: a node that is slower than this share of its answers is hedged.
         hedge_lookup_s: seconds before a lookup is hedged while the node's speed is unknown.
         hedge_fetch_s: seconds without a byte before a fetch is hedged, likewise.

@@ -1,12 +1,14 @@
 """Store: sends blocks to the nearest replica that takes them, parts to the first that does.
 
 The blocks of a segment go to one replica, in order, in batches. What that replica cannot take is
-offered to the next one, until the deadline.
+offered to the next one, until the deadline. On the eventual tier, a node that fell silent is asked
+again and again while no other takes the blocks: it may only be busy.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -70,15 +72,23 @@ class _Group:
         replicas: where they may go, in this order.
         blocks: the blocks, in order.
         stand_ins: where else they may go, if none of the replicas can be reached.
+        silent: nodes that said nothing when they were offered the blocks, by name.
+        refusals: all other offers, which are bounded in number.
     """
 
     replicas: tuple[Member, ...]
     blocks: list[_Block] = field(default_factory=list)
     stand_ins: tuple[Member, ...] = ()
+    silent: dict[str, Member] = field(default_factory=dict)
+    refusals: int = 0
 
     def open(self) -> list[_Block]:
         """Return the blocks whose result is open."""
         return [block for block in self.blocks if block.result is None]
+
+    def error(self) -> KvorumError | None:
+        """Return why the first open block that was offered was not taken."""
+        return next((block.error for block in self.open() if block.error is not None), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,23 +161,52 @@ class Store:
     async def _store_group(self, group: _Group, job: _Job, places: asyncio.Semaphore) -> None:
         """Offer the blocks of a group to one replica after the other, as often as is allowed."""
         tried: set[str] = set()
+        attempts_max = self._settings.attempts_max
         async with places:
-            for attempt in range(self._settings.attempts_max):
-                if not group.open() or (attempt and not self._may_retry(group)):
+            for attempt in itertools.count():
+                if not group.open():
                     return
-                untried = [m for m in self._order(group) if m.name not in tried]
-                if not untried and tried:
-                    await self._pause(group, attempt, job)
+                if group.refusals < attempts_max and not self._may_retry(group):
+                    group.refusals = attempts_max
+                order = self._candidates(group)
+                untried = [member for member in order if member.name not in tried]
+                if not untried and tried and (order or group.refusals < attempts_max):
+                    await self._pause(group, max(group.refusals, 1), job)
                     tried.clear()
-                    untried = self._order(group)
+                    untried = self._candidates(group)
                 if not untried or time.monotonic() >= job.end:
                     return
                 if attempt:
                     self._stats.failovers += 1
                 else:
                     self._retries.earn()
-                tried.add(untried[0].name)
-                await self._offer(untried[0], group, _shared(job, len(untried)))
+                member, asked_at = untried[0], time.monotonic()
+                tried.add(member.name)
+                await self._offer(member, group, _shared(job, len(untried)))
+                if not job.call.view.strong and self._is_silent(member, group, asked_at):
+                    group.silent[member.name] = member
+                else:
+                    group.silent.pop(member.name, None)
+                    group.refusals += 1
+
+    def _candidates(self, group: _Group) -> list[Member]:
+        """Return whom to ask. Who fell silent comes last, even if it seems to be down by now."""
+        order = self._order(group) if group.refusals < self._settings.attempts_max else []
+        if not group.silent or self._lines.plane.closed:
+            return order
+        return [*(one for one in order if one.name not in group.silent), *group.silent.values()]
+
+    def _is_silent(self, member: Member, group: _Group, asked_at: float) -> bool:
+        """Return whether a node said nothing to an offer for long, or can't be reached since."""
+        error = group.error()
+        if not isinstance(error, DeadlineError | UnavailableError) or self._lines.plane.closed:
+            return False
+        return (
+            member.name in group.silent
+            or time.monotonic() - asked_at >= self._settings.stall_s
+            # It did not answer a probe, and its connections were closed.
+            or isinstance(error.__cause__, asyncio.CancelledError)
+        )
 
     async def _offer(self, member: Member, group: _Group, job: _Job) -> None:
         """Offer the blocks of a group to a replica; parts again until it knows the namespace.
@@ -187,7 +226,7 @@ class Store:
 
     def _may_retry(self, group: _Group) -> bool:
         """Return whether what one replica did not take may be offered to another one."""
-        error = next((block.error for block in group.open() if block.error is not None), None)
+        error = group.error()
         return error is None or self._retries.allows(error)
 
     async def _pause(self, group: _Group, attempt: int, job: _Job) -> None:

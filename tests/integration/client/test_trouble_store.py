@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import replace
 
@@ -306,3 +307,27 @@ async def test_what_was_stored_before_the_map_changed_counts(connect: Connect) -
         assert result.stored == len(cluster.node("a", 0).blocks) > 0
         assert result.refused == len(case.data) - result.stored > 0
         assert [error.code for error in result.errors] == [ErrorCode.MAP_MISMATCH]
+
+
+@pytest.mark.parametrize("ending", ["wakes", "deadline", "closed"])
+async def test_the_only_live_replica_is_waited_for_while_it_hangs(
+    cluster: LyingCluster, connect: Connect, ending: str
+) -> None:
+    """Method: it hangs until its breaker is open and more attempts were made than refusals get."""
+    client, case = await connect(cluster, settings=replace(QUICK, stall_s=0.05)), Case(1)
+    for zone in "bc":
+        await stop(cluster.node(zone))
+    node = cluster.node("a")
+    node.faults.hung.update(("Put", "GetTopology"))
+    deadline_s = 0.5 if ending == "deadline" else 60.0
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        storing = tasks.create_task(client.store(case.tokens, case.data, deadline_s=deadline_s))
+        while not storing.done() and (
+            node.calls["Put"] <= QUICK.attempts_max or not client.stats.breaker_opens
+        ):
+            await asyncio.sleep(0.01)
+        if ending == "wakes":
+            node.faults.hung.clear()
+        elif ending == "closed":
+            await client.close()
+    assert storing.result().stored == (ending == "wakes")
