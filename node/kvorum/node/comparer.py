@@ -17,6 +17,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.channels import Channels
 from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.audit import Claim, Findings
 from kvorum.node.engine.comparison import BUCKETS, COMPARED_MAX, slots_of
 from kvorum.node.engine.events import AskDigest, AskMissing, Contents, NamespaceId, Replicate
 from kvorum.node.lifecycle import Lifecycle
@@ -133,6 +134,42 @@ class Comparer:
                 pending.extendleft(
                     ask._replace(slots=part) for part in (ask.slots[:half], ask.slots[half:])
                 )
+
+    async def unlike(self, namespace: NamespaceId, slots: Collection[int]) -> tuple[int, ...]:
+        """Return those of some slots in which this node may hold what the other one doesn't.
+
+        Raises:
+            KvorumError: the other node does not answer, or refuses.
+        """
+        theirs = (await self._digest(namespace)).sums
+        ours = (await self._driver.tell(AskDigest(namespace))).sums
+        buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
+        return tuple(slot for slot in slots if slot % BUCKETS in buckets)
+
+    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> Findings:
+        """Return what the other node says to some blocks; one of an earlier release says nothing.
+
+        Raises:
+            KvorumError: it does not answer, or refuses.
+        """
+        request = replication_pb2.AuditRequest(
+            context=self._context(),
+            tenant=namespace.tenant,
+            namespace=namespace.name,
+            claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
+        )
+        try:
+            answer = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                return Findings({}, [], [])
+            raise status.from_rpc_error(error, self._peer.name) from error
+        found = Findings(dict(answer.deleted), list(answer.doubtful), list(answer.better))
+        if any(at >= len(claims) for positions in found for at in positions):
+            raise InvalidArgumentError(
+                f"{self._peer.name} answered what was not asked", field="claims"
+            )
+        return found
 
     async def _digest(self, namespace: NamespaceId) -> Contents:
         request = replication_pb2.DigestRequest(

@@ -2,7 +2,8 @@
 
 A pipe that was full let the oldest go, and a member that was started again has an empty memory;
 nobody else knows what is missing there. So this node compares itself with each of them from time to
-time, and offers their pipes what only it has. They do the same.
+time, and offers their pipes what only it has. They do the same. Deletes and conflicts are settled
+by audits, also with a member that is too full to be brought what it lacks.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
+from kvorum.node.auditor import Auditor
 from kvorum.node.channels import Channels
 from kvorum.node.comparer import Comparer
 from kvorum.node.config import NodeConfig
@@ -64,6 +66,11 @@ class Repairer:
             (link, Comparer(link.peer, channels, driver, lifecycle))
             for link in replicator.links.values()
         ]
+        # Hot slots have one of their own: they don't wait for a pass over all blocks.
+        self._auditors = {
+            link.peer.name: (Auditor(comparer, driver), Auditor(comparer, driver))
+            for link, comparer in self._peers
+        }
         own = lifecycle.identity.member
         self._returning = (
             None
@@ -101,6 +108,7 @@ class Repairer:
             for link, comparer in self._peers:
                 try:
                     await self._repair(link, comparer, ration)
+                    await self._audit(link, ration)
                 except KvorumError as error:
                     _LOG.info("not compared: peer=%s: %s", link.peer.name, error)
             if not self._absences.names:
@@ -138,6 +146,20 @@ class Repairer:
             if count:
                 name = link.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
+
+    async def _audit(self, link: Link, ration: Ration) -> None:
+        """Hear of deletes from one member, and bring it the groups that win over its own."""
+        records = [record for record in self._driver.records() if _is_spread(record)]
+        shared, hot = self._auditors[link.peer.name]
+        for auditor in (hot, shared):
+            auditor.keep_only([record.id for record in records])
+            for record in records:
+                if not link.connected:
+                    return
+                slots = self._hot.slots if auditor is hot else self._shared(link, record)
+                async for block in auditor.turn(record.id, slots):
+                    if self._standing.serves(block.slot):
+                        await ration.offer(link, block)
 
     def _shared(self, link: Link, record: NamespaceRecord) -> Collection[int]:
         """Return the slots that the peer should hold and this node holds, or has copies of.

@@ -595,3 +595,135 @@ class OutlineResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OutlineResponse: _TypeAlias = OutlineResponse  # noqa: Y015
+
+@_typing.final
+class AuditRequest(_message.Message):
+    """Names blocks that the caller holds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Tenant of the namespace."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditClaim]:
+        """The blocks; at most 512."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        claims: _abc.Iterable[Global___AuditClaim] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "context", b"context", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditRequest: _TypeAlias = AuditRequest  # noqa: Y015
+
+@_typing.final
+class AuditClaim(_message.Message):
+    """One block, without its bytes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    OVERWRITE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Its key, 64 bytes."""
+    slot: _builtins.int
+    """Its slot, below 16,384."""
+    group: _builtins.int
+    """Group that the caller stores."""
+    clock: _builtins.int
+    """Hybrid logical clock of its store."""
+    overwrite: _builtins.bool
+    """Whether that store was an overwrite."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        slot: _builtins.int = ...,
+        group: _builtins.int = ...,
+        clock: _builtins.int = ...,
+        overwrite: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "group", b"group", "key", b"key", "overwrite", b"overwrite", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditClaim: _TypeAlias = AuditClaim  # noqa: Y015
+
+@_typing.final
+class AuditResponse(_message.Message):
+    """What is the matter with some of them, each named by its position in the request, from 0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DeletedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DELETED_FIELD_NUMBER: _builtins.int
+    DOUBTFUL_FIELD_NUMBER: _builtins.int
+    BETTER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deleted(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Those that were deleted since, with the hybrid logical clock of the delete."""
+
+    @_builtins.property
+    def doubtful(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those that the answering node doesn't hold, and of which it may have forgotten a delete."""
+
+    @_builtins.property
+    def better(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those that it would take in place of the group that it holds."""
+
+    def __init__(
+        self,
+        *,
+        deleted: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        doubtful: _abc.Iterable[_builtins.int] | None = ...,
+        better: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["better", b"better", "deleted", b"deleted", "doubtful", b"doubtful"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditResponse: _TypeAlias = AuditResponse  # noqa: Y015

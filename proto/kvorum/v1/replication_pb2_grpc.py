@@ -55,6 +55,11 @@ class ReplicationServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.OutlineRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_replication__pb2.OutlineResponse.FromString,
                 _registered_method=True)
+        self.Audit = channel.unary_unary(
+                '/kvorum.v1.ReplicationService/Audit',
+                request_serializer=kvorum_dot_v1_dot_replication__pb2.AuditRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_replication__pb2.AuditResponse.FromString,
+                _registered_method=True)
         self.Resend = channel.unary_unary(
                 '/kvorum.v1.ReplicationService/Resend',
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.ResendRequest.SerializeToString,
@@ -97,6 +102,14 @@ class ReplicationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Audit(self, request, context):
+        """Holds blocks of the caller against the blocks and deletes of the answering node. That it merely
+        lacks one is not told: it may have evicted it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Resend(self, request, context):
         """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
         there: the node asked puts those that it has into its pipe to the caller.
@@ -127,6 +140,11 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
                     servicer.Outline,
                     request_deserializer=kvorum_dot_v1_dot_replication__pb2.OutlineRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_replication__pb2.OutlineResponse.SerializeToString,
+            ),
+            'Audit': grpc.unary_unary_rpc_method_handler(
+                    servicer.Audit,
+                    request_deserializer=kvorum_dot_v1_dot_replication__pb2.AuditRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_replication__pb2.AuditResponse.SerializeToString,
             ),
             'Resend': grpc.unary_unary_rpc_method_handler(
                     servicer.Resend,
@@ -243,6 +261,33 @@ class ReplicationService(object):
             '/kvorum.v1.ReplicationService/Outline',
             kvorum_dot_v1_dot_replication__pb2.OutlineRequest.SerializeToString,
             kvorum_dot_v1_dot_replication__pb2.OutlineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Audit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.ReplicationService/Audit',
+            kvorum_dot_v1_dot_replication__pb2.AuditRequest.SerializeToString,
+            kvorum_dot_v1_dot_replication__pb2.AuditResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,6 +47,10 @@ class ReplicationServiceStub:
     """Sketches the blocks of a namespace in some buckets of slots, so that the caller can tell which of
     its own are missing.
     """
+    Audit: _grpc.UnaryUnaryMultiCallable[_replication_pb2.AuditRequest, _replication_pb2.AuditResponse]
+    """Holds blocks of the caller against the blocks and deletes of the answering node. That it merely
+    lacks one is not told: it may have evicted it.
+    """
     Resend: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]
     """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
     there: the node asked puts those that it has into its pipe to the caller.
@@ -70,6 +74,10 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     Outline: _aio.UnaryUnaryMultiCallable[_replication_pb2.OutlineRequest, _replication_pb2.OutlineResponse]  # type: ignore[assignment]
     """Sketches the blocks of a namespace in some buckets of slots, so that the caller can tell which of
     its own are missing.
+    """
+    Audit: _aio.UnaryUnaryMultiCallable[_replication_pb2.AuditRequest, _replication_pb2.AuditResponse]  # type: ignore[assignment]
+    """Holds blocks of the caller against the blocks and deletes of the answering node. That it merely
+    lacks one is not told: it may have evicted it.
     """
     Resend: _aio.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]  # type: ignore[assignment]
     """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
@@ -115,6 +123,16 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_replication_pb2.OutlineResponse, _abc.Awaitable[_replication_pb2.OutlineResponse]]:
         """Sketches the blocks of a namespace in some buckets of slots, so that the caller can tell which of
         its own are missing.
+        """
+
+    @_abc_1.abstractmethod
+    def Audit(
+        self,
+        request: _replication_pb2.AuditRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.AuditResponse, _abc.Awaitable[_replication_pb2.AuditResponse]]:
+        """Holds blocks of the caller against the blocks and deletes of the answering node. That it merely
+        lacks one is not told: it may have evicted it.
         """
 
     @_abc_1.abstractmethod

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from kvorum.client import AsyncClient, ClientSettings
 from kvorum.node import hotslots, spreading
 from kvorum.node.service import cluster
+from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (
     OPAQUE,
     Caller,
@@ -22,6 +24,7 @@ from tests.integration.node.rig import (
     running,
     with_namespace,
 )
+from tests.integration.node.test_repair import reads
 from tests.integration.node.test_replication import NAMES, eventually, holds
 from tests.unit.node.stand import SPACE
 
@@ -92,10 +95,10 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
         assert await holds(callers[home], parts)
 
 
-async def test_a_copy_whose_delete_was_lost_goes_though_its_slot_stays_hot(
+async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: the pipe to a zone that need not hold the slot loses the delete."""
+    """Method: the pipe to a zone that need not hold the slot loses an overwrite and a delete."""
     monkeypatch.setattr(spreading, "LOOK_S", 3_600.0)
     settings: dict[str, Any] = {"repair_s": 0.1, "heartbeat_s": 0.1}
     async with (
@@ -121,10 +124,16 @@ async def test_a_copy_whose_delete_was_lost_goes_though_its_slot_stays_hot(
         await replicator.resend(NAMES[other], SPACE, {one.key: slot})
         await eventually(partial(holds, callers[other], [one]))
 
+        anew = replace(one, data=BLOCKS[1])
+        with monkeypatch.context() as patched:
+            patched.setattr(replicator, "_holders", lambda _: ())
+            await callers[home].put([anew], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
+        await eventually(partial(reads, callers[other], [one], [anew.data]))
+
         link, lost = replicator.links[NAMES[other]], list[object]()
         with monkeypatch.context() as patched:
             patched.setattr(link, "offer", lost.append)
             await callers[home].on_blocks("Delete", [one])
-        assert len(lost) == 1
+        assert lost
         await eventually(partial(has_none, callers, [one]))
         assert await is_hot()

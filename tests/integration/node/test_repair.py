@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from tests.integration.node.rig import MIB, Caller, local_file, part, running, with_namespace
-from tests.integration.node.test_replication import NAMES, eventually, holds
+import pytest
+
+from kvorum.v1 import cache_pb2
+from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
+from tests.integration.node.test_replication import NAMES, callers, eventually, holds
 
 DATA = random.Random(3).randbytes(MIB)
 
@@ -27,3 +33,37 @@ async def test_what_a_pipe_let_go_is_found_and_brought() -> None:
             await eventually(lambda: holds(other, parts))
             # Repair waits for room: it pushes nothing out itself.
             assert (await caller.status()).peers[0].overflowed_entries == lost
+
+
+async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Method: both pipes lose everything while each member is filled with blocks of its own."""
+    file = with_namespace(local_file(2), 2)
+    async with running(file, NAMES[:2], repair_s=0.1) as nodes, callers(nodes) as (one, other):
+        deleted, overwritten, contested = (part(b"first") for _ in range(3))
+        later = replace(overwritten, data=b"later")
+        own = [[part(DATA) for _ in range(15)] for _ in nodes]
+        with monkeypatch.context() as patched:
+            for node, peer in zip(nodes, NAMES[1::-1], strict=True):
+                patched.setattr(node._replicator.links[peer], "offer", lambda _: None)
+            await one.put([*own[0], deleted, overwritten, contested])
+            await other.put([*own[1], deleted, overwritten, replace(contested, data=b"later")])
+            await other.put([later], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
+            await other.on_blocks("Delete", [deleted])
+            await eventually(lambda: reads(one, [deleted], [b""]))  # that needs no pipe
+            # Repair is past what it found while there was room: it audits after that.
+            last = part(b"last")
+            await other.put([last])
+            await asyncio.sleep(0.01)  # hybrid times of two nodes are ordered by milliseconds
+            await one.on_blocks("Delete", [last])
+            await eventually(lambda: reads(other, [last], [b""]))
+        for caller in (one, other):
+            await eventually(partial(reads, caller, [later, contested], [b"later", b"first"]))
+        assert await reads(one, own[1], [b""] * 15)
+        assert await reads(other, own[0], [b""] * 15)
+
+
+async def reads(caller: Caller, parts: list[Part], data: list[bytes]) -> bool:
+    """Whether a node has these bytes under the keys of `parts`; none stand for a miss."""
+    return [bytes(got.data) for got in await caller.get_parts(parts)] == data

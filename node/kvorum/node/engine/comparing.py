@@ -1,4 +1,4 @@
-"""Answers what two nodes ask to find out what only one of them has; see `comparison`."""
+"""Answers what two nodes ask to find out what only one of them has; see `comparison`, `audit`."""
 
 from __future__ import annotations
 
@@ -8,28 +8,34 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
 from kvorum.core.sketch import Sketch
+from kvorum.node.engine.audit import CLAIMS_MAX, SEARCHED_MAX, AskPage, CheckClaims, Findings, Page
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.comparison import COMPARED_MAX, AskDigest, AskMissing, AskOutline, Contents
 from kvorum.node.engine.departing import marked
 from kvorum.node.engine.effects import Replicate
 from kvorum.node.engine.namespaces import Namespace
+from kvorum.node.engine.parts import rank
 from kvorum.node.engine.rows import LIVE, OVERWRITE
 from kvorum.node.engine.state import State
 from kvorum.node.engine.sums import numbers_of
+from kvorum.node.engine.validation import check_range
 
 _ROOM_PERCENT: Final = 90
 """Of the arena that may be taken by a node that others bring blocks which it lacks."""
 
 
 class Comparing:
-    """Handles the events of `comparison`."""
+    """Handles the events of `comparison` and `audit`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
+        self._store = state.store
+        self._tombstones = state.tombstones
         self._clock = state.clock
         self._capacity_bytes = state.settings.capacity_bytes
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
@@ -71,6 +77,45 @@ class Comparing:
             if clock[row] >> COUNTER_BITS >= oldest_ms
         )
 
+    def page(self, event: AskPage) -> Page:
+        """Return the next blocks of some slots, in the order of their rows."""
+        namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
+        rows = event.start + self._among(namespace, event.slots, slice(event.start, end))
+        if len(rows) > CLAIMS_MAX:
+            rows, end = rows[:CLAIMS_MAX], int(rows[CLAIMS_MAX])
+        return Page(
+            tuple(self._effect(namespace, row) for row in rows.tolist()),
+            tuple(self._rows.all_group[rows].tolist()),
+            end if end < len(self._rows.all_slot) else 0,
+        )
+
+    def check(self, event: CheckClaims) -> Findings:
+        """Return what is the matter with another node's blocks."""
+        namespace, found = self._namespaces.get(event.namespace), Findings({}, [], [])
+        for at, claim in enumerate(event.claims):
+            check_range("claims.slot", claim.slot, limits.SLOTS)
+            row = namespace.rows.get(claim.key)
+            if row is not None and self._rows.group[row] == claim.group:
+                continue
+            if (deleted := self._tombstones.latest(namespace, claim.key)) >= claim.clock:
+                found.deleted[at] = deleted
+            elif self._tombstones.may_cover(claim.slot, claim.clock):
+                found.doubtful.append(at)
+            elif row is not None:
+                group, clock, overwrite = self._store.rank(row)
+                ours = rank(group, clock, overwrite=overwrite)
+                if rank(claim.group, claim.clock, overwrite=claim.overwrite) > ours:
+                    found.better.append(at)
+        return found
+
+    def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
+        """Return the positions, among some rows, of the blocks of some slots."""
+        table = self._rows
+        is_meant = marked(slots)[table.all_slot[rows]]
+        is_meant &= table.all_space[rows] == namespace.number
+        is_meant &= (table.all_flags[rows] & LIVE).astype(np.bool_)
+        return np.flatnonzero(is_meant)
+
     def _find(
         self, namespace: Namespace, slots: Sequence[int]
     ) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
@@ -81,10 +126,7 @@ class Comparing:
             TooLargeError: they are too many.
         """
         table = self._rows
-        is_meant = marked(slots)[table.all_slot]
-        is_meant &= table.all_space == namespace.number
-        is_meant &= (table.all_flags & LIVE).astype(np.bool_)
-        rows = np.flatnonzero(is_meant)
+        rows = self._among(namespace, slots, slice(None))
         if len(rows) > COMPARED_MAX:
             raise TooLargeError(
                 f"{len(slots)} slots have {len(rows)} blocks",

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
-from kvorum.node.engine import events, scrub, tombstones, warm
+from kvorum.node.engine import audit, events, scrub, tombstones, warm
 from kvorum.node.engine.allocator import Ledger
 from kvorum.node.engine.batching import Batching
 from kvorum.node.engine.comparing import Comparing
@@ -246,6 +246,8 @@ class Engine:
             events.AskDigest: comparing.digest,
             events.AskOutline: comparing.outline,
             events.AskMissing: comparing.compare,
+            audit.AskPage: comparing.page,
+            audit.CheckClaims: comparing.check,
             events.AskDeletes: departing.deletes,
             events.AskHeld: departing.held,
             events.DropSlots: departing.drop,

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.engine import EngineStatus, events
+from kvorum.node.engine.audit import AskPage, CheckClaims
 from kvorum.node.engine.events import (
     Event,
     Miss,
@@ -159,6 +160,8 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SetInformed,
     SetSlots,
     SetHot,
+    AskPage,
+    CheckClaims,
     Handed,
 )
 

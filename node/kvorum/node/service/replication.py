@@ -15,6 +15,7 @@ from kvorum.core.errors import (
     PermissionDeniedError,
 )
 from kvorum.node.compressor import WIRE_CODECS
+from kvorum.node.engine.audit import CLAIMS_MAX, CheckClaims, Claim
 from kvorum.node.engine.comparison import BUCKETS, slots_of
 from kvorum.node.engine.events import AskDigest, AskOutline, NamespaceId
 from kvorum.node.membership import Membership
@@ -96,6 +97,19 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         name = NamespaceId(request.tenant, request.namespace)
         event = AskOutline(name, (*slots, *request.slots), request.width)
         return replication_pb2.OutlineResponse(sketch=await self._desk.driver.tell(event))
+
+    async def Audit(
+        self, request: replication_pb2.AuditRequest, context: Context
+    ) -> replication_pb2.AuditResponse:
+        """Say what is the matter with blocks that a member holds."""
+        self._desk.gatekeeper.peer(request.context, context)
+        check_count(request.claims, CLAIMS_MAX, "claims", low=0)
+        claims = tuple(
+            Claim(one.key, one.slot, one.group, one.clock, one.overwrite) for one in request.claims
+        )
+        name = NamespaceId(request.tenant, request.namespace)
+        found = await self._desk.driver.tell(CheckClaims(name, claims))
+        return replication_pb2.AuditResponse(**found._asdict())
 
     async def Resend(
         self, request: replication_pb2.ResendRequest, context: Context
