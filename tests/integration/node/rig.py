@@ -88,6 +88,11 @@ def config(name: str = "kvorum-a-0", **settings: Any) -> NodeConfig:
     return NodeConfig(**{"name": name, "state_dir": state_dir, **small, **settings})
 
 
+def state_of(cluster: ClusterFile, name: str) -> str:
+    """Return a node's folder: started again in the same cluster, it finds what it kept there."""
+    return f"{_STATES.name}/{cluster.digest().hex()}-{name}"
+
+
 @asynccontextmanager
 async def running(
     cluster: ClusterFile,
@@ -97,11 +102,9 @@ async def running(
     **settings: Any,
 ) -> AsyncIterator[list[Node]]:
     """Serve nodes in this process until the end of the context."""
-    # A node that is started again in the same cluster finds what it kept on disk.
-    states = f"{_STATES.name}/{cluster.digest().hex()}"
     nodes = [
         Node(
-            config(name, **{"state_dir": f"{states}-{name}", **settings}),
+            config(name, **{"state_dir": state_of(cluster, name), **settings}),
             cluster,
             Clock(),
             incarnation,

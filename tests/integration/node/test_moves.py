@@ -30,6 +30,7 @@ from kvorum.consensus.machines import moves as machine_moves
 from kvorum.consensus.machines import passages as machine_passages
 from kvorum.core import limits
 from kvorum.node import Node
+from kvorum.node.data.tombstonelog import TombstoneLog
 from kvorum.node.engine.events import AskMissing, NamespaceId
 from kvorum.node.groups.group import Group
 from kvorum.node.moving import eventual
@@ -37,7 +38,16 @@ from kvorum.node.service import passages
 from kvorum.placement import ClusterFile, MoveStep, SlotMap
 from kvorum.placement import moves as placement_moves
 from tests.integration.node.load import Load, working
-from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running, with_namespace
+from tests.integration.node.rig import (
+    CALL_S,
+    OPAQUE,
+    Caller,
+    local_file,
+    part,
+    running,
+    state_of,
+    with_namespace,
+)
 
 PATIENCE_S = 300.0
 STRONG = NamespacePolicy(tier=Tier.STRONG)
@@ -246,3 +256,25 @@ async def test_values_of_the_strong_tier_move_while_they_are_counted_up(tmp_path
         assert rig.owned(1) == ()
         assert len(machine.named) == 0
     assert check(read_histories([history]).by_key).ok
+
+
+@pytest.mark.timeout(900)
+async def test_a_block_whose_delete_another_member_may_have_forgotten_does_not_move() -> None:
+    """Method: one member has forgotten deletes in all even slots, later than any store."""
+    file = founding()
+    even, odd = (tuple(range(first, limits.SLOTS, 2)) for first in (0, 1))
+    deletes = TombstoneLog(Path(state_of(file, "kvorum-b-0")))
+    deletes.forgotten = dict.fromkeys(even, 1 << 62)
+    deletes.open(0)
+    deletes.close()
+    async with cluster(file) as (rig, _):
+        nodes = {node._lifecycle.identity.member.name: node for node in rig.nodes}
+        parts = [part(b"old") for _ in range(100)]
+        async with Caller(nodes["kvorum-a-0"].address) as caller:
+            await caller.put(parts)
+        await rig.shards.rebalance(add=[1])
+        await rig.over()
+        sound = set(rig.owned(1)).intersection(odd)
+        for name in ("kvorum-a-1", "kvorum-b-1"):
+            came = await rig.held(nodes[name], rig.owned(1)) & {one.key for one in parts}
+            assert came == {one.key for one in parts if one.ref.slot in sound}

@@ -11,8 +11,9 @@ from contextlib import aclosing
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import UnavailableError
+from kvorum.node.auditor import Auditor
 from kvorum.node.comparer import Comparer
-from kvorum.node.engine.events import AskDeletes, Replicate
+from kvorum.node.engine.events import AskDeletes, NamespaceRecord, Replicate
 from kvorum.node.link import Link
 from kvorum.node.moving.bridges import Bridges
 from kvorum.node.moving.ground import Ground
@@ -149,20 +150,39 @@ class Bringing:
                 async for block in lacking:
                     yield member, block
 
-    async def _lacking(self, member: Member, cargo: Cargo) -> AsyncGenerator[Replicate, None]:
+    def _comparer(self, member: Member) -> Comparer:
         comparer = self._comparers.get(member.name)
         if comparer is None:
             channels, lifecycle = self._ground.channels, self._ground.lifecycle
             comparer = Comparer(member, channels, self._driver, lifecycle)
             self._comparers[member.name] = comparer
+        return comparer
+
+    async def _lacking(self, member: Member, cargo: Cargo) -> AsyncGenerator[Replicate, None]:
+        comparer = self._comparer(member)
         for record in self._driver.records():
             if record.deleted or record.policy.tier != _EVENTUAL:
                 continue
             replicas, takers = record.policy.replicas, self._bridges.takers
             slots = [one for one in cargo.slots if member in takers(cargo.shard, one, replicas)]
             async for found in comparer.missing(record.id, slots, for_good=cargo.for_good):
-                for block in found:
+                for block in await self._undisputed(record, found):
                     yield block
+
+    async def _undisputed(
+        self, record: NamespaceRecord, blocks: Sequence[Replicate]
+    ) -> list[Replicate]:
+        """Return the blocks of which no other home in this shard knows or suspects a delete.
+
+        This node may have missed one that they have forgotten, so that the other shard never hears.
+        """
+        own, suspect = self._ground.lifecycle.identity.member, set[bytes]()
+        homes, replicas = self._map.homes, record.policy.replicas
+        for member in self._map.shard_members(own.shard):
+            if member != own and self._bridges.is_up(member):
+                its = [one for one in blocks if member in homes(own.shard, one.slot, replicas)]
+                suspect |= await Auditor(self._comparer(member), self._driver).suspect(record, its)
+        return [one for one in blocks if one.key not in suspect]
 
     def _members(self, shard: int) -> tuple[Member, ...]:
         """Return the members of a shard that can be brought something now.

@@ -115,6 +115,7 @@ async def test_it_comes_to_an_end_though_nothing_stays_there(
     """Else no slot could move to a shard whose nodes are full, as caches are."""
     monkeypatch.setattr(bringing, "WORK_S", 0.0)
     node, full = Node(), Full()
+    node.away = {"b0", "c0"}  # who is away is not asked about deletes
     record = SimpleNamespace(deleted=False, policy=SimpleNamespace(tier=1, replicas=3), id=SPACE)
     node.bringing._driver = cast("Any", SimpleNamespace(records=lambda: (record,)))
     for name in node.links:
