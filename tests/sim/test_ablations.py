@@ -10,6 +10,8 @@ import pytest
 from tests.sim.ablations import CURES
 from tests.sim.engines import Choice, simulate
 from tests.sim.moods import MOODS
+from tests.sim.surgery import operated
+from tests.unit.consensus.embedded import test_handshake
 
 TRIED = 25
 
@@ -43,13 +45,19 @@ FAILING = {
     "no-checksum": 138,
     "any-incarnation": 128,
     "joining-votes": 8,
-    "readmitted-unheard": 128,
 }
 """By cure, a seed of three voters that fails without it."""
+STAGED = "readmitted-unheard"
+"""The cure that so few seeds need that its case is staged."""
 
 
 def test_the_table_names_every_cure() -> None:
-    assert sorted(FAILING) == sorted(CURES)
+    assert sorted([*FAILING, STAGED]) == sorted(CURES)
+
+
+def test_the_staged_case_fails_without_its_cure() -> None:
+    with operated(CURES[STAGED]), pytest.raises(AssertionError):
+        test_handshake.test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile()
 
 
 @pytest.mark.slow
