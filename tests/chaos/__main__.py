@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 import logging
 import statistics
 import sys
 import tempfile
 from pathlib import Path
+
+import uvloop
 
 from tests.chaos.run import Outcome, run
 
@@ -26,7 +27,7 @@ def main() -> int:
     options = parser.parse_args()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="kvorum-chaos-"))
     logging.basicConfig(filename=folder / "clients.log", format="%(asctime)s %(message)s")
-    outcome = asyncio.run(
+    outcome = uvloop.run(
         run(
             folder,
             duration_s=options.duration_s,
