@@ -22,21 +22,31 @@ STARTS_MS: Final = (
 """First age of each class; the last class is taken to end where the list ends."""
 WIDTHS_MS: Final = np.diff(np.array(STARTS_MS, np.float64))
 """Length of each class, float64 [BINS]."""
+_ENDS_MS: Final = np.array(STARTS_MS[1:], np.int64)
+
+
+def _by_units(starts_ms: tuple[int, ...]) -> NDArray[np.int64]:
+    """Return how many of `starts_ms` each age in whole units has reached, up to the last one."""
+    return np.searchsorted(starts_ms, np.arange(0, starts_ms[-1] + 1, 1 << UNIT_SHIFT), "right")
+
+
+_BIN_BY_UNITS: Final = _by_units(STARTS_MS[1:BINS])
 
 
 def age_bin(age_ms: int) -> int:
     """Return the class of an age."""
-    units = age_ms >> UNIT_SHIFT
-    octave = units.bit_length()
-    if octave < 2:
-        return octave
-    found = 2 * octave - 2 + ((units >> (octave - 2)) & 1)
-    return found if found < BINS else BINS - 1
+    return bisect_right(STARTS_MS[1:BINS], age_ms)
 
 
 def age_bins(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the classes of many ages, int64 [n]."""
-    return np.searchsorted(np.array(STARTS_MS[1:BINS], np.int64), ages_ms, side="right")
+    return _BIN_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
+
+
+def shares_ahead(ages_ms: NDArray[np.int64], bins: NDArray[np.int64]) -> NDArray[np.float64]:
+    """Return how much of its class each age has still before it, from 1 to 0, float64 [n]."""
+    shares: NDArray[np.float64] = np.maximum(_ENDS_MS[bins] - ages_ms, 0) / WIDTHS_MS[bins]
+    return shares
 
 
 OLD: Final = 12
@@ -56,17 +66,23 @@ FINE_AFTER: Final = (
     ),
 )
 """First age, in milliseconds, of each fine age but the first."""
-_FINE_AFTER_MS: Final = np.array(FINE_AFTER, np.int64)
-
-
-def fine_age(age_ms: int) -> int:
-    """Return the fine age of an age."""
-    return bisect_right(FINE_AFTER, age_ms)
+_FINE_BY_UNITS: Final = _by_units(FINE_AFTER)
 
 
 def fine_ages(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the fine ages of ages, int64 [n]."""
-    return np.searchsorted(_FINE_AFTER_MS, ages_ms, side="right")
+    return _FINE_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
+
+
+def _between() -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+    """Return the class of each fine age from `OLD` on, and how far it is on the way to the next."""
+    starts = np.log2(STARTS_MS[OLD:BINS])
+    ages = starts[0] + np.arange(_FINE) / (1 << _PER_OCTAVE_SHIFT)
+    at = np.minimum(np.searchsorted(starts, ages, side="right") - 1, len(starts) - 2)
+    return OLD + at, (ages - starts[at]) / np.diff(starts)[at]
+
+
+_CLASS, _WAY = _between()
 
 
 def refine(index: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -74,11 +90,6 @@ def refine(index: NDArray[np.float64]) -> NDArray[np.float64]:
 
     Between the beginnings of two classes it is a power of age, and after the last one too.
     """
-    starts = np.log2(np.array(STARTS_MS[OLD:BINS], np.float64))
-    first = np.log2(float(1 << (UNIT_SHIFT + OLD_OCTAVE - 1)))
-    ages = first + np.arange(_FINE) / (1 << _PER_OCTAVE_SHIFT)
-    at = np.clip(np.searchsorted(starts, ages, side="right") - 1, 0, len(starts) - 2)
-    log = np.log(index[:, OLD:])
-    slope = (log[:, at + 1] - log[:, at]) / (starts[at + 1] - starts[at])
-    fine = np.exp(log[:, at] + slope * (ages - starts[at]))
+    log = np.log(index)
+    fine = np.exp(log[:, _CLASS] + np.diff(log)[:, _CLASS] * _WAY)
     return np.concatenate([index[:, :OLD], fine], axis=1)

@@ -26,8 +26,8 @@ class Conversations:
     """Conversations by number, and the row at which each was used last: its tip."""
 
     def __init__(self) -> None:
-        self._of = array("i")
-        self._place = array("i")
+        self._of = array("I")
+        self._place = array("I")
         self._forks = bytearray()
         self._tips: dict[int, int] = {}
         # For each conversation that holds the root of a tree: where prompts part that begin alike.
@@ -41,9 +41,6 @@ class Conversations:
             above: the row that `rows[0]` continues, or `NOTHING`.
             rows: the new rows, each continued by the next.
         """
-        top = rows[-1] if len(rows) == 1 else max(rows)
-        if top >= len(self._of):
-            self._grow(top + 1)
         places = self._place
         if above == NOTHING:
             number, place = self._begin(), 0
@@ -54,6 +51,8 @@ class Conversations:
                 number = self._begin()
             place += 1
         for row in rows:
+            if row >= len(places):
+                self._grow(row + 1)
             self._of[row] = number
             self._forks[row] = 0
             places[row] = place

@@ -38,6 +38,8 @@ _THINKING_MS: Final = 300_000
 _OCTAVES: Final = np.array(
     [1.0, *(np.log2(STARTS_MS[age + 1] / STARTS_MS[age]) for age in range(1, BINS))]
 )
+# What was seen in a class of age counts half in those beside it, a quarter in the next, and so on.
+_NEAR: Final = 0.5 ** abs(np.arange(BINS)[:, None] - np.arange(BINS))
 _ROUNDS: Final = 3
 # Base rates take as long as so many classes of age of states do elsewhere.
 _BASES_CELLS: Final = 5_000
@@ -93,9 +95,9 @@ def estimate(
 ) -> Generator[int, None, Floats]:
     """Do the same in pieces; yield before each how large it is, in classes of age of states."""
     yield _BASES_CELLS
-    rate = _bases(exposed, used, kind)[kind]
-    effects = yield from _effects(exposed * rate, used.sum(axis=1), features)
-    model = -np.expm1(-rate * effects)
+    base = _bases(exposed, used, kind)
+    effects = yield from _effects(exposed * base[kind], used.sum(axis=1), features)
+    model = -np.expm1(np.log1p(-base)[kind] * effects)
     for feature in features:
         if feature.by_age:
             yield exposed.size
@@ -110,39 +112,30 @@ def _effects(
     expected: Floats, seen: Floats, features: Sequence[Feature]
 ) -> Generator[int, None, Floats]:
     """Fit a factor for each level of each feature; return their product by state and age."""
-    factors = [np.ones(int(feature.level.max()) + 1) for feature in features]
-    effects = [np.ones_like(expected) for _ in features]
+    effects = np.ones_like(expected)
     for _ in range(_ROUNDS):
         yield expected.size
-        for number, feature in enumerate(features):
-            level, factor = feature.level, factors[number]
-            due = (expected * _product(effects, expected)).sum(axis=1)
-            factor *= (np.bincount(level, seen, len(factor)) + _FACTOR_WEIGHT) / (
-                np.bincount(level, due, len(factor)) + _FACTOR_WEIGHT
-            )
-            effects[number] = feature.spread(factor)
-    return _product(effects, expected)
-
-
-def _product(effects: Sequence[Floats], like: Floats) -> Floats:
-    product = np.ones_like(like)
-    for effect in effects:
-        product *= effect
-    return product
+        for feature in features:
+            got = np.bincount(feature.level, seen)
+            due = np.bincount(feature.level, np.einsum("sa,sa->s", expected, effects))
+            effects *= feature.spread((got + _FACTOR_WEIGHT) / (due + _FACTOR_WEIGHT))
+    return effects
 
 
 def _by_age(exposed: Floats, used: Floats, model: Floats, level: Whole) -> Floats:
-    """Correct a model at each level and age by what was seen there."""
+    """Correct a model at each level and age by what was seen there, and at ages near it."""
     cells = level[:, None] * BINS + np.arange(BINS)
     count = (int(level.max()) + 1) * BINS
-    got = np.bincount(cells.ravel(), used.ravel(), count) + _LEVEL_WEIGHT
-    due = np.bincount(cells.ravel(), (exposed * model).ravel(), count) + _LEVEL_WEIGHT
-    corrected: Floats = np.minimum(model * (got / due)[cells], _HAZARD_MAX)
+    got, due = (
+        np.bincount(cells.ravel(), returns.ravel(), count).reshape(-1, BINS) @ _NEAR + _LEVEL_WEIGHT
+        for returns in (used, exposed * model)
+    )
+    corrected: Floats = np.minimum(model * (got / due)[level], _HAZARD_MAX)
     return corrected
 
 
 def _bases(exposed: Floats, used: Floats, kind: Whole) -> Floats:
-    """Return the cumulative hazard of each kind and class of age, float64 [kinds, BINS]."""
+    """Return the hazard of each kind and class of age, float64 [kinds, BINS]."""
     common = kind == 0
     base = np.empty((int(kind.max()) + 1, BINS))
     base[0] = _base(exposed[common].sum(axis=0), used[common].sum(axis=0))
@@ -156,7 +149,7 @@ def _bases(exposed: Floats, used: Floats, kind: Whole) -> Floats:
 
 
 def _base(exposed: Floats, used: Floats) -> Floats:
-    """Return the cumulative hazard of each class of age over all states.
+    """Return the hazard of each class of age over all states.
 
     Each class leans on the one before it, per octave of age. A hazard that is alike in all octaves
     is a rate that falls with age, so what is not known yet is ordered as LRU orders it.

@@ -32,9 +32,9 @@ class Lineage:
 
     def __init__(self) -> None:
         self.above = array("i")
-        self.space = array("i")
+        self.space = array("I")
         self.used_ms = array("q")
-        self.stamp = array("q")
+        self.stamp = array("Q")
         self.uses = array("H")
         self.known = array("H")
         self.heir = array("i")
@@ -43,9 +43,6 @@ class Lineage:
 
     def store(self, now_ms: int, space: int, above: int, rows: Sequence[int]) -> None:
         """Note new rows."""
-        top = max(rows)
-        if top >= len(self.above):
-            self._grow(top + 1)
         self.now_ms = now_ms
         uses = 1
         if above == NOTHING:
@@ -53,6 +50,8 @@ class Lineage:
         elif self.heir[above] == NOTHING:
             uses = self.uses[above]
         for row in rows:
+            if row >= len(self.above):
+                self._grow(row + 1)
             self.above[row] = above
             self.space[row] = space
             self.used_ms[row] = now_ms
@@ -80,7 +79,8 @@ class Lineage:
         if self.stamp[row] > self.stamp[above]:
             self.stamp[above] = self.stamp[row]
             self.used_ms[above] = self.used_ms[row]
-        self.uses[above] = min(USES_MAX, self.uses[above] + self.uses[row] - self.known[row])
+        if more := self.uses[row] - self.known[row]:
+            self.uses[above] = min(USES_MAX, self.uses[above] + more)
         if self.heir[above] == row:
             self.heir[above] = NOTHING
 

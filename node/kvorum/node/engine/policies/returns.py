@@ -4,7 +4,7 @@ A row is *at risk* from when it could be evicted until it is used, evicted or no
 dropped stays in the sample, so what eviction hides is seen all the same, when the block comes back.
 For each state and each class of age this counts rows at risk and rows used, with late entry and
 with rows whose end is not seen yet: what Kaplan and Meier's estimate needs (JASA 53/282, 1958).
-Old observations fade.
+Old observations fade. A request only notes times; they are sorted into classes many at once.
 """
 
 from __future__ import annotations
@@ -15,126 +15,129 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.node.engine.policies.ages import BINS, age_bin, age_bins
+from kvorum.node.engine.policies.ages import BINS, age_bins, shares_ahead
 
 Floats = NDArray[np.float64]
-_WIDTH: Final = BINS + 1
-_NO_STATE: Final = -1
+Whole = NDArray[np.int64]
+# In place of when a wait ended: it goes on, or the slot holds none.
+_WAITING: Final = -(1 << 62)
+_FREE: Final = _WAITING - 1
+_SLOTS_STEP: Final = 2_048
 
 
 class Returns:
     """Rows at risk and rows used, by state and class of age.
 
     The sample is chosen by the lowest bits of a row's key: the same rows always, and half of them
-    whenever the sample is full.
-
-    Attributes:
-        slots: where each sampled row stands, by its key; nobody else may change it.
+    whenever the sample is full. Each *wait* of a sampled row has a slot until it was counted.
     """
 
     def __init__(self, states: int, sample_max: int) -> None:
         self._states = states
         self._sample_max = sample_max
         self._mask = 0
-        self.slots: dict[int, int] = {}
+        self._slots: dict[int, int] = {}
         self._free: list[int] = []
-        self._state = array("i")
+        self._state = array("I")
         self._since_ms = array("q")
-        self._entry = array("i")
-        self._exposed = array("d", bytes(8 * states * _WIDTH))
-        self._used = array("d", bytes(8 * states * _WIDTH))
+        self._entered_ms = array("q")
+        self._ended_ms = array("q")
+        self._returned = bytearray()
+        # Of waits that are over, by state and class of age: rows at risk, and rows used.
+        self._counted = np.zeros((2, states, BINS))
 
     def __len__(self) -> int:
-        return len(self.slots)
+        return len(self._slots)
 
     def enter(self, key: int, state: int, since_ms: int, now_ms: int) -> None:
         """Note that a row, last used at `since_ms`, is at risk in a state from now on."""
+        if not self._free:
+            self._make_room(now_ms)
         if key & self._mask:
             return
-        slot = self.slots.get(key)
-        if slot is not None:
+        if key in self._slots:
+            slot = self._slots[key]
             if self._state[slot] == state and self._since_ms[slot] == since_ms:
                 return
-            self._leave(slot, now_ms)
-        else:
-            slot = self._take(key, now_ms)
-            if slot is None:
-                return
+            self._ended_ms[slot] = now_ms
+        slot = self._slots[key] = self._free.pop()
         self._state[slot] = state
         self._since_ms[slot] = since_ms
-        self._entry[slot] = age_bin(now_ms - since_ms)
+        self._entered_ms[slot] = now_ms
+        self._ended_ms[slot] = _WAITING
 
     def use(self, key: int, now_ms: int) -> None:
         """Note that a row was used, or came back."""
-        slot = self.slots.pop(key, None)
-        if slot is not None:
-            self._used[self._leave(slot, now_ms)] += 1.0
-            self._release(slot)
+        if key in self._slots:
+            slot = self._slots.pop(key)
+            self._ended_ms[slot] = now_ms
+            self._returned[slot] = True
 
     def counts(self, now_ms: int) -> tuple[Floats, Floats]:
         """Return rows at risk and rows used; both float64 [states, BINS].
 
-        A row that is at risk still counts half in the class where it is now.
+        A row that was watched for a part of a class, and not used in it, counts as that part.
         """
-        shape = (self._states, _WIDTH)
-        exposed = np.array(self._exposed).reshape(shape)
-        used = np.array(self._used).reshape(shape)
-        states = np.array(self._state, np.int64)
-        live = np.flatnonzero(states != _NO_STATE)
-        base = states[live] * _WIDTH
-        now = base + age_bins(now_ms - np.array(self._since_ms, np.int64)[live])
-        cells = exposed.size
-        exposed += np.bincount(base + np.array(self._entry, np.int64)[live], None, cells).reshape(
-            shape
-        )
-        here = 0.5 * np.bincount(now, None, cells + 1)
-        exposed -= (here[:-1] + np.roll(here, 1)[:-1]).reshape(shape)
-        return exposed.cumsum(axis=1)[:, :BINS], used[:, :BINS]
+        self._count_ended()
+        waiting = np.flatnonzero(np.asarray(self._ended_ms) == _WAITING)
+        exposed, used = self._counted
+        # Sums and differences of parts may come out a little below nothing.
+        return np.maximum(exposed + self._at_risk(waiting, now_ms), 0.0), used.copy()
 
     def fade(self, factor: float) -> None:
-        """Make all that was seen to its end so far count less."""
-        for column in (self._exposed, self._used):
-            seen = np.frombuffer(column)
-            np.multiply(seen, factor, out=seen)
+        """Make all that was counted to its end so far count less."""
+        self._counted *= factor
 
     def reach(self, states: int) -> None:
         """Make room for so many states."""
-        more = states - self._states
-        if more > 0:
-            self._exposed.frombytes(bytes(8 * more * _WIDTH))
-            self._used.frombytes(bytes(8 * more * _WIDTH))
-            self._states = states
+        self._states = max(self._states, states)
 
-    def _take(self, key: int, now_ms: int) -> int | None:
-        if not self._free and len(self._state) == self._sample_max:
-            self._thin(now_ms)
-            if key & self._mask:
-                return None
-        if self._free:
-            slot = self._free.pop()
-        else:
-            slot = len(self._state)
-            self._state.append(_NO_STATE)
-            self._since_ms.append(0)
-            self._entry.append(0)
-        self.slots[key] = slot
-        return slot
+    def _at_risk(self, slots: Whole, until_ms: Whole | int) -> Floats:
+        """Count waits in the classes of age that they went through, float64 [states, BINS]."""
+        states, since_ms = np.asarray(self._state)[slots], np.asarray(self._since_ms)[slots]
+        entered_ms = np.asarray(self._entered_ms)[slots]
+        return self._ahead(states, entered_ms - since_ms) - self._ahead(states, until_ms - since_ms)
 
-    def _release(self, slot: int) -> None:
-        self._state[slot] = _NO_STATE
-        self._free.append(slot)
+    def _ahead(self, states: Whole, ages_ms: Whole) -> Floats:
+        """Sum up how much of each class of age lies ahead of rows, float64 [states, BINS]."""
+        ages = age_bins(ages_ms)
+        here = self._tally(states, ages)
+        return here.cumsum(axis=1) - here + self._tally(states, ages, shares_ahead(ages_ms, ages))
 
-    def _leave(self, slot: int, now_ms: int) -> int:
-        base = self._state[slot] * _WIDTH
-        end = age_bin(now_ms - self._since_ms[slot])
-        self._exposed[base + self._entry[slot]] += 1.0
-        self._exposed[base + end + 1] -= 1.0
-        return base + end
+    def _tally(self, states: Whole, ages: Whole, weights: Floats | None = None) -> Floats:
+        sums = np.bincount(states * BINS + ages, weights, self._states * BINS)
+        return np.asarray(sums, np.float64).reshape(-1, BINS)
 
-    def _thin(self, now_ms: int) -> None:
-        while not self._free:
+    def _count_ended(self) -> None:
+        """Count the waits that are over, and free their slots."""
+        if more := self._states - self._counted.shape[1]:
+            self._counted = np.concatenate([self._counted, np.zeros((2, more, BINS))], axis=1)
+        ended_ms, is_returned = np.asarray(self._ended_ms), np.asarray(self._returned)
+        ended, returned = np.flatnonzero(ended_ms > _WAITING), np.flatnonzero(is_returned)
+        states = np.asarray(self._state)[returned]
+        ages_ms = ended_ms[returned] - np.asarray(self._since_ms)[returned]
+        ages = age_bins(ages_ms)
+        exposed, used = self._counted
+        exposed += self._at_risk(ended, ended_ms[ended])
+        exposed += self._tally(states, ages, shares_ahead(ages_ms, ages))
+        used += self._tally(states, ages)
+        ended_ms[ended], is_returned[returned] = _FREE, False
+        self._free += ended.tolist()
+
+    def _make_room(self, now_ms: int) -> None:
+        """Find free slots for a while, but for no more rows than the sample may hold."""
+        step = min(_SLOTS_STEP, self._sample_max // 2)
+        while len(self._slots) > self._sample_max - step:
             self._mask = self._mask * 2 + 1
-            for key in [key for key in self.slots if key & self._mask]:
-                slot = self.slots.pop(key)
-                self._leave(slot, now_ms)
-                self._release(slot)
+            for key in [key for key in self._slots if key & self._mask]:
+                self._ended_ms[self._slots.pop(key)] = now_ms
+        slots = len(self._state)
+        if slots - len(self._slots) >= step:
+            self._count_ended()
+            return
+        more = min(step, self._sample_max - slots)
+        for column in (self._state, self._since_ms, self._entered_ms):
+            column.frombytes(bytes(more * column.itemsize))
+        self._returned += bytes(more)
+        self._ended_ms += array("q", [_FREE]) * more
+        self._free += range(slots, slots + more)

@@ -23,17 +23,11 @@ from kvorum.node.engine.policies.hazards import (
     plans,
 )
 from kvorum.node.engine.policies.returns import Returns
+from kvorum.node.engine.policies.states import Levels
 
-USES: Final = 6
-"""Levels of how often a row was used."""
-PASSED: Final = 1
-"""The level of a row that its conversation has passed over; 0 is that of all others."""
-PAUSES: Final = 9
-"""Levels of the pause before the last use; 0 if it was the first."""
-DEPTHS: Final = 10
-"""Levels of how long a chain is, in octaves."""
-STATES_MAX: Final = USES * (PASSED + 1) * PAUSES * DEPTHS
-# The last pause says much of the turn that a conversation is in and little of the next.
+# How far apart one level of each feature sets two states: being passed over outweighs all else.
+_DISTANCE: Final = np.array(Levels(passed=100, uses=2, pace=1, depth=1))
+# Who is quick returns sooner within a turn; what pace says of longer waits must be seen there.
 _TURN_MS: Final = 60_000
 # Classes of age of states that one step works out at most, 0.2 to 0.4 ms of work. As how many of
 # them count: beginning a piece of work, and counting samples; how many samples count as one of
@@ -55,23 +49,22 @@ class Worths:
 
     def __init__(self, returns: Returns) -> None:
         self._returns = returns
-        self._numbers: dict[int, int] = {}
-        self._levels = [array("b") for _ in range(4)]
+        self._levels = array("q")
+        self._learned = np.empty((0, len(_DISTANCE)), np.int64)
         blank = np.zeros((1, BINS))
         first = hazards(blank, blank, np.zeros(1, np.int64), ())
         self._unknown = array("d", refine(gittins(first)).tobytes())
         self.values = array("d")
 
-    def state(self, uses: int, passed: int, pause: int, depth: int) -> int:
-        """Return the number of a state."""
-        name = ((uses * (PASSED + 1) + passed) * PAUSES + pause) * DEPTHS + depth
-        number = self._numbers.get(name)
-        if number is None:
-            number = self._numbers[name] = len(self._numbers)
-            for level, value in zip(self._levels, (uses, passed, pause, depth), strict=True):
-                level.append(value)
-            self.values.extend(self._unknown)
-            self._returns.reach(number + 1)
+    def add(self, levels: Levels) -> int:
+        """Return the number of a new state; until it is learned, the nearest one stands in."""
+        number, values = len(self.values) // AGES, self._unknown
+        if len(self._learned):
+            nearest = int((abs(self._learned - levels) @ _DISTANCE).argmin())
+            values = self.values[nearest * AGES : (nearest + 1) * AGES]
+        self.values.extend(values)
+        self._levels.extend(levels)
+        self._returns.reach(number + 1)
         return number
 
     def learn(self, now_ms: int) -> Iterator[bool]:
@@ -85,29 +78,25 @@ class Worths:
 
     def _work(self, now_ms: int) -> Iterator[int]:
         """Do it in pieces; yield before each how large it is, in classes of age of states."""
-        count = len(self._numbers)
-        if not count:
+        if not self._levels:
             return
         yield _COUNTING + (len(self._returns) >> _SAMPLES_SHIFT)
         exposed, used = self._returns.counts(now_ms)
-        uses, passed, pause, depth = (np.array(level, np.int64)[:count] for level in self._levels)
+        levels = np.array(self._levels).reshape(len(exposed), -1)
+        passed, uses, pace, depth = levels.T
         features = (
             Feature(uses),
-            Feature(pause, _TURN_MS, by_age=True),
+            Feature(pace, _TURN_MS, by_age=True),
             Feature(depth, by_age=True),
         )
         share = yield from estimate(exposed, used, passed, features)
-        # Of a state that was never at risk nothing is known: it is worth what the mean is.
-        mean = share[passed == 0].mean(axis=0, keepdims=True) if (passed == 0).any() else share[:1]
-        share[~exposed.any(axis=1) & (passed == 0)] = mean
-        share = np.concatenate([share, mean])
         index = yield from _indices(share)
-        values = np.empty((count + 1, AGES))
-        for start in range(0, count + 1, _ROWS):
+        values = np.empty((len(levels), AGES))
+        for start in range(0, len(levels), _ROWS):
             yield _ROWS * _REFINING
             values[start : start + _ROWS] = refine(index[start : start + _ROWS])
-        self._unknown = array("d", values[count].tobytes())
-        np.frombuffer(self.values)[: count * AGES] = values[:count].ravel()
+        np.frombuffer(self.values)[: values.size] = values.ravel()
+        self._learned = levels
 
 
 def _indices(share: NDArray[np.float64]) -> Generator[int, None, NDArray[np.float64]]:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+
 import numpy as np
 import pytest
 
 from kvorum.node.engine.policies.ages import (
     AGES,
     BINS,
+    FINE_AFTER,
     OLD,
     STARTS_MS,
     WIDTHS_MS,
     age_bin,
     age_bins,
-    fine_age,
     fine_ages,
 )
 from kvorum.node.engine.policies.hazards import Feature, gittins, hazards
@@ -77,14 +79,14 @@ def test_an_effect_fades_beyond_its_memory_unless_more_was_seen_there() -> None:
 
 
 def test_fine_ages_of_many_are_those_of_each() -> None:
-    ages = np.array([edge + by for edge in STARTS_MS for by in (0, 1, 40_000)], np.int64)
-    assert fine_ages(ages).tolist() == [fine_age(int(age)) for age in ages]
+    ages = np.array([edge + by for edge in FINE_AFTER for by in (-1, 0, 40_000)], np.int64)
+    assert fine_ages(ages).tolist() == [bisect_right(FINE_AFTER, age) for age in ages]
     young = ages[ages < STARTS_MS[OLD]]
     assert fine_ages(young).tolist() == age_bins(young).tolist()
-    assert fine_age(1 << 60) == AGES - 1
+    assert fine_ages(np.array([1 << 60])).tolist() == [AGES - 1]
 
 
-def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_half() -> None:
+def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_in_part() -> None:
     returns = Returns(2, 64)
     returns.enter(7, 1, since_ms=0, now_ms=0)
     returns.enter(8, 1, since_ms=0, now_ms=0)
@@ -92,9 +94,41 @@ def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_
     exposed, used = returns.counts(3_000)
     now = age_bin(3_000)
     assert exposed[1, :now].tolist() == [2.0] * now
-    assert exposed[1, now] == 1.5
+    assert exposed[1, now] == pytest.approx(1 + 3_000 / WIDTHS_MS[0])
     assert used.sum() == used[1, now] == 1.0
     assert not exposed[0].any()
+
+
+def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
+    returns = Returns(2, 64)
+    returns.enter(7, 0, since_ms=0, now_ms=1_024)
+    returns.enter(7, 1, since_ms=0, now_ms=6_144)
+    returns.use(7, 9_000)
+    exposed, used = returns.counts(100_000)
+    assert exposed[:, :4].tolist() == [[0.75, 0.5, 0, 0], [0, 0.5, 1, 0]]
+    assert used.sum() == used[1, 2] == 1
+
+
+def test_every_wait_counts_once_though_its_slot_serves_many() -> None:
+    returns = Returns(1, 64)
+    for key in range(1_000):
+        returns.enter(key, 0, 0, 0)
+        returns.use(key, 1)
+    exposed, used = returns.counts(1)
+    assert exposed.sum() == used.sum() == 1_000
+
+
+def test_a_high_hazard_comes_out_as_it_was_seen() -> None:
+    exposed = np.full((1, BINS), 500.0)
+    share = hazards(exposed, 0.6 * exposed, np.zeros(1, np.int64), ())
+    assert share[0, 3] == pytest.approx(0.6, rel=0.02)
+
+
+def test_what_a_level_did_at_one_age_says_something_of_the_next() -> None:
+    exposed, used = np.zeros((2, 2, BINS))
+    exposed[:, 8], used[:, 8] = 500, (200, 20)
+    share = hazards(exposed, used, np.zeros(2, np.int64), (Feature(np.arange(2), 1, by_age=True),))
+    assert share[0, 9] > 2 * share[1, 9]
 
 
 def test_a_full_sample_is_halved_and_stays_bounded() -> None:

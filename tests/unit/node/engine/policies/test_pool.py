@@ -3,22 +3,36 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 
 import pytest
 
 from kvorum.node.engine.policies import pool
 from kvorum.node.engine.policies.ages import AGES
+from kvorum.node.engine.policies.base import NOTHING
+from kvorum.node.engine.policies.lineage import Lineage
 from kvorum.node.engine.policies.pool import Pool
 
-ROWS = 60  # more than are looked at one by one
+ROWS = 200  # more than are looked at one by one
 
 
-def filled(space: int = 1) -> Pool:
-    """Return a pool of rows of one namespace, all used at 0."""
-    made = Pool(array("q", [0] * ROWS), array("d", [1.0] * AGES))
-    for row in range(ROWS):
-        made.put(row, space, 0)
+def filled(worths: Sequence[float] = (1.0,) * AGES, used_ms: Sequence[int] = (0,) * ROWS) -> Pool:
+    """Return a pool of rows of namespace 1, which have the states of `worths` in turn."""
+    lineage = Lineage()
+    made = Pool(lineage, array("d", worths))
+    made.grow(ROWS)
+    for row, then_ms in enumerate(used_ms):
+        lineage.store(then_ms, 1, NOTHING, [row])
+        made.put(row, row % (len(worths) // AGES), 0)
     return made
+
+
+def drain(rows: Pool, space: int | None = None) -> list[int]:
+    went = []
+    while (victim := rows.least(space, 0)) is not None:
+        went.append(victim)
+        rows.take(victim)
+    return went
 
 
 def test_the_row_used_first_goes_of_those_worth_the_same() -> None:
@@ -32,8 +46,9 @@ def test_a_number_that_another_namespace_has_by_now_is_not_this_ones_victim() ->
     rows = filled()
     first = rows.least(1, 0)
     assert first is not None
-    rows.take(first, 1)
-    rows.put(first, 2, 0)  # dropped, and stored by the other one in the same millisecond
+    rows.take(first)
+    rows._space[first] = 2  # dropped, and stored by the other one in the same millisecond
+    rows.put(first, 0, 0)
     chosen = rows.least(1, 0)
     assert chosen is not None
     assert chosen != first
@@ -47,25 +62,13 @@ def test_nothing_is_kept_for_a_namespace_without_candidates() -> None:
     assert not rows._queues
 
 
-def test_a_row_that_comes_and_goes_without_an_eviction_takes_no_memory() -> None:
-    rows = filled()
-    assert rows.least(None, 0) == 0
-    before = len(rows._all.places)
-    for _ in range(1_000):
-        rows.take(0, 1)
-        rows.put(0, 1, 0)
-        rows.follow(0, 1, 0)
-    assert len(rows._all.places) == before
-
-
 def test_the_queue_is_bounded_even_if_every_row_is_worth_less_than_the_one_before() -> None:
     rows = filled()
     assert rows.least(None, 0) is not None
     for step in range(2 * pool._LOOK_MAX):
-        rows.take(0, 1)
+        rows.take(0)
         rows._used_ms[0] = -step
-        rows.put(0, 1, 0)
-        rows.follow(0, 1, 0)
+        rows.put(0, 0, 0)
     assert len(rows._all.places) <= pool._LOOK_MAX
 
 
@@ -74,18 +77,27 @@ def test_the_same_rows_go_whether_few_or_many_are_equal(monkeypatch: pytest.Monk
     went = []
     for shift in (0, 20):
         monkeypatch.setattr(pool, "_EQUALS_SHIFT", shift)
-        rows = Pool(
-            array("q", [-30_000 * (row % 7) for row in range(ROWS)]),
-            array("d", [float(cell % 11) for cell in range(2 * AGES)]),
-        )
-        for row in range(ROWS):
-            rows.put(row, 1, row % 2)
-        order = []
-        while len(rows) > ROWS // 2:
-            victim = rows.least(None, 0)
-            assert victim is not None
-            order.append(victim)
-            rows.take(victim, 1)
-        went.append(order)
+        worths = [float(cell % 11) for cell in range(2 * AGES)]
+        went.append(drain(filled(worths, [-30_000 * (row % 7) for row in range(ROWS)])))
     assert went[0] == went[1]
-    assert len(went[0]) == ROWS // 2
+    assert len(went[0]) == ROWS
+
+
+@pytest.mark.parametrize("space", [None, 1])
+def test_rows_that_come_while_others_queue_go_in_their_turn(space: int | None) -> None:
+    rows = filled(used_ms=range(-ROWS, 0))
+    late = (0, 5, ROWS - 1)
+    for row in late:
+        rows.take(row)
+    assert rows.least(space, 0) == 1
+    for row in late:
+        rows.put(row, 0, 0)
+    assert drain(rows, space) == list(range(ROWS))
+
+
+def test_a_queue_is_out_of_date_when_requests_and_time_have_passed() -> None:
+    """Method: row 1 is worth more than row 0 in its first seconds only."""
+    rows = filled([2.0] * AGES + [3.0] + [1.0] * (AGES - 1), [0, 0])
+    assert rows.least(None, 0) == 0
+    rows._lineage.now += 1
+    assert rows.least(None, 10_000) == 1

@@ -116,6 +116,18 @@ def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(n
     assert len(tree.policy) == 0
 
 
+def test_the_default_goes_on_to_what_the_rows_used_last_continued() -> None:
+    """Method: a deep candidate of another namespace lets row 2 count among those used last."""
+    tree = Tree(POLICIES[DEFAULT_EVICTION]())
+    tree.policy.store(0, 1, NOTHING, [0], [10])
+    tree.policy.insert(0, 1_000)
+    tree.store(NOTHING, 0, [1, 2], [11, 12])
+    tree.store(NOTHING, 1, [3], [13])
+    for victim in tree.policy.victims(0, 0):
+        tree.evict(victim)
+    assert tree.candidates == {3}
+
+
 def test_the_default_keeps_no_block_that_is_not_full() -> None:
     policy = POLICIES[DEFAULT_EVICTION]()
     assert policy.admits(3, is_partial=False)

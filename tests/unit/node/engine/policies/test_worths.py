@@ -11,9 +11,11 @@ from kvorum.node.engine.policies import worths
 from kvorum.node.engine.policies.ages import AGES, BINS
 from kvorum.node.engine.policies.hazards import Floats, gittins_of
 from kvorum.node.engine.policies.returns import Returns
+from kvorum.node.engine.policies.states import Levels
 from kvorum.node.engine.policies.worths import Worths
 
 CELLS_MAX = 8_000
+STATES = [Levels(*levels) for levels in product(range(2), range(6), range(9), range(10))]
 
 
 def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,8 +29,8 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(worths, "gittins_of", counted)
     returns = Returns(0, 64)
     made = Worths(returns)
-    for uses, passed, pause, depth in product(range(6), range(2), range(9), range(10)):
-        made.state(uses, passed, pause, depth)
+    for levels in STATES:
+        made.add(levels)
     for key in range(40):
         returns.enter(key, key * 25, 0, 0)
         returns.use(key, 1_000 * key)
@@ -37,7 +39,16 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
         assert made.values.tolist() == before.tolist()  # all at once, in the end
         cells.append(0)
     assert max(cells) <= CELLS_MAX
-    assert sum(cells) == worths.STATES_MAX * BINS * (BINS + 1) // 2 + BINS * (BINS + 1) // 2
-    assert len(made.values) == worths.STATES_MAX * AGES
+    assert sum(cells) == len(STATES) * BINS * (BINS + 1) // 2
+    assert len(made.values) == len(STATES) * AGES
     assert (np.array(made.values) != before).mean() > 0.9
-    assert made.state(0, 0, 0, 0) == 0
+
+
+def test_a_new_state_is_worth_what_the_nearest_of_its_kind_is() -> None:
+    """Goal: what was passed over does not pass for common until the next learning."""
+    made = Worths(Returns(0, 64))
+    common, passed = made.add(Levels(0, 5, 8, 9)), made.add(Levels(1, 0, 0, 0))
+    list(made.learn(0))
+    new = made.add(Levels(1, 5, 8, 9))
+    values = np.array(made.values).reshape(-1, AGES).tolist()
+    assert values[new] == values[passed] != values[common]
