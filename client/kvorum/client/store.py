@@ -8,7 +8,6 @@ again and again while no other takes the blocks: it may only be busy.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +27,9 @@ from kvorum.core.errors import (
     DeadlineError,
     InternalError,
     KvorumError,
+    MapMismatchError,
     NamespaceNotFoundError,
+    NotOwnerError,
     OutcomeUnknownError,
     UnavailableError,
 )
@@ -161,33 +162,39 @@ class Store:
     async def _store_group(self, group: _Group, job: _Job, places: asyncio.Semaphore) -> None:
         """Offer the blocks of a group to one replica after the other, as often as is allowed."""
         tried: set[str] = set()
-        attempts_max = self._settings.attempts_max
-        async with places:
-            for attempt in itertools.count():
-                if not group.open():
+        while group.open() and (untried := await self._untried(group, tried, job)):
+            async with places:  # for one offer: who waits for a silent node holds up nobody
+                member, asked_at = untried[0], time.monotonic()
+                if asked_at >= job.end:
                     return
-                if group.refusals < attempts_max and not self._may_retry(group):
-                    group.refusals = attempts_max
-                order = self._candidates(group)
-                untried = [member for member in order if member.name not in tried]
-                if not untried and tried and (order or group.refusals < attempts_max):
-                    await self._pause(group, max(group.refusals, 1), job)
-                    tried.clear()
-                    untried = self._candidates(group)
-                if not untried or time.monotonic() >= job.end:
-                    return
-                if attempt:
+                if group.refusals or group.silent:
                     self._stats.failovers += 1
                 else:
                     self._retries.earn()
-                member, asked_at = untried[0], time.monotonic()
                 tried.add(member.name)
                 await self._offer(member, group, _shared(job, len(untried)))
-                if not job.call.view.strong and self._is_silent(member, group, asked_at):
-                    group.silent[member.name] = member
-                else:
-                    group.silent.pop(member.name, None)
-                    group.refusals += 1
+            if not job.call.view.strong and self._is_silent(member, group, asked_at):
+                group.silent[member.name] = member
+                continue
+            group.silent.pop(member.name, None)
+            group.refusals += 1
+            if group.silent and isinstance(group.error(), NotOwnerError | MapMismatchError):
+                return  # a newer map helps, and no wait does
+
+    async def _untried(self, group: _Group, tried: set[str], job: _Job) -> list[Member]:
+        """Return whom to ask next; once all were asked, they have another turn after a pause."""
+        attempts_max = self._settings.attempts_max
+        if group.refusals < attempts_max and not self._may_retry(group):
+            group.refusals = attempts_max
+        order = self._candidates(group)
+        untried = [member for member in order if member.name not in tried]
+        if untried or not tried or not (order or group.refusals < attempts_max):
+            return untried
+        await self._pause(group, max(group.refusals, 1), job)
+        tried.clear()
+        if group.silent:  # the store goes on anyhow, and who was busy may not be any more
+            group.refusals = min(group.refusals, attempts_max - 1)
+        return self._candidates(group)
 
     def _candidates(self, group: _Group) -> list[Member]:
         """Return whom to ask. Who fell silent comes last, even if it seems to be down by now."""

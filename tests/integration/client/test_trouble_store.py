@@ -331,3 +331,22 @@ async def test_the_only_live_replica_is_waited_for_while_it_hangs(
         elif ending == "closed":
             await client.close()
     assert storing.result().stored == (ending == "wakes")
+
+
+@pytest.mark.parametrize("error", [OverloadedError("busy"), NotOwnerError("moved")], ids=name_of)
+async def test_a_silent_replica_does_not_hide_one_that_answers(
+    cluster: LyingCluster, connect: Connect, error: KvorumError
+) -> None:
+    """Goal: who was busy is asked again while the store waits; a moved slot ends the wait."""
+    client, case = await connect(cluster, settings=replace(QUICK, stall_s=0.1)), Case(1)
+    cluster.node("a").faults.hung.add("Put")
+    others = [cluster.node(zone) for zone in "bc"]
+    for node in others:
+        node.faults.errors["Put"] = error
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        storing = tasks.create_task(client.store(case.tokens, case.data, deadline_s=60.0))
+        if isinstance(error, OverloadedError):
+            while sum(node.calls["Put"] for node in others) <= QUICK.attempts_max:
+                await asyncio.sleep(0.01)
+            cluster.every(lambda faults: faults.errors.clear())
+    assert storing.result().stored == isinstance(error, OverloadedError)

@@ -37,7 +37,7 @@ class Findings(NamedTuple):
 
     Attributes:
         deleted: those that were deleted since, with the hybrid time of that.
-        doubtful: those that it doesn't hold, and of which it may have forgotten a delete.
+        doubtful: those whose group it doesn't hold, and of which it may have forgotten a delete.
         better: those that it would take in place of the group that it holds.
     """
 
