@@ -163,6 +163,8 @@ class Fetch:
         for block in blocks:
             if (block.nodes, block.slot) not in orders:
                 known = [members[name] for name in block.nodes if name in members]
+                if view.strong:  # a former owner is sure to refuse
+                    known = [one for one in known if one.shard == view.map.shard_of(block.slot)]
                 holders = view.map.nearest(known, view.zone)
                 names = [member.name for member in (*holders, *view.replicas_of(block.slot))]
                 order = sorted(

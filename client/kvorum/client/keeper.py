@@ -48,8 +48,10 @@ _LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _REFRESH_S: Final = 30.0
-_PLACES_MAX: Final = 4
+_PLACES_MAX: Final = 8
 """Times that a call is made anew: a shard may learn a little later than others what is its own."""
+_PLACE_S: Final = 0.01
+"""Seconds that a call waits for a newer map before it is made anew; they double each time."""
 MISPLACED: Final = (MapMismatchError, NotOwnerError, NamespaceNotFoundError)
 """Errors that say that what is known is out of date: a call may succeed after a refresh."""
 _OUT_OF_DATE: Final = (*MISPLACED, IncarnationError)
@@ -186,20 +188,40 @@ class Keeper:
         Raises:
             KvorumError: what the call raises.
         """
-        for _ in range(_PLACES_MAX):
+        for turn in range(_PLACES_MAX):
             try:
                 return await attempt(view)
             except NotOwnerError:
                 if time.monotonic() >= end:
                     raise
-                view = await self.refreshed(end - time.monotonic())
+                view = await self._newer(view, end, turn)
         return await attempt(view)
 
-    async def moved(self, view: View, end: float) -> View:
-        """Return a newer view than one by which a slot was not found, or the same if none comes."""
-        with contextlib.suppress(KvorumError):
-            return await self.refreshed(max(end - time.monotonic(), 0.0))
-        return view
+    async def moved(self, view: View, end: float, turn: int) -> View | None:
+        """Return the view for another try at blocks that were elsewhere; None to give up.
+
+        Args:
+            view: what the last try went by.
+            end: when the call has to end, in seconds of the monotonic clock.
+            turn: how often it was made anew so far.
+        """
+        if turn < (_PLACES_MAX if view.strong else 1) and time.monotonic() < end:
+            with contextlib.suppress(KvorumError):
+                return await self._newer(view, end, turn)
+        return None
+
+    async def _newer(self, view: View, end: float, turn: int) -> View:
+        """Return a newer view than one by which a slot was not found, or the same if none comes.
+
+        Refreshes may be seconds apart, and only a call's last `turn` waits that long: mostly a node
+        tells of the map by itself, or it is the new owner who is a moment behind.
+        """
+        if self.view is not None and self.view.map.epoch > view.map.epoch:
+            return self.view
+        wait_s = max(end - time.monotonic(), 0.0)
+        if view.strong and turn < _PLACES_MAX - 1:
+            wait_s = min(wait_s, _PLACE_S * 2**turn)
+        return await self.refreshed(wait_s)
 
     async def ask_map(self) -> cluster_pb2.GetTopologyResponse:
         """Ask for the cluster map.

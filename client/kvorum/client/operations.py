@@ -1,12 +1,10 @@
 """Operations: what the calls of a client do once their arguments were checked.
 
-Here the parts meet: the keeper's view, lookups, fetches, stores, and a second try after a refresh
-where the cluster said that the view was out of date.
+Here the parts meet: the keeper's view, lookups, fetches, stores, and further tries by a newer view.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -96,7 +94,7 @@ class Operations:
         self.lines = Lines(self.caller, self.plane)
         self._keeper = Keeper(target, self.lines, settings, self.stats)
         self.filters = self._keeper.filters
-        self.placed = self._keeper.placed
+        self.placed, self._moved = self._keeper.placed, self._keeper.moved
         self.lookup_budgets, self.fetch_budgets = open_budgets(settings)
         self.lookups = Lookup(self.lines, self.lookup_budgets, settings.hedge_max_s, self.stats)
         self._store = Store(self.lines, self.fetch_budgets.retries, settings, self.stats)
@@ -164,8 +162,9 @@ class Operations:
         end = time.monotonic() + budget_s - waited_s if call.end is None else call.end
         question = Question.of(view, chain, call.lease_s, call.consistency)
         hit = await self.lookups.run(question, chain, end, call.known, tried)
-        while is_elsewhere(view, hit.reason) and time.monotonic() < end:
-            view = await self._keeper.moved(view, end)
+        turn = 0
+        while is_elsewhere(view, hit.reason) and (new := await self._moved(view, end, turn)):
+            view, turn = new, turn + 1
             hit = await self.lookups.run(question._replace(view=view), chain, end)
         return hit
 
@@ -214,9 +213,11 @@ class Operations:
             view = await self._keeper.get(max(call.end - time.monotonic(), 0.0))
         except KvorumError as error:
             return earlier or FetchOutcome(0, reason_of(error), {})
-        outcome = await self._fetch_from(view, call, earlier)
-        if is_elsewhere(view, outcome.reason, outcome.errors):
-            view = await self._keeper.moved(view, call.end)
+        outcome, turn = await self._fetch_from(view, call, earlier), 0
+        while is_elsewhere(view, outcome.reason, outcome.errors):
+            if (new := await self._moved(view, call.end, turn)) is None:
+                break
+            view, turn = new, turn + 1
             outcome = await self._fetch_from(view, call, outcome)
         return outcome
 
@@ -256,11 +257,11 @@ class Operations:
             self._keep(call, [StoredBlock(at, StoreOutcome.REFUSED, error) for at in call.left()])
             return [call.done[at] for at in sorted(call.done)]
         self._keep(call, await self._put(view, call, call.left()))
-        stale = [at for at, block in call.done.items() if isinstance(block.error, MISPLACED)]
-        if not stale:
-            return [call.done[at] for at in sorted(call.done)]
-        with contextlib.suppress(KvorumError):
-            view = await self._keeper.refreshed(max(call.end - time.monotonic(), 0.0))
+        turn = 0
+        while stale := [at for at, one in call.done.items() if isinstance(one.error, MISPLACED)]:
+            if (new := await self._moved(view, call.end, turn)) is None:
+                break
+            view, turn = new, turn + 1
             self._keep(call, await self._put(view, call, sorted(stale)))
         return [call.done[at] for at in sorted(call.done)]
 

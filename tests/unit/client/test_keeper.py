@@ -12,6 +12,7 @@ import pytest
 from kvorum.client import AsyncClient, ClientSettings, MissReason
 from kvorum.client.finder import Finder
 from kvorum.client.keeper import is_elsewhere
+from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.errors import InternalError, NotOwnerError
@@ -157,3 +158,38 @@ async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.Monk
         assert tries < 20
         with pytest.raises(NotOwnerError):
             await keeper.placed(view, time.monotonic(), attempt)
+
+
+async def test_a_map_that_was_told_is_not_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: a write that waited for a switch does not wait for the next refresh as well."""
+    found = Found()
+    monkeypatch.setattr(Finder, "find", found)
+    async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
+        keeper = client.operations._keeper
+
+        async def attempt(view: View) -> int:
+            if view.map.epoch == 1:
+                await keeper._hear(answer(2))
+                raise NotOwnerError("another shard owns the slot")
+            return found.times
+
+        assert await keeper.placed(await keeper.connect(10.0), time.monotonic() + 30, attempt) == 1
+
+
+async def test_a_strong_store_outlasts_an_owner_that_hears_last(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    refusals = [NotOwnerError("another shard owns the slot")] * 3
+
+    async def find(*_: object) -> View:
+        return replace(view_at(1), strong=True)
+
+    async def put(*_: object) -> list[StoredBlock]:
+        if refusals:
+            return [StoredBlock(0, StoreOutcome.REFUSED, refusals.pop())]
+        return [StoredBlock(0, StoreOutcome.STORED, None)]
+
+    monkeypatch.setattr(Finder, "find", find)
+    async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE) as client:
+        monkeypatch.setattr(client.operations, "_put", put)
+        assert await client.store(draw_tokens(OPAQUE.block_tokens, 1), [b"block"])
