@@ -144,7 +144,7 @@ class NodeConfig:
     pipe_compression: str = "auto"
     repair_s: float = 10.0
     repair_max: int = 64 * _MIB
-    heal_after_s: float = 60.0
+    heal_after_s: float = 30.0
     spread_max: int = 32 * _MIB
     scrub_max: int = 16 * _MIB
     drain_s: float = 10.0

@@ -8,6 +8,7 @@ time, and offers their pipes what only it has. They do the same.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Collection
 from typing import Final, NoReturn
@@ -30,6 +31,8 @@ from kvorum.node.standing import Standing
 _LOG: Final = logging.getLogger(__name__)
 
 _EVENTUAL: Final = 1
+_LOOK_S: Final = 0.5
+"""Seconds between two looks at who is away, at most."""
 
 
 class Repairer:
@@ -59,6 +62,7 @@ class Repairer:
         self._driver = driver
         self._lifecycle = lifecycle
         self._absences = replicator.absences
+        self._gone = asyncio.Event()
         self._hot = replicator.hot
         self._peers = [
             (link, Comparer(link.peer, channels, driver, lifecycle))
@@ -87,15 +91,19 @@ class Repairer:
         """Look who is away, however long it takes to bring others what they lack."""
         known: frozenset[str] = frozenset()
         while True:
-            await asyncio.sleep(self._interval_s)
+            await asyncio.sleep(min(self._interval_s, _LOOK_S))
             away = self._absences.look()
             if away and away != known:
                 _LOG.info("others stand in: away=%s", ", ".join(sorted(away)))
+                self._gone.set()
             known = away
 
     async def _compare(self, ration: Ration) -> NoReturn:
         while True:
-            await asyncio.sleep(self._interval_s)
+            with contextlib.suppress(TimeoutError):  # blocks with one copy left wait for no round
+                async with asyncio.timeout(self._interval_s):
+                    await self._gone.wait()
+            self._gone.clear()
             if self._lifecycle.draining:
                 continue
             for link, comparer in self._peers:
@@ -131,13 +139,20 @@ class Repairer:
             count = 0
             async for found in comparer.missing(record.id, self._shared(link, record)):
                 for block in found:
-                    # What another shard has by now is about to leave: nobody here needs it.
-                    if block.clock >> COUNTER_BITS < young_ms and self._standing.serves(block.slot):
+                    if block.clock >> COUNTER_BITS < young_ms and self._is_ours(block.slot):
                         await ration.offer(link, block)
                         count += 1
             if count:
                 name = link.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
+
+    def _is_ours(self, slot: int) -> bool:
+        """Whether this shard owns a slot.
+
+        One that is still coming is brought to each member by its move, and would come twice. One
+        that another shard has by now is about to leave: nobody here needs it.
+        """
+        return self._standing.map.shard_of(slot) == self._lifecycle.identity.member.shard
 
     def _shared(self, link: Link, record: NamespaceRecord) -> Collection[int]:
         """Return the slots that the peer should hold and this node holds, or has copies of.
