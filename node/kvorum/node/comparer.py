@@ -64,8 +64,10 @@ def asks(ours: Contents, theirs: Contents, slots: Collection[int]) -> Iterator[A
     # because none that is alike may mean any number.
     alike = len(buckets) - len(unlike) + 0.5
     unknown = len(buckets) * math.log(len(buckets) / alike) if alike < len(buckets) else 1.0
-    likely = abs(ours.blocks - theirs.blocks) + unknown
-    blocks = max(ours.blocks, theirs.blocks)
+    # A move asks for a few slots of each bucket, and so for as few of the blocks.
+    share = len(slots) / sum(len(slots_of(bucket)) for bucket in buckets)
+    likely = (abs(ours.blocks - theirs.blocks) + unknown) * share
+    blocks = max(ours.blocks, theirs.blocks) * share
     turns = max(1, math.ceil(2 * blocks * len(unlike) / len(buckets) / COMPARED_MAX))
     together = math.ceil(len(unlike) / turns)
     for start in range(0, len(unlike), together):

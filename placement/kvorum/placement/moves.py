@@ -20,8 +20,12 @@ from typing import Final, NamedTuple
 from kvorum.placement.plan import Move
 from kvorum.placement.slots import SlotMap
 
-BATCH_SLOTS_MAX: Final = 256
-"""Slots that go together: writes to so many wait at once while the strong tier switches."""
+BATCH_SLOTS_MAX: Final = 1_024
+"""Slots that go together: writes to so many wait at once while the strong tier switches.
+
+However little is in it, a batch costs some twenty commits, comparisons between all members of two
+shards, and a new map for every node and client.
+"""
 ACTIVE_MAX: Final = 8
 """Batches that are between PREPARE and SWITCH at one time."""
 

@@ -352,7 +352,7 @@ class ExportSlotsRequest(_message.Message):
 
     @_builtins.property
     def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Which slots, 1 to 256."""
+        """Which slots, 1 to 1,024."""
 
     def __init__(
         self,
@@ -418,7 +418,7 @@ class FetchSlotsRequest(_message.Message):
 
     @_builtins.property
     def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Which slots, 1 to 256."""
+        """Which slots, 1 to 1,024."""
 
     def __init__(
         self,

@@ -66,3 +66,8 @@ def test_many_blocks_are_asked_for_in_turns() -> None:
     found = list(asks(ours, contents({}), SLOTS))
     assert len(found) == 40
     assert sorted(slot for ask in found for slot in ask.slots) == list(SLOTS)
+
+
+def test_the_slots_of_a_move_cost_their_share_of_a_large_node() -> None:
+    ours = contents({slot + 1: slot for slot in range(BUCKETS)}, 100_000)
+    assert len(list(asks(ours, contents({}), range(limits.SLOTS // 16)))) <= 4

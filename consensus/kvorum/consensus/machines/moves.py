@@ -6,6 +6,7 @@ when they are over, until the next plan, so that everybody can say how it went.
 
 from __future__ import annotations
 
+import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -256,16 +257,14 @@ def read_cancelled(body: bytes) -> list[int]:
 
 def _write_batch(writer: Writer, batch: Batch) -> Writer:
     writer.u32(batch.source).u32(batch.target).u16(len(batch.slots))
-    for slot in batch.slots:
-        writer.u16(slot)
-    return writer
+    return writer.raw(struct.pack(f"<{len(batch.slots)}H", *batch.slots))
 
 
 def _read_batch(reader: Reader) -> Batch:
     source, target, count = reader.u32(), reader.u32(), reader.u16()
     if source == target or not 1 <= count <= BATCH_SLOTS_MAX:
         raise MalformedError(f"{count} slots from {source} to {target}")
-    slots = tuple(reader.u16() for _ in range(count))
+    slots = struct.unpack(f"<{count}H", reader.raw(2 * count))
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
         raise MalformedError("the slots of a batch are out of order, or there are none such")
     return Batch(source, target, slots)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
@@ -145,7 +145,7 @@ class Passages:
 
     def is_overtaken(self, fence: Fence, slots: Iterable[int]) -> bool:
         """Whether something with a greater fence was seen for one of the slots."""
-        known = (self._passages.get(slot) for slot in slots)
+        known = set(map(self._passages.get, slots))
         return any(passage is not None and passage.fence > fence for passage in known)
 
     def are_at(self, slots: Iterable[int], *stages: Stage) -> bool:
@@ -158,10 +158,10 @@ class Passages:
 
     def advance(self, slots: Iterable[int], fence: Fence, stage: Stage | None = None) -> None:
         """Take note of a fence, and of the stage that slots come to, if they do."""
-        for slot in slots:
-            old = self._passages.get(slot) or Passage(Stage.CALM, fence)
-            self._passages[slot] = old._replace(
-                fence=fence, stage=old.stage if stage is None else stage
+        calm = Passage(Stage.CALM, fence)
+        for old, alike in groupby(slots, lambda slot: self._passages.get(slot, calm)):
+            self.begin(
+                alike, old._replace(fence=fence, stage=old.stage if stage is None else stage)
             )
 
     def encoded(self) -> list[bytes]:
@@ -190,9 +190,7 @@ class Passages:
 def write_fenced(writer: Writer, fence: Fence, slots: Sequence[int]) -> Writer:
     """Write what every command about slots on their way begins with."""
     writer.u64(fence.token).u64(fence.serial).u16(len(slots))
-    for slot in slots:
-        writer.u16(slot)
-    return writer
+    return writer.raw(struct.pack(f"<{len(slots)}H", *slots))
 
 
 def read_fenced(reader: Reader) -> tuple[Fence, tuple[int, ...]]:
@@ -204,7 +202,7 @@ def read_fenced(reader: Reader) -> tuple[Fence, tuple[int, ...]]:
     fence, count = Fence(reader.u64(), reader.u64()), reader.u16()
     if not 1 <= count <= BATCH_SLOTS_MAX:
         raise MalformedError(f"{count} slots")
-    slots = tuple(reader.u16() for _ in range(count))
+    slots = struct.unpack(f"<{count}H", reader.raw(2 * count))
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
         raise MalformedError("the slots are out of order, or there are none such")
     return fence, slots

@@ -62,11 +62,20 @@ class Territory:
             return Outcome.STALE_EPOCH
         if self.ownership.epoch and told.zones_target != self.ownership.zones_target:
             return Outcome.FORBIDDEN  # a group's members never change
-        slots = int.from_bytes(told.slots, "little")
-        for slot in self.passages.under_way():
-            slots = slots & ~(1 << slot) | self.ownership.owns(slot) << slot
+        slots = int.from_bytes(told.slots, "little") ^ (self._unlike(told) & self._under_way())
         self._adopt(told._replace(slots=slots.to_bytes(len(told.slots), "little")))
         return Outcome.OK
+
+    def is_switching_to(self, told: Ownership) -> bool:
+        """Whether a map has news for this shard, and turns are about to bring all of it."""
+        unlike = self._unlike(told)
+        return bool(unlike) and not unlike & ~self._under_way()
+
+    def _unlike(self, told: Ownership) -> int:
+        return int.from_bytes(told.slots, "little") ^ int.from_bytes(self.ownership.slots, "little")
+
+    def _under_way(self) -> int:
+        return int.from_bytes(slot_bits(set(self.passages.under_way())), "little")
 
     def turn(self, asked: TurnSlots) -> Outcome:
         """Bring the passages of some slots on, of all or of none.

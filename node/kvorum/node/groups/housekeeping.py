@@ -191,7 +191,9 @@ class Housekeeping:
         cluster_map = self._atlas.map
         if shard.machine.ownership.epoch < cluster_map.epoch:
             ownership = ownership_of(cluster_map, self._own.member.shard)
-            await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
+            # Writes wait for those turns, and this commit would be ahead of them.
+            if not shard.machine.territory.is_switching_to(ownership):
+                await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
         await self._set_namespaces(shard)
         await self._tell_leader(shard)
         await self._sweep(shard)

@@ -159,7 +159,9 @@ class Bringing:
             if record.deleted or record.policy.tier != _EVENTUAL:
                 continue
             replicas, takers = record.policy.replicas, self._bridges.takers
-            slots = [one for one in cargo.slots if member in takers(cargo.shard, one, replicas)]
+            zones = len(self._map.shard_members(cargo.shard))  # who takes a slot repeats with them
+            takes = [member in takers(cargo.shard, first, replicas) for first in range(zones)]
+            slots = [slot for slot in cargo.slots if takes[slot % zones]]
             async for found in comparer.missing(record.id, slots, for_good=cargo.for_good):
                 for block in found:
                     yield block
