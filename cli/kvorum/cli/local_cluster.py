@@ -27,7 +27,7 @@ from kvorum.cli.private_file import check_replaceable, write_private
 from kvorum.cli.scratch import Scratch, sweep
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
-from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member, Tenant
+from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member, SlotMap, Tenant
 
 __all__ = ["LocalCluster", "LocalSettings"]
 
@@ -180,7 +180,8 @@ class LocalCluster:
             Tenant(name, hashlib.sha256(token.encode()).hexdigest())
             for name, token in self.settings.tenants.items()
         )
-        file = replace(file, tenants=tenants)
+        slots = SlotMap.even(self.settings.shards - self.settings.spare_shards)
+        file = replace(file, tenants=tenants, map=replace(file.map, slots=slots))
         self._map = file.map
         path = self.settings.cluster_file or directory / "cluster.toml"
         check_replaceable(path)

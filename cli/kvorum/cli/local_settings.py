@@ -23,6 +23,7 @@ class LocalSettings:
     Attributes:
         zones: zones, named a, b, c and so on; 1 to 16.
         shards: members of each zone; zones times shards is at most 64.
+        spare_shards: how many of the shards, the last ones, own no slots until they are added.
         memory_bytes: bytes of each node's arena.
         port: port of the first node, the others follow; 0 draws free ones.
         directory: where the cluster file and the logs go; None for a temporary one that is
@@ -42,6 +43,7 @@ class LocalSettings:
 
     zones: int = 3
     shards: int = 1
+    spare_shards: int = 0
     memory_bytes: int = MEMORY_BYTES_DEFAULT
     port: int = 0
     directory: Path | None = None
@@ -55,6 +57,7 @@ class LocalSettings:
     def __post_init__(self) -> None:
         _check_range("zones", self.zones, 1, limits.ZONES_MAX)
         _check_range("shards", self.shards, 1, PROCESSES_MAX // self.zones)
+        _check_range("spare_shards", self.spare_shards, 0, self.shards - 1)
         if self.port:
             _check_range("port", self.port, 1024, 65_536 - self.zones * self.shards)
 

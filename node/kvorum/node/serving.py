@@ -191,6 +191,7 @@ def _add_services(offer: Offer, server: grpc.aio.Server, child: Child) -> tuple[
             **offer.strong.counters(),
             **offer.replicator.counters(),
             **offer.repairer.counters(),
+            **offer.moving.bridges.counters(),
         },
     )
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import TracebackType
 from typing import Final, Self
 
@@ -63,10 +63,19 @@ class Replicas:
         for channel in self._channels.values():
             await channel.close()
 
+    async def sums(self, names: Collection[str] | None = None) -> Sums:
+        """Return the sums of some nodes, or of all."""
+        members = [one for one in self._map.members if names is None or one.name in names]
+        answers = await asyncio.gather(*map(self._sums, members))
+        return {name: found for name, found in answers if found}
+
+    async def are_alike(self) -> bool:
+        """Return whether all places are alike."""
+        return await self.alike() == self.places
+
     async def alike(self) -> frozenset[Place]:
         """Return where all nodes that should hold the same blocks do so now."""
-        answers = await asyncio.gather(*(self._sums(one) for one in self._map.members))
-        sums = {name: found for name, found in answers if found}
+        sums = await self.sums()
         return frozenset(place for place in self.places if self._agree(place, sums))
 
     @property

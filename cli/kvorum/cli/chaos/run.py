@@ -169,7 +169,7 @@ class Run:
                 over.set()
             self._plan.tell("clients stop; everything is read once more, and checked")
             await asyncio.gather(*others)
-            equal_s = await self._wait(self._all_alike)
+            equal_s = await self._wait(self._replicas.are_alike)
             kept = await self._audit()
             await strong
         await self._strong.close()
@@ -250,9 +250,6 @@ class Run:
         return sum(
             1 if node.error else node.counters.get("strong_under_replicated", 0) for node in nodes
         )
-
-    async def _all_alike(self) -> bool:
-        return await self._replicas.alike() == self._replicas.places
 
     async def _wait(self, holds: Callable[[], Awaitable[bool]]) -> float | None:
         """Return the seconds until something holds; None if it never does."""

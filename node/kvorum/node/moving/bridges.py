@@ -46,6 +46,10 @@ class Bridges:
         for member in targets:
             self.link(member).offer(effect)
 
+    def counters(self) -> dict[str, int]:
+        """Return the payload that went to other shards, by name."""
+        return {"moved_bytes": sum(link.traffic.payload_bytes for link in self._links.values())}
+
     def takers(self, shard: int, slot: int, replicas: int) -> tuple[Member, ...]:
         """Return who takes a slot's blocks now: its members of a shard, or who stands in for them.
 

@@ -68,6 +68,7 @@ class Mover:
         self._lifecycle = lifecycle
         self._carriers = ((eventual, EVENTUAL), (strong, STRONG))
         self._failed: dict[int, str] = {}
+        self._frozen_ms: dict[int, int] = {}
 
     async def run(self) -> None:
         """Drive whatever there is to drive until cancelled; at once over if that is never us."""
@@ -118,6 +119,7 @@ class Mover:
                 await _rest(wake, driver.wake_ms())
         finally:
             forget()
+            self._frozen_ms.clear()
             for task in under_way:
                 task.cancel()
             await asyncio.gather(*under_way, return_exceptions=True)
@@ -125,6 +127,8 @@ class Mover:
     async def _do(self, control: Group[ControlMachine], lease: MoveLease, order: Order) -> bool:
         """Do what is ordered; return whether it is sure to be done."""
         ends_s = None if order.deadline_ms is None else order.deadline_ms / 1000
+        if order.todo is Action.FREEZE:
+            self._frozen_ms[order.number] = _now_ms()
         try:
             async with asyncio.timeout_at(ends_s):
                 if isinstance(order.todo, MoveStep):
@@ -140,6 +144,9 @@ class Mover:
         if is_done:
             self._failed.pop(order.number, None)
             _LOG.debug("done: batch=%d todo=%s", order.number, order.todo.name)
+            if order.todo in (Action.OPEN, Action.RESUME) and order.number in self._frozen_ms:
+                waited_ms = _now_ms() - self._frozen_ms.pop(order.number)
+                _LOG.info("writes waited: batch=%d ms=%d", order.number, waited_ms)
         return is_done
 
     async def _act(self, order: Order, action: Action) -> bool:
