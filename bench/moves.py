@@ -153,6 +153,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         await strong.fill(STRONG_BLOCKS)
         await until(replicas.are_alike, "replicas are alike")
         sums, sent = await replicas.sums(), await sent_bytes(kept)
+        least = least_bytes(kept, there, given)
         chase = Chase(strong, file.map)
         chase.aim(there)
         traffic = Traffic(
@@ -180,7 +181,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
     report.figures["moved_mib"] = round(sent / (1 << 20), 1)
     report.criteria.extend(
         (
-            Criterion("moved_over_least", 1.02, sent / least_bytes(kept, there, given)),
+            Criterion("moved_over_least", 1.02, sent / least),
             Criterion("digests_changed", 0, changed),
             Criterion("blocks_lost", 0, lost),
         )

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import Final, NamedTuple
 
 from kvorum.placement.plan import Move
@@ -154,12 +155,8 @@ def served(slots: SlotMap, shard: int, moving: Iterable[tuple[Batch, MoveStep]])
     What is on its way from or to the shard counts as its own: not everybody hears at once whom to
     ask, so both serve it until the source lets its copies go.
     """
-    owners = list(slots.owners)
-    for batch, step in moving:
-        if step in COPYING | SWITCHED and shard in (batch.source, batch.target):
-            for slot in batch.slots:
-                owners[slot] = shard
-    return SlotMap(tuple(owners))
+    ours = (one.slots for one, step in moving if step in COPYING | SWITCHED and shard in one[:2])
+    return slots.given(chain.from_iterable(ours), shard)
 
 
 def next_action(

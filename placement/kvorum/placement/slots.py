@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Self
 
@@ -35,6 +35,7 @@ class SlotMap:
     """
 
     owners: tuple[int, ...]
+    _runs: tuple[SlotRun, ...] = field(default=(), init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if len(self.owners) != limits.SLOTS:
@@ -68,6 +69,7 @@ class SlotMap:
             InvalidArgumentError: a run is empty, or the runs do not cover the slots exactly.
         """
         owners: list[int] = []
+        fewest: list[SlotRun] = []
         for index, run in enumerate(runs):
             room = limits.SLOTS - len(owners)
             if not is_integer(run.count) or not 1 <= run.count <= room:
@@ -78,15 +80,45 @@ class SlotMap:
                 )
             check_shard(run.shard, f"slots[{index}].shard")
             owners += [run.shard] * run.count
-        return cls(tuple(owners))
+            before = fewest.pop().count if fewest and fewest[-1].shard == run.shard else 0
+            fewest.append(SlotRun(before + run.count, run.shard))
+        if len(owners) < limits.SLOTS:
+            return cls(tuple(owners))  # which refuses them
+        return cls._checked(owners, fewest)
+
+    @classmethod
+    def _checked(cls, owners: Iterable[int], runs: Iterable[SlotRun] = ()) -> Self:
+        """Build a map without a look at each slot: all nodes do so while strong writes wait."""
+        made = object.__new__(cls)
+        object.__setattr__(made, "owners", tuple(owners))
+        object.__setattr__(made, "_runs", tuple(runs))
+        return made
+
+    def given(self, slots: Iterable[int], shard: int) -> Self:
+        """Return the map with some slots at `shard`.
+
+        Raises:
+            InvalidArgumentError: the shard number is out of range.
+        """
+        check_shard(shard, "shard")
+        owners = list(self.owners)
+        for slot in slots:
+            owners[slot] = shard
+        return self._checked(owners)
 
     def runs(self) -> tuple[SlotRun, ...]:
         """Return the map as runs, as few as there can be."""
-        return tuple(SlotRun(len(list(same)), shard) for shard, same in groupby(self.owners))
+        if not self._runs:
+            runs = (SlotRun(len(list(same)), shard) for shard, same in groupby(self.owners))
+            object.__setattr__(self, "_runs", tuple(runs))
+        return self._runs
 
     def counts(self) -> Mapping[int, int]:
         """Return how many slots each shard owns; a shard without slots is absent."""
-        return Counter(self.owners)
+        counts = Counter[int]()
+        for run in self.runs():
+            counts[run.shard] += run.count
+        return counts
 
     def owner(self, slot: int) -> int:
         """Return the shard that owns `slot`.

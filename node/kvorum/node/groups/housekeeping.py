@@ -25,7 +25,12 @@ from kvorum.consensus.machines.control_commands import (
 from kvorum.consensus.machines.namespaces import NamespacePolicy
 from kvorum.consensus.machines.nodes import NEXT, NodeState
 from kvorum.consensus.machines.shard import BLOCKS_TABLE, NAMED_TABLE
-from kvorum.consensus.machines.shard_commands import Ownership, set_namespace, slot_bits, sweep
+from kvorum.consensus.machines.shard_commands import (
+    SLOT_BITS_BYTES,
+    Ownership,
+    set_namespace,
+    sweep,
+)
 from kvorum.consensus.machines.tables import name_of
 from kvorum.core.errors import KvorumError
 from kvorum.node.atlas import Atlas
@@ -257,9 +262,14 @@ class Housekeeping:
 
 def ownership_of(cluster_map: ClusterMap, shard: int) -> Ownership:
     """Return what a shard's group is to own by a map."""
-    slots = {slot for slot, owner in enumerate(cluster_map.slots.owners) if owner == shard}
+    bits = first = 0
+    for run in cluster_map.slots.runs():
+        if run.shard == shard:
+            bits |= ((1 << run.count) - 1) << first
+        first += run.count
+    slots = bits.to_bytes(SLOT_BITS_BYTES, "little")
     zones = sum(member.shard == shard for member in cluster_map.members)
-    return Ownership(cluster_map.epoch, min(ZONES_MIN, zones), zones, slot_bits(slots))
+    return Ownership(cluster_map.epoch, min(ZONES_MIN, zones), zones, slots)
 
 
 def _key(spec: NamespaceSpec) -> bytes:

@@ -168,7 +168,7 @@ def test_a_shard_keeps_its_last_node_until_its_moves_are_over(mover: Mover) -> N
         (Batch(0, 1, (4, 3)),),
         (Batch(0, 1, (3, 3)),),
         (Batch(0, 1, (16_384,)),),
-        (Batch(0, 1, tuple(range(257))),),
+        (Batch(0, 1, tuple(range(1_025))),),
         (Batch(0, 1, (3,)), Batch(0, 1, (3,))),
     ],
 )

@@ -8,6 +8,7 @@ from kvorum.consensus.machines import Kind, Outcome, ShardMachine
 from kvorum.consensus.machines.command import Proposal
 from kvorum.consensus.machines.passages import Stage, Turn, TurnSlots
 from kvorum.consensus.machines.shard_commands import Ownership, encode_commit, slot_bits
+from kvorum.consensus.machines.territory import Territory
 from kvorum.placement.moves import Fence
 from tests.unit.consensus.machines.proposing import CLIENT, SOON_MS, block, restored
 from tests.unit.consensus.machines.sharding import Shard
@@ -129,3 +130,15 @@ def test_a_group_that_does_not_know_its_zones_admits_nothing() -> None:
 def test_ownership_is_kept_as_it_was_told() -> None:
     shard = site(owns=True)
     assert shard.machine.ownership == Ownership(2, 2, 3, slot_bits({SLOT, FAR, 7}))
+
+
+def test_a_map_waits_for_turns_and_for_nothing_else() -> None:
+    territory = Territory()
+    territory.own(Ownership(1, 2, 3, slot_bits({1, 2})))
+    switched = Ownership(2, 2, 3, slot_bits({1}))
+    assert not territory.is_switching_to(switched)
+    territory.turn(TurnSlots(Fence(1, 1), (2,), Turn.HOLD))
+    assert territory.is_switching_to(switched)
+    assert not territory.is_switching_to(switched._replace(slots=slot_bits({1, 3})))
+    territory.turn(TurnSlots(Fence(1, 2), (2,), Turn.LEAVE, epoch=2))
+    assert not territory.is_switching_to(switched)
