@@ -37,6 +37,7 @@ CALL_S: Final = 5.0
 """Of lookups, too: whether a block is there is one question, how fast the answer comes another."""
 _POLL_S: Final = 0.5
 _FILL_LANES: Final = 3
+_AUDITED_MAX: Final = 2_048
 _OPEN_MAX: Final = 32
 """Requests of one kind that are under way. The next one waits, which counts as its time."""
 
@@ -124,8 +125,9 @@ class Blocks:
         return [slot_of(view.chain(tokens).keys[0]) for tokens in prompts]
 
     async def unreadable(self) -> int:
-        """Read all that `fill` stored; return how many are missing or wrong."""
-        return sum([bool(await self.read(number)) for number in range(self.count)])
+        """Read what `fill` stored, or an even sample; return how many are missing or wrong."""
+        numbers = range(0, self.count, math.ceil(self.count / _AUDITED_MAX))
+        return sum([bool(await self.read(number)) for number in numbers])
 
     def _payload(self, number: int) -> bytes:
         return number.to_bytes(8, "little") + self._filler

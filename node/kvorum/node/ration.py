@@ -20,6 +20,8 @@ At most a quarter of what the pipe holds: what was there before must never push 
 PLACE_S: Final = 20.0
 """Seconds that a pipe may take until it has a place: its peer may be gone for long."""
 _POLL_S: Final = 0.01
+_LATE_S_MAX: Final = 0.05
+"""Seconds of a pause that took too long which are made up for: a busy loop wakes late each time."""
 
 
 class Ration:
@@ -53,7 +55,9 @@ class Ration:
             self._owed_s += effect.size_bytes / self._bytes_per_s
         if self._owed_s > _POLL_S:
             owed_s, self._owed_s = self._owed_s, 0.0
+            due_s = loop.time() + owed_s
             await asyncio.sleep(owed_s)
+            self._owed_s -= min(loop.time() - due_s, _LATE_S_MAX)
 
     def is_used_up(self, link: Link) -> bool:
         """Whether a pipe holds so much that nothing is added to it."""

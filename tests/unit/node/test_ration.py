@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import UnavailableError
+from kvorum.node import ration
 from kvorum.node.engine.events import NamespaceId, Replicate
 from kvorum.node.engine.pipe import Pipe
 from kvorum.node.link import Link
@@ -38,3 +39,21 @@ def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
     with pytest.raises(UnavailableError, match="gone"):
         virtual.run(offer_all())
     assert len(pipe) == 2
+
+
+async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Method: time is what was slept, and each sleep is 10 ms longer than asked for."""
+    slept: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds + 0.01)
+
+    loop = SimpleNamespace(time=lambda: sum(slept))
+    late = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
+    monkeypatch.setattr(ration, "asyncio", late)
+    config: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
+    link: Any = SimpleNamespace(pipe=Pipe(100, 1 << 20), offer=lambda _: None)
+    made = ration.Ration(config, 1_000)
+    for _ in range(250):
+        await made.offer(link, Replicate(NamespaceId("t", "n"), b"k", 0, 2, 0, 4, overwrite=False))
+    assert sum(slept) == pytest.approx(1.0, abs=0.03)
