@@ -15,13 +15,18 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import Final, NamedTuple
 
 from kvorum.placement.plan import Move
 from kvorum.placement.slots import SlotMap
 
-BATCH_SLOTS_MAX: Final = 256
-"""Slots that go together: writes to so many wait at once while the strong tier switches."""
+BATCH_SLOTS_MAX: Final = 1_024
+"""Slots that go together: writes to so many wait at once while the strong tier switches.
+
+However little is in it, a batch costs some twenty commits, comparisons between all members of two
+shards, and a new map for every node and client.
+"""
 ACTIVE_MAX: Final = 8
 """Batches that are between PREPARE and SWITCH at one time."""
 
@@ -150,12 +155,8 @@ def served(slots: SlotMap, shard: int, moving: Iterable[tuple[Batch, MoveStep]])
     What is on its way from or to the shard counts as its own: not everybody hears at once whom to
     ask, so both serve it until the source lets its copies go.
     """
-    owners = list(slots.owners)
-    for batch, step in moving:
-        if step in COPYING | SWITCHED and shard in (batch.source, batch.target):
-            for slot in batch.slots:
-                owners[slot] = shard
-    return SlotMap(tuple(owners))
+    ours = (one.slots for one, step in moving if step in COPYING | SWITCHED and shard in one[:2])
+    return slots.given(chain.from_iterable(ours), shard)
 
 
 def next_action(
