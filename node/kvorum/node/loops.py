@@ -18,3 +18,9 @@ def run(main: Coroutine[Any, Any, None]) -> None:
         asyncio.run(main)
     else:
         uvloop.run(main)
+
+
+def looked_at(done: asyncio.Future[Any]) -> None:
+    """Look at a failure that nobody may be left to hear of, or the loop logs it as a defect."""
+    if not done.cancelled():
+        done.exception()

@@ -21,6 +21,7 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
+from kvorum.node.loops import looked_at
 from kvorum.node.strong.check import Check
 from kvorum.node.strong.ground import Ground
 from kvorum.node.strong.incoming import Incoming
@@ -105,6 +106,7 @@ class _Remote:
         """Stage the payloads; return whether the call may be used again."""
         name = self.peer.member.name
         answering = asyncio.ensure_future(call.read())
+        answering.add_done_callback(looked_at)  # gRPC raises what ended the call, even if cancelled
         try:
             ends = await self._send(call, answering)
             answer: Any = await answering

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeAlias
 
+from kvorum.node.loops import looked_at
 from kvorum.node.strong.disk import PayloadDiskError
 from kvorum.node.strong.segments import Outcome, Segments, Whole
 
@@ -46,7 +47,7 @@ class Syncing:
         that the index does not know.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        done.add_done_callback(_looked_at)
+        done.add_done_callback(looked_at)
         self._waiting.append((whole, done))
         if len(self._lanes) < _LANES:
             self._lanes.add(asyncio.ensure_future(self._run()))
@@ -83,9 +84,3 @@ class Syncing:
             _LOG.exception("payloads could not be written")
             failed = PayloadDiskError(f"payloads could not be written: {error}", field="state_dir")
             return [Outcome(None, failed)] * len(records)
-
-
-def _looked_at(done: asyncio.Future[None]) -> None:
-    """Look at a failure that nobody may be left to hear of."""
-    if not done.cancelled():
-        done.exception()
