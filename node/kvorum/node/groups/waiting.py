@@ -7,6 +7,8 @@ import heapq
 import itertools
 from collections.abc import Awaitable, Callable
 
+from kvorum.node.loops import looked_at
+
 
 class Applied:
     """How far a replica has applied its log, and who waits for more.
@@ -60,7 +62,7 @@ class Rounds:
         """
         if self._next is None:
             self._next = asyncio.ensure_future(self._run(self._current))
-            self._next.add_done_callback(_retrieved)
+            self._next.add_done_callback(looked_at)
         return await asyncio.shield(self._next)
 
     async def _run(self, before: asyncio.Task[int] | None) -> int:
@@ -68,9 +70,3 @@ class Rounds:
             await asyncio.wait((before,))
         self._current, self._next = self._next, None
         return await self._ask()
-
-
-def _retrieved(task: asyncio.Task[int]) -> None:
-    """Look at a failure that nobody may be left to hear of."""
-    if not task.cancelled():
-        task.exception()
