@@ -249,7 +249,7 @@ class AsyncClient:
         call = self.preparation.view(hit, layers, lease_s, verify=verify)
         shown = None
         if operations.plane.enabled:
-            shown = await operations.plane.work(lambda: show(operations, call), lambda: None)
+            shown = await operations.plane.threads.work(lambda: show(operations, call))
         return shown or await self.finish_view(call)
 
     async def finish_view(self, call: ViewCall) -> KvView:

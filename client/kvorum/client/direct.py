@@ -121,13 +121,14 @@ class Direct:
         node = self._health.of(member.name)
         if call.end is None or not node.breaker.trusted:
             return None
-        budgets, wait_s = self._operations.lookup_budgets, call.end - asked
+        end = min(call.end, asked + self._operations.lookups.failover_s) if rivals else call.end
+        budgets, wait_s = self._operations.lookup_budgets, end - asked
         may_hedge = rivals and node.lookups.hedge_delay_s < wait_s and budgets.hedges.affords
         if may_hedge:
             wait_s = node.lookups.hedge_delay_s
         earn = nothing if call.known else budgets.earn
         try:
-            told = asking.lookup(self._plane, member, question, call.end, wait_s, earn)
+            told = asking.lookup(self._plane, member, question, end, wait_s, earn)
         except DeadlineError:
             call.note().late.append(member.name)
             if may_hedge:

@@ -119,7 +119,7 @@ class Lookup:
         self._health = lines.caller.health
         self._budgets = budgets
         self._hedges, self._retries = budgets
-        self._failover_s = failover_s
+        self.failover_s = failover_s
         self._stats = stats
 
     async def run(
@@ -257,10 +257,9 @@ class Lookup:
         if self._plane.pool(member) is None:
             return None
         try:
-            told = await self._plane.work(
+            told = await self._plane.threads.ask(
+                member.name,
                 lambda: asking.lookup(self._plane, member, question, end, end - time.monotonic()),
-                lambda: None,
-                brief=True,
             )
         except KvorumError as error:
             self._caller.failed(member.name, error)
@@ -313,7 +312,7 @@ class Lookup:
             return float("inf")
         last = max(hopes, key=lambda node: state.asked[node])
         if state.answers:
-            return state.asked[last] + self._failover_s
+            return state.asked[last] + self.failover_s
         return state.asked[last] + self._health.of(last).lookups.hedge_delay_s
 
     def _hedge(

@@ -200,7 +200,7 @@ class Operations:
             settle = functools.partial(
                 self.settling.settle, call, outcome, self.get_call(view, call)
             )
-            if await self.plane.work(settle, lambda: None) or not again:
+            if await self.plane.threads.work(settle) or not again:
                 break
             again -= 1
             outcome = await self._fetch_from(view, call, outcome)
@@ -275,8 +275,8 @@ class Operations:
         stored: list[StoredBlock] = []
         for some in self.coder.windows(indices):
             try:
-                source = await self.plane.work(
-                    functools.partial(self.encoded, view, call, some), lambda: None
+                source = await self.plane.threads.work(
+                    functools.partial(self.encoded, view, call, some)
                 )
             except KvorumError as error:
                 stored += [StoredBlock(at, StoreOutcome.REFUSED, error) for at in some]

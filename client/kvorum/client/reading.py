@@ -19,6 +19,7 @@ from kvorum.client.bulk.getting import Getting
 from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.reads import Request
+from kvorum.client.bulk.threads import Grip
 from kvorum.client.caller import (
     CALL_S_MIN,
     Caller,
@@ -175,7 +176,7 @@ class Reading:
         self._asked_at = float("inf")
         self._queued = False
         self._assembly: Assembly | None = None
-        self._channel: Channel | None = None
+        self._grip = Grip()
         self._getting: Getting | None = None
 
     @property
@@ -245,7 +246,10 @@ class Reading:
         outcomes: list[tuple[int, MissReason | bool]] = []
         self._queued = True
         try:
-            await self._lines.plane.work(lambda: self._transfer(end, outcomes), self._give_up)
+            await self._lines.plane.threads.work(lambda: self._transfer(end, outcomes), self._grip)
+        except asyncio.CancelledError:
+            self.dropped = True
+            raise
         finally:
             self._queued = False
             self._progress_at = self._started_at = time.monotonic()
@@ -258,15 +262,10 @@ class Reading:
     def _transfer(self, end: float, outcomes: list[tuple[int, MissReason | bool]]) -> None:
         """Read what can be read over the bulk plane; runs in a transfer thread."""
         plane, member = self._lines.plane, self.member
-        self._asked_at = time.monotonic()
+        self._asked_at = self._started_at = self._progress_at = time.monotonic()
+        self._queued = False  # to be slow to take a connection is to be slow
         channel = plane.acquire(member, end)
-        self._started_at = time.monotonic()
-        self._queued = False
         if channel is None:
-            return
-        self._channel = channel
-        if self.dropped:
-            plane.give_back(member, channel)
             return
         patience = Patience(end, plane.stall_s * _SLACK)
 
@@ -284,12 +283,7 @@ class Reading:
             self._getting = Getting(channel, request, patience, patience.stall_s)
             self._getting.run()
 
-        asking.exchange(plane, member, channel, get)
-
-    def _give_up(self) -> None:
-        self.dropped = True
-        if self._channel is not None:
-            self._channel.give_up()
+        asking.exchange(plane, member, channel, get, self._grip)
 
     def _take_counts(self, getting: Getting) -> None:
         health = self._lines.caller.health.of(self.member.name)

@@ -281,8 +281,8 @@ class Store:
         if not storing.possible:
             return None
         try:
-            results = await plane.work(
-                lambda: storing.run(job.chain, job.source, indices), storing.give_up
+            results = await plane.threads.work(
+                lambda: storing.run(job.chain, job.source, indices), storing.grip
             )
         except KvorumError as error:
             if isinstance(error, DeadlineError):

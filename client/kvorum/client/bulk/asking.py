@@ -15,6 +15,7 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.putting import Offer, put, put_once
 from kvorum.client.bulk.shared import SharedMemory
+from kvorum.client.bulk.threads import Grip
 from kvorum.client.prefix import LookupAnswer, Seen
 from kvorum.client.reasons import miss_of
 from kvorum.client.results import NodeLease
@@ -44,16 +45,22 @@ def nothing() -> None:
 
 
 def exchange(
-    plane: BulkPlane, member: Member, channel: Channel, task: Callable[[Channel], T]
+    plane: BulkPlane,
+    member: Member,
+    channel: Channel,
+    task: Callable[[Channel], T],
+    grip: Grip | None = None,
 ) -> T | None:
     """Do something on a channel and give it back; None if the connection was of no use.
+
+    By `grip` another thread can give it up, which comes to None as well.
 
     Raises:
         DeadlineError: the node was too slow.
         KvorumError: what the node answered.
     """
     try:
-        return task(channel)
+        return task(channel) if grip is None else grip.use(channel, task)
     except KvorumError as error:
         if is_answer(plane, member, channel, error):
             raise
@@ -167,6 +174,7 @@ class Storing:
 
     Attributes:
         sent: payload bytes that went to the node, by transport.
+        grip: by which another thread ends it.
 
     Args:
         plane: the channels.
@@ -177,23 +185,17 @@ class Storing:
 
     def __init__(self, plane: BulkPlane, member: Member, call: PutCall, end: float) -> None:
         self.sent: dict[str, int] = {}
+        self.grip = Grip()
         self._plane = plane
         self._member = member
         self._call = call
         self._end = end
         self._channel: Channel | None = None
-        self._given_up = False
 
     @property
     def possible(self) -> bool:
         """Whether the node is known to have a bulk plane."""
         return self._plane.pool(self._member) is not None
-
-    def give_up(self) -> None:
-        """End the store; called in any thread."""
-        self._given_up = True
-        if self._channel is not None:
-            self._channel.give_up()
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
         """Store blocks; return one result for each, or None if gRPC has to do.
@@ -205,8 +207,6 @@ class Storing:
         channel = self._channel = self._plane.acquire(self._member, self._end)
         if channel is None:
             return None
-        if self._given_up:
-            channel.give_up()
 
         def store(channel: Channel) -> list[PutResult]:
             view, call = self._call.view, self._call
@@ -222,7 +222,7 @@ class Storing:
             offer = call.offer(chain, source, indices, handle, self._count)
             return put_once(channel, offer, patience)
 
-        return exchange(self._plane, self._member, channel, store)
+        return exchange(self._plane, self._member, channel, store, self.grip)
 
     def _count(self, size: int) -> None:
         if self._channel is not None:

@@ -106,7 +106,7 @@ class NodePool:
                     break
                 channel = self._idle.pop()
                 self._used.add(channel)
-            if channel.stream.idle():
+            if channel.stream.idle() or channel.catch_up():
                 return channel
             self._discard(channel)  # the node closed it, or said what nobody asked for
         with self._lock:
@@ -195,6 +195,21 @@ class NodePool:
             channel.close()
         self._stale(self)
 
+    def unmap(self) -> None:
+        """Let go of the node's shared memory, unless a channel to it lives.
+
+        The arena of a node that ended stays in the machine's memory as long as anybody maps it, and
+        its successor needs that room. The last one frees it, which takes long: not for a caller.
+        """
+        with self._lock:
+            if self._used or any(channel.stream.idle() for channel in self._idle):
+                return
+            idle, self._idle = self._idle, []
+            shared, self._shared = self._shared, None
+        for channel in idle:
+            channel.close()
+        del shared  # only here, without the lock
+
     def _make(
         self,
         ways: Sequence[Endpoint],
@@ -216,7 +231,10 @@ class NodePool:
                     return channel
             channel.close()
             return None
-        self.forget()
+        if time.monotonic() >= patience.end and (self._used or self._idle):
+            self._stale(self)  # the caller was short of time, which says nothing of other channels
+        else:
+            self.forget()
         return None
 
     def _discard(self, channel: Channel) -> None:

@@ -7,35 +7,29 @@ again seldom.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.endpoints import choose
 from kvorum.client.bulk.nodepool import NodePool
 from kvorum.client.bulk.shared import SharedMemory
+from kvorum.client.bulk.threads import Threads
 from kvorum.client.caller import Caller, request_context
 from kvorum.client.security import Tls
 from kvorum.client.settings import ClientSettings, Transport
 from kvorum.client.view import View
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.errors import KvorumError
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
-
-T = TypeVar("T")
 
 ABSENT_S: Final = 30.0
 _RETRY_S: Final = 0.25
 _TELL_S: Final = 0.02
 _RENEW_AT: Final = 0.5
 HELLOS_MAX: Final = 16
-THREADS_MAX: Final = 16
-ASKERS_MAX: Final = 4
 
 
 class BulkPlane:
@@ -46,6 +40,7 @@ class BulkPlane:
             a namespace of the strong one.
         stall_s: seconds without progress after which a node counts as hung.
         closed: whether the client was closed.
+        threads: use the channels for the event loop.
 
     Args:
         caller: calls nodes over gRPC.
@@ -72,8 +67,7 @@ class BulkPlane:
         self._hellos = asyncio.Semaphore(HELLOS_MAX)
         self._loop: asyncio.AbstractEventLoop | None = None
         self.closed = False
-        self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="kvorum-bulk")
-        self._askers = ThreadPoolExecutor(ASKERS_MAX, thread_name_prefix="kvorum-ask")
+        self.threads = Threads()
 
     # ------------------------------------------------------------ for any thread
 
@@ -147,36 +141,7 @@ class BulkPlane:
 
     def _tell(self, pool: NodePool) -> None:
         pool.telling = False
-        if not self.closed:
-            self._askers.submit(pool.flush)
-
-    async def work(
-        self, task: Callable[[], T], give_up: Callable[[], None], *, brief: bool = False
-    ) -> T:
-        """Run a task in a transfer thread, or a brief one where it need not wait for transfers.
-
-        Cancelled, however often, it calls `give_up` and waits until the task has ended: what the
-        task may write to is the caller's again afterwards.
-
-        Raises:
-            CancelledError: it was cancelled.
-            UnavailableError: the plane is closed.
-        """
-        if self.closed:
-            raise UnavailableError("the client was closed during the call")
-        queued = (self._askers if brief else self._threads).submit(task)
-        running = asyncio.wrap_future(queued)
-        try:
-            return await asyncio.shield(running)
-        except asyncio.CancelledError:
-            give_up()
-            queued.cancel()
-            while not running.done():
-                with contextlib.suppress(asyncio.CancelledError):
-                    await asyncio.wait((running,))
-            if not running.cancelled():
-                running.exception()  # nobody waits for it any more
-            raise
+        self.threads.aside(pool.flush)
 
     def adopt(self, view: View) -> None:
         """Take the members that there are now.
@@ -270,7 +235,7 @@ class BulkPlane:
         ttl_s = answer.session_ttl_ms / 1000
         pool.opened(answer.session, asked_at + ttl_s, ways, self._map_digest)
         end = time.monotonic() + self._settings.probe_timeout_s
-        if await self.work(lambda: pool.prove(end, self.stall_s), lambda: None):
+        if await self.threads.work(lambda: pool.prove(end, self.stall_s)):
             pool.failures = 0
             pool.ask_at = asked_at + max(ttl_s * _RENEW_AT, _RETRY_S)
         else:
@@ -281,6 +246,7 @@ class BulkPlane:
         wait_s = min(_RETRY_S * 2**pool.failures, ABSENT_S)
         pool.failures = min(pool.failures + 1, 16)
         pool.ask_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
+        self.threads.aside(pool.unmap)
 
     def close(self) -> None:
         """Close every channel; transfers under way fail at once."""
@@ -288,5 +254,4 @@ class BulkPlane:
         for pool in self._pools.values():
             pool.close()
         self._pools.clear()
-        self._threads.shutdown(wait=False, cancel_futures=True)
-        self._askers.shutdown(wait=False, cancel_futures=True)
+        self.threads.close()

@@ -34,6 +34,8 @@ OWED_MAX: Final = 4
 _ERROR: Final = int(Opcode.ERROR)
 _RELEASE: Final = int(Opcode.RELEASE)
 _FLUSH_S: Final = 0.1
+_LATE_S: Final = 0.01
+"""Seconds that the rest of a late answer may take once its first bytes are there."""
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 
 
@@ -224,3 +226,16 @@ class Requests(Framing):
         self._owed.add(self.number)
         if len(self._owed) > OWED_MAX:
             self.stream.close()
+
+    def catch_up(self) -> bool:
+        """Pass over the late answers that have come; return whether nothing else has."""
+        patience = Patience(time.monotonic() + _LATE_S, _LATE_S)
+        try:
+            while self._owed and self.open and self.stream.wait(0):
+                header, _ = self.receive_frame(patience)
+                if header.request_id not in self._owed:
+                    return False
+                self._owed.remove(header.request_id)
+        except KvorumError:
+            return False
+        return self.stream.idle()

@@ -49,8 +49,6 @@ class StagedStoring(Storing):
         channel = self._channel = self._plane.acquire_stage(self._member, self._end)
         if channel is None:
             return None
-        if self._given_up:
-            channel.give_up()
 
         def store(channel: Channel) -> list[PutResult] | None:
             view, left_s = self._call.view, self._end - time.monotonic()
@@ -61,7 +59,7 @@ class StagedStoring(Storing):
 
         node = self._member.name
         try:
-            results = exchange(self._plane, self._member, channel, store)
+            results = exchange(self._plane, self._member, channel, store, self.grip)
         except KvorumError as error:
             if not self.sent:
                 raise

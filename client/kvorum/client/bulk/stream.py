@@ -74,7 +74,8 @@ class Stream:
         self._given_up = True
         self.open = False
         with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
+            # That of `SSLSocket` takes TLS off first: the other thread would send plain text.
+            socket.socket.shutdown(self._sock, socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Close the socket; nobody may be using it."""

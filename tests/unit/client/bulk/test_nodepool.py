@@ -17,9 +17,10 @@ from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.endpoints import Endpoint
 from kvorum.client.bulk.nodepool import NodePool
 from kvorum.client.settings import Transport
+from kvorum.core import limits
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.v1 import bulk
-from tests.unit.client.bulk.peer import DIGEST, NODE, Peer
+from tests.unit.client.bulk.peer import DIGEST, NODE, Peer, patience
 from tests.unit.client.bulk.test_channel import welcome
 
 TOKEN = b"t" * 32
@@ -182,3 +183,28 @@ def test_closing_ends_what_is_under_way(pool: NodePool) -> None:
     assert not channel.open
     pool.give_back(channel)
     assert take(pool) is None
+
+
+@pytest.mark.parametrize("behind", [b"", b"unasked"])
+def test_a_late_answer_costs_no_channel(pool: NodePool, door: Doorman, behind: bytes) -> None:
+    first = taken(pool)
+    first.ask_lookup(1, [bytes(limits.KEY_BYTES)], 0, time.monotonic() + 5.0)
+    assert first.found(1, patience(), 0.01) is None
+    pool.give_back(first)
+    (peer,) = door.peers
+    peer.answer(peer.take(), bulk.pack_found(bulk.Found(0, 0, 0, [])))
+    peer.socket.sendall(behind)
+    second = taken(pool)
+    pool.give_back(second)
+    assert (second is first) == (not behind)
+
+
+def test_who_has_no_time_to_connect_leaves_the_session_to_the_others(
+    pool: NodePool, stale: list[NodePool], tmp_path: Path
+) -> None:
+    first, mute = taken(pool), str(tmp_path / "m")
+    with socket.create_server(mute, family=socket.AF_UNIX):
+        pool.opened(TOKEN, time.monotonic() + 60.0, [Endpoint(Transport.UNIX, mute)], DIGEST)
+        assert pool.acquire(time.monotonic() + 0.005, 5.0) is None
+    pool.give_back(first)
+    assert (stale, pool.token) == ([pool], TOKEN)

@@ -200,3 +200,12 @@ def test_who_asks_a_peer_that_is_gone_is_told(kind: Kind) -> None:
         with pytest.raises(UnavailableError):
             stream.ask(b"?", memoryview(bytearray(4)), 5.0)
         assert not stream.open
+
+
+def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with encrypted() as (stream, theirs):
+        monkeypatch.setattr(socket.socket, "shutdown", lambda *_: stream.send_short(b"a secret"))
+        stream.give_up()
+        assert theirs.recv(100) == b"a secret"
