@@ -10,8 +10,6 @@ import pytest
 from tests.sim.ablations import CURES
 from tests.sim.engines import Choice, simulate
 from tests.sim.moods import MOODS
-from tests.sim.surgery import operated
-from tests.unit.consensus.embedded import test_handshake
 
 TRIED = 25
 
@@ -45,19 +43,15 @@ FAILING = {
     "no-checksum": 138,
     "any-incarnation": 128,
     "joining-votes": 8,
+    "readmitted-unheard": 368,
 }
-"""By cure, a seed of three voters that fails without it."""
-STAGED = "readmitted-unheard"
-"""The cure that so few seeds need that its case is staged."""
+"""By cure, a seed that fails without it."""
+VOTERS = {"readmitted-unheard": 5}
+"""Where three will not do: with one away, they cannot readmit another."""
 
 
 def test_the_table_names_every_cure() -> None:
-    assert sorted([*FAILING, STAGED]) == sorted(CURES)
-
-
-def test_the_staged_case_fails_without_its_cure() -> None:
-    with operated(CURES[STAGED]), pytest.raises(AssertionError):
-        test_handshake.test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile()
+    assert sorted(FAILING) == sorted(CURES)
 
 
 @pytest.mark.slow
@@ -66,6 +60,6 @@ def test_the_staged_case_fails_without_its_cure() -> None:
 def test_a_seed_fails_without_the_cure(cure: str, first: int) -> None:
     step = len(MOODS) + 1
     for seed in dict.fromkeys([first, *range(first % step, TRIED * step, step)]):
-        if simulate(seed, Choice(ablate=cure)).violations:
+        if simulate(seed, Choice(voters=VOTERS.get(cure, 3), ablate=cure)).violations:
             return
     pytest.fail(f"{TRIED} seeds hold without {cure}")
