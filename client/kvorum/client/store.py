@@ -31,6 +31,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
     OutcomeUnknownError,
+    OverloadedError,
     UnavailableError,
 )
 from kvorum.core.keys import Chain
@@ -41,8 +42,8 @@ from kvorum.v1.frames import Frame
 
 _GROUPS_MAX: Final = 4
 _BUSY_S: Final = 0.03
-_HEAR_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
-"""Seconds before each time that a node is asked again which has not heard of a namespace."""
+_STAY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
+"""Seconds before each time that parts are offered again to the node at which ranks meet."""
 _STRONG: Final = 2
 """The tier whose groups are versions."""
 _TAKEN: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
@@ -216,20 +217,27 @@ class Store:
         )
 
     async def _offer(self, member: Member, group: _Group, job: _Job) -> None:
-        """Offer the blocks of a group to a replica; parts again until it knows the namespace.
+        """Offer the blocks of a group to a replica; parts again while its trouble may pass.
 
-        A namespace made a moment ago reaches one node after the other. Parts of all ranks must meet
-        at one node: if one of them went on to the next, none of the blocks would ever be whole.
+        Parts of all ranks must meet at one node: if one of them went on to the next, and another
+        came a moment later and stayed, none of the blocks would ever be whole.
         """
         await self._store_at(member, group.open(), job)
         if job.call.view.fingerprint.parts == 1:
             return
-        for wait_s in _HEAR_S:
-            unheard = any(_is_unheard(block.error) for block in group.open())
-            if not unheard or time.monotonic() + wait_s >= job.end:
+        for wait_s in _STAY_S:
+            if time.monotonic() + wait_s >= job.end or not self._may_pass(member, group.error()):
                 return
             await asyncio.sleep(wait_s)
             await self._store_at(member, group.open(), job)
+
+    def _may_pass(self, member: Member, error: KvorumError | None) -> bool:
+        """Return whether a node may take in a moment what it refused, and may be asked again."""
+        if isinstance(error, UnavailableError):  # a newborn knows no namespace, slot or leader yet
+            return error.field == "namespace.name" or self._health.allows(member.name)
+        if type(error) is OverloadedError:  # a full arena, a quota and a drain last
+            return self._retries.spend()
+        return isinstance(error, NamespaceNotFoundError)
 
     def _may_retry(self, group: _Group) -> bool:
         """Return whether what one replica did not take may be offered to another one."""
@@ -372,13 +380,6 @@ def _fail(block: _Block, error: KvorumError) -> None:
     block.error = error
     if not may_help_elsewhere(error):
         block.result = _refused(block.index, error)
-
-
-def _is_unheard(error: KvorumError | None) -> bool:
-    """Return whether a node refused because it does not know the namespace, perhaps not yet."""
-    if isinstance(error, UnavailableError):  # it was born just now, and knows none
-        return error.field == "namespace.name"
-    return isinstance(error, NamespaceNotFoundError)
 
 
 def _refused(index: int, error: KvorumError) -> StoredBlock:

@@ -113,15 +113,17 @@ async def test_when_every_zone_is_full_each_block_says_so(
 
 
 @pytest.mark.parametrize(
-    "error",
+    ("error", "refusals"),
     [
-        NamespaceNotFoundError("there is none", field="namespace.name"),
-        UnavailableError("as far as is known here", field="namespace.name"),
+        (NamespaceNotFoundError("there is none", field="namespace.name"), 3),
+        (UnavailableError("as far as is known here", field="namespace.name"), 3),
+        (UnavailableError("the shard does not know yet what it owns"), 2),
+        (OverloadedError("busy"), 3),
     ],
-    ids=name_of,
+    ids=str,
 )
-async def test_parts_wait_for_a_node_to_hear_of_their_namespace(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+async def test_parts_stay_with_a_node_whose_trouble_passes(
+    cluster: LyingCluster, connect: Connect, error: KvorumError, refusals: int
 ) -> None:
     """Another rank may have been a moment later: parts at two nodes never make a whole block."""
     client = await connect(cluster, replace(OPAQUE, tp_size=2), part=0, writer="engine")
@@ -131,14 +133,14 @@ async def test_parts_wait_for_a_node_to_hear_of_their_namespace(
     entered = first.enter
 
     async def hear_in_the_end(method: str, context: object) -> None:
-        if first.calls["Put"] == 3:
+        if first.calls["Put"] == refusals:
             first.faults.errors.clear()
         await entered(method, context)
 
     first.faults.errors["Put"] = error
     first.enter = hear_in_the_end  # type: ignore[method-assign]  # heals itself
     assert (await client.store(case.tokens, case.data)).stored == 1
-    assert first.calls["Put"] == 4
+    assert first.calls["Put"] == refusals + 1
     assert not any(node.calls["Put"] for node in others)
 
 
