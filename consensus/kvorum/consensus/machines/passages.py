@@ -141,7 +141,8 @@ class Passages:
 
     def under_way(self) -> Iterator[int]:
         """Yield the slots that are on their way."""
-        return (slot for slot, one in self._passages.items() if one.stage is not Stage.CALM)
+        calm = Stage.CALM  # looking a member up takes longer than all the rest
+        return (slot for slot, one in self._passages.items() if one.stage is not calm)
 
     def is_overtaken(self, fence: Fence, slots: Iterable[int]) -> bool:
         """Whether something with a greater fence was seen for one of the slots."""
@@ -150,7 +151,8 @@ class Passages:
 
     def are_at(self, slots: Iterable[int], *stages: Stage) -> bool:
         """Whether all slots are at one of some stages."""
-        return all(self.stage(slot) in stages for slot in slots)
+        known = set(map(self._passages.get, slots))
+        return all((Stage.CALM if one is None else one.stage) in stages for one in known)
 
     def begin(self, slots: Iterable[int], passage: Passage) -> None:
         """Let slots begin a passage, all the same one."""

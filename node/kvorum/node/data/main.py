@@ -18,6 +18,8 @@ import time
 from collections.abc import Sequence
 from typing import Final, cast
 
+import numpy.ma  # noqa: F401  # or the first `np.unique` does it, and stops the loop for 15 ms
+
 from kvorum.core.errors import InternalError, KvorumError
 from kvorum.node import loops
 from kvorum.node.arena import Arena

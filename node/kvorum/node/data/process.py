@@ -341,7 +341,10 @@ async def _after(wait: Awaitable[None], reply: tuple[int, ...]) -> tuple[int, ..
 
 
 def _owners(runs: Iterable[tuple[int, int]]) -> array[int]:
-    return shards_of(shard for count, shard in runs for _ in range(count))
+    owners = shards_of(())
+    for count, shard in runs:
+        owners += shards_of((shard,)) * count
+    return owners
 
 
 def role_of(settings: DataSettings) -> Role:
