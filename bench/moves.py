@@ -2,7 +2,7 @@
 
     python -m bench.moves [--json] [--zones 3] [--shards 2] [--mib 256] [--block-kib 256]
                           [--rate 50] [--strong-rate 4] [--seconds 10] [--rest-s 35]
-                          [--throttle-mib N] [--folder DIR]
+                          [--throttle-mib N] [--nice 15] [--folder DIR]
 
 docs/benchmark.md says what the figures mean.
 """
@@ -48,9 +48,11 @@ _SMALL_BYTES: Final = 1 << 10
 _JUDGED: Final = ("read", "store", "strong read", "strong store")
 _WAITED: Final = re.compile(r"writes waited: batch=\d+ ms=(\d+)")
 _NODE: Final = """
+import os
+os.nice({nice})
 from kvorum.cli.main import main
 from kvorum.node.moving import eventual
-eventual.REST_S = {}
+eventual.REST_S = {rest_s}
 main()
 """
 
@@ -218,11 +220,13 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10.0, help="of load before the move")
     parser.add_argument("--rest-s", type=float, default=REST_S, help="former owners serve on")
     parser.add_argument("--throttle-mib", type=int, default=0, help="in place of the default")
+    parser.add_argument("--nice", type=int, default=15, help="by which nodes yield to clients")
     parser.add_argument("--folder", type=Path, help="keeps the nodes' logs; a new one")
     given = parser.parse_args()
 
     def wrap(_: str, command: list[str]) -> list[str]:
-        return [sys.executable, "-c", _NODE.format(given.rest_s), *command[command.index("node") :]]
+        program = _NODE.format(nice=given.nice, rest_s=given.rest_s)
+        return [sys.executable, "-c", program, *command[command.index("node") :]]
 
     settings = LocalSettings(
         zones=given.zones,
@@ -233,7 +237,7 @@ def main() -> None:
         start_s=PATIENCE_S,
         drain_s=0.0,
         node_flags={"log-level": "info"},
-        wrap=None if given.rest_s == REST_S else wrap,
+        wrap=wrap,
     )
     with LocalCluster(settings) as cluster:
         asyncio.run(measure(cluster, given)).show(as_json=given.json)
