@@ -15,6 +15,7 @@ from kvorum.client.bulk.asking import Told, nothing
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.getting import Getting
 from kvorum.client.bulk.located import Located
+from kvorum.client.bulk.nodepool import NodePool
 from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.staged import storing_at
 from kvorum.client.calls import FetchCall, LookupCall, StoreCall
@@ -103,7 +104,7 @@ class Direct:
                 return None
             self._stats.failovers += bool(known)
             member, asked = members[wanted[0]], time.monotonic()
-            told = self._ask(call, question, member, asked, rivals=len(members) > 1)
+            told = self._ask(call, question, member, asked, rivals=len(members) > len(known) + 1)
             if told is None:
                 return None
             known.append(Known(member.name, asked, told.answer(member)))
@@ -121,8 +122,10 @@ class Direct:
         node = self._health.of(member.name)
         if call.end is None or not node.breaker.trusted:
             return None
-        end = min(call.end, asked + self._operations.lookups.failover_s) if rivals else call.end
-        budgets, wait_s = self._operations.lookup_budgets, end - asked
+        budgets, end = self._operations.lookup_budgets, call.end
+        if rivals and budgets.retries.affords:
+            end = min(end, asked + self._operations.lookups.failover_s)
+        wait_s = end - asked
         may_hedge = rivals and node.lookups.hedge_delay_s < wait_s and budgets.hedges.affords
         if may_hedge:
             wait_s = node.lookups.hedge_delay_s
@@ -133,10 +136,14 @@ class Direct:
             call.note().late.append(member.name)
             if may_hedge:
                 self._count_hedge(budgets)
+            elif end < call.end:
+                budgets.retries.spend()  # or all would ask twice just when all nodes are slow
             return None
         except KvorumError as error:
             call.note().failed.append((member.name, error))
             return None
+        if told is None and time.monotonic() >= end:  # it took no connection
+            call.note().late.append(member.name)
         if told is not None and rivals:  # or nobody asks how long it takes: there is no other
             node.lookups.add(time.monotonic() - asked)
         return told
@@ -160,7 +167,7 @@ class Direct:
         node, pool = self._healthy(member), self._plane.pool(member)
         if node is None or pool is None:
             return None
-        channel = pool.acquire(call.end, self._plane.stall_s)
+        channel = self._channel(call, pool)
         if channel is None:
             return None
         budgets = self._operations.fetch_budgets
@@ -186,6 +193,14 @@ class Direct:
             size = fetching.getting.payload_bytes
             self._operations.coder.fetched(size, time.monotonic() - start)
         return self._fetched(call, node, fetching)
+
+    def _channel(self, call: FetchCall, pool: NodePool) -> Channel | None:
+        """Return a channel; a node that is too slow to take one is not asked first again."""
+        stall_s, start = self._plane.stall_s, time.monotonic()
+        channel = pool.acquire(call.end, stall_s)
+        if channel is None and time.monotonic() - start >= stall_s:
+            call.note().stalled.append(pool.node)
+        return channel
 
     def _copied(self, call: FetchCall, located: Located) -> FetchOutcome | None:
         """Copy blocks from where the lookup found them; None if the node has to be asked."""

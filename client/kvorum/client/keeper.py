@@ -110,7 +110,7 @@ class Keeper:
         self._plane = lines.plane
         self._finder = Finder(target, caller, settings.call_deadline_s)
         self.filters = Filters(caller, settings, stats)
-        self._prober = Prober(caller, settings.probe_timeout_s)
+        self._prober = Prober(caller, settings.probe_timeout_s, lines.plane.missed)
         self._watching = Watching(caller, self._hear, self._heat)
         self._settings = settings
         self._stats = stats

@@ -31,9 +31,11 @@ class Prober:
     Args:
         caller: calls nodes, and knows their health.
         timeout_s: seconds that a probe may take.
+        missed: is told of a node that did not answer one.
     """
 
-    def __init__(self, caller: Caller, timeout_s: float) -> None:
+    def __init__(self, caller: Caller, timeout_s: float, missed: Callable[[Member], None]) -> None:
+        self._missed = missed
         self._caller = caller
         self._timeout_s = timeout_s
 
@@ -84,6 +86,7 @@ class Prober:
             health.answered(member.name, answer.answerer)
         except KvorumError as error:
             health.probed(member.name, time.monotonic(), answered=False)
+            self._missed(member)
             if isinstance(error, DeadlineError | UnavailableError):
                 # Its connections may be black holes that no packet will ever end.
                 await self._caller.pool.drop(member.address)

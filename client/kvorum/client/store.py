@@ -31,7 +31,6 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
     OutcomeUnknownError,
-    OverloadedError,
     UnavailableError,
 )
 from kvorum.core.keys import Chain
@@ -165,15 +164,15 @@ class Store:
         tried: set[str] = set()
         while group.open() and (untried := await self._untried(group, tried, job)):
             async with places:  # for one offer: who waits for a silent node holds up nobody
-                member, asked_at = untried[0], time.monotonic()
-                if asked_at >= job.end:
+                member = untried[0]
+                if time.monotonic() >= job.end:
                     return
                 if group.refusals or group.silent:
                     self._stats.failovers += 1
                 else:
                     self._retries.earn()
                 tried.add(member.name)
-                await self._offer(member, group, _shared(job, len(untried)))
+                asked_at = await self._offer(member, group, _shared(job, len(untried)))
             if not job.call.view.strong and self._is_silent(member, group, asked_at):
                 group.silent[member.name] = member
                 continue
@@ -216,27 +215,29 @@ class Store:
             or isinstance(error.__cause__, asyncio.CancelledError)
         )
 
-    async def _offer(self, member: Member, group: _Group, job: _Job) -> None:
-        """Offer the blocks of a group to a replica; parts again while its trouble may pass.
+    async def _offer(self, member: Member, group: _Group, job: _Job) -> float:
+        """Offer the blocks of a group to a replica; return when it was last asked, in seconds.
 
-        Parts of all ranks must meet at one node: if one of them went on to the next, and another
-        came a moment later and stayed, none of the blocks would ever be whole.
+        Parts are offered again while its trouble may pass, for half of the time at most. Those of
+        all ranks must meet at one node: if one rank went on to the next, and another came a moment
+        later and stayed, none of the blocks would ever be whole.
         """
+        asked_at = time.monotonic()
+        stay_end = (asked_at + job.end) / 2
         await self._store_at(member, group.open(), job)
-        if job.call.view.fingerprint.parts == 1:
-            return
-        for wait_s in _STAY_S:
-            if time.monotonic() + wait_s >= job.end or not self._may_pass(member, group.error()):
-                return
+        for wait_s in _STAY_S if job.call.view.fingerprint.parts > 1 else ():
+            if time.monotonic() + wait_s >= stay_end or not self._may_pass(member, group.error()):
+                break
             await asyncio.sleep(wait_s)
+            asked_at = time.monotonic()
             await self._store_at(member, group.open(), job)
+        return asked_at
 
     def _may_pass(self, member: Member, error: KvorumError | None) -> bool:
-        """Return whether a node may take in a moment what it refused, and may be asked again."""
-        if isinstance(error, UnavailableError):  # a newborn knows no namespace, slot or leader yet
-            return error.field == "namespace.name" or self._health.allows(member.name)
-        if type(error) is OverloadedError:  # a full arena, a quota and a drain last
-            return self._retries.spend()
+        """Return whether a node may take in a moment what it refused, as a newborn one does."""
+        if isinstance(error, UnavailableError):
+            says_so = error.field == "namespace.name" or error.retry_after_s is not None
+            return says_so or self._health.allows(member.name)
         return isinstance(error, NamespaceNotFoundError)
 
     def _may_retry(self, group: _Group) -> bool:

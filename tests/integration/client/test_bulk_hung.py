@@ -7,6 +7,7 @@ fails the test however fast the machine is.
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -95,12 +96,26 @@ def mapped_arenas() -> set[str]:
     return {line.split()[4] for line in lines if "kvorum-arena" in line}
 
 
+@pytest.fixture
+def no_collector() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_collector")
 def test_the_arena_of_a_node_that_ended_is_given_back(nodes: LocalCluster) -> None:
     others = mapped_arenas()
     with Client(nodes.endpoints, **NAMESPACE) as client:
         client.connect(PATIENCE_S)
         eventually(lambda: len(mapped_arenas() - others) == 2, "both arenas are mapped")
         assert same_kv(load(client, PROMPT.tokens), PROMPT)
-        nodes.kill(NEAREST)
+        nodes.pause(NEAREST)  # a late answer leaves an error behind, and that its channel
         assert same_kv(load(client, PROMPT.tokens), PROMPT)
-        eventually(lambda: len(mapped_arenas() - others) == 1, "one arena is left")
+        nodes.kill(NEAREST)
+
+        def mapped_after_a_load() -> int:
+            assert same_kv(load(client, PROMPT.tokens), PROMPT)
+            return len(mapped_arenas() - others)
+
+        eventually(mapped_after_a_load, "one arena is left", holds=lambda count: count == 1)

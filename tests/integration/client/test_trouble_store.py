@@ -117,8 +117,8 @@ async def test_when_every_zone_is_full_each_block_says_so(
     [
         (NamespaceNotFoundError("there is none", field="namespace.name"), 3),
         (UnavailableError("as far as is known here", field="namespace.name"), 3),
-        (UnavailableError("the shard does not know yet what it owns"), 2),
-        (OverloadedError("busy"), 3),
+        (UnavailableError("the shard does not know yet what it owns", retry_after_s=0.5), 4),
+        (UnavailableError("the connection broke"), 2),
     ],
     ids=str,
 )

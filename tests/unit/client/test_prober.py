@@ -66,7 +66,7 @@ async def calls() -> AsyncIterator[Calls]:
 
     async def run() -> None:
         async with asyncio.TaskGroup() as group:
-            await Prober(caller, 1.0).run(group, lambda: build_map("ab", 1))
+            await Prober(caller, 1.0, lambda _: None).run(group, lambda: build_map("ab", 1))
 
     task = asyncio.create_task(run())
     await asyncio.sleep(0.05)

@@ -137,6 +137,11 @@ class Channel(Requests):
             return _UNIX
         return self._way
 
+    def discard(self) -> None:
+        """Close it, and let go of the node's memory: an error's traceback may keep it for long."""
+        self.close()
+        self.shared = self.stage = None
+
     def give_up(self) -> None:
         """End the request that another thread has under way; it fails there at once."""
         self.stream.give_up()

@@ -182,7 +182,7 @@ class NodePool:
             idle, self._idle = self._idle, []
             used = list(self._used)
         for channel in idle:
-            channel.close()
+            channel.discard()
         for channel in used:
             channel.give_up()
 
@@ -192,7 +192,7 @@ class NodePool:
             self._token, self.ready = TOKEN_NONE, False
             idle, self._idle = self._idle, []
         for channel in idle:
-            channel.close()
+            channel.discard()
         self._stale(self)
 
     def unmap(self) -> None:
@@ -202,12 +202,12 @@ class NodePool:
         its successor needs that room. The last one frees it, which takes long: not for a caller.
         """
         with self._lock:
-            if self._used or any(channel.stream.idle() for channel in self._idle):
+            if self._used or any(channel.catch_up() for channel in self._idle):
                 return
             idle, self._idle = self._idle, []
             shared, self._shared = self._shared, None
         for channel in idle:
-            channel.close()
+            channel.discard()
         del shared  # only here, without the lock
 
     def _make(
@@ -229,7 +229,7 @@ class NodePool:
                 if not self._closed:
                     self._used.add(channel)
                     return channel
-            channel.close()
+            channel.discard()
             return None
         if time.monotonic() >= patience.end and (self._used or self._idle):
             self._stale(self)  # the caller was short of time, which says nothing of other channels
@@ -240,4 +240,4 @@ class NodePool:
     def _discard(self, channel: Channel) -> None:
         with self._lock:
             self._used.discard(channel)
-        channel.close()
+        channel.discard()

@@ -143,6 +143,12 @@ class BulkPlane:
         pool.telling = False
         self.threads.aside(pool.flush)
 
+    def missed(self, member: Member) -> None:
+        """A node did not answer: if it has ended, let go of its memory."""
+        pool = self._pools.get((member.name, member.address))
+        if pool is not None:
+            self.threads.aside(pool.unmap)
+
     def adopt(self, view: View) -> None:
         """Take the members that there are now.
 

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from kvorum.client.bulk.channel import Channel
+from kvorum.client.caller import raise_if_cancelled
 from kvorum.core.errors import UnavailableError
 
 T = TypeVar("T")
@@ -84,6 +85,9 @@ class Threads:
         try:
             return await asyncio.shield(running)
         except asyncio.CancelledError:
+            if running.cancelled():  # by `close`
+                raise_if_cancelled()
+                self._check_open()
             queued.cancel()
             running.add_done_callback(_heard)
             has_begun = grip is None or grip.give_up()
@@ -119,7 +123,7 @@ class Threads:
         """Begin nothing more; threads end with their tasks."""
         self._closed = True
         self._transfers.shutdown(wait=False, cancel_futures=True)
-        self._askers.shutdown(wait=False, cancel_futures=True)
+        self._askers.shutdown(wait=False)  # questions that wait find no channel
 
     def _check_open(self) -> None:
         if self._closed:

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from kvorum.client.bulk.channel import Channel
-from kvorum.client.bulk.threads import ASKERS_MAX, NODE_ASKERS_MAX, Grip, Threads
+from kvorum.client.bulk.threads import ASKERS_MAX, NODE_ASKERS_MAX, TRANSFERS_MAX, Grip, Threads
 from kvorum.core.errors import DeadlineError, UnavailableError
 from tests.unit.client.bulk.peer import Peer
 
@@ -90,10 +90,15 @@ async def test_a_hung_node_leaves_threads_to_the_others(threads: Threads, hang: 
         assert await threads.ask("hung", lambda: 8) == 8
 
 
-async def test_all_who_wait_in_line_hear_of_the_end(threads: Threads, hang: Hang) -> None:
-    line = [asyncio.create_task(threads.ask("n", hang)) for _ in range(3 * NODE_ASKERS_MAX)]
+@pytest.mark.parametrize("is_question", [False, True])
+async def test_all_who_wait_in_line_hear_of_the_end(
+    threads: Threads, hang: Hang, *, is_question: bool
+) -> None:
+    room = NODE_ASKERS_MAX if is_question else TRANSFERS_MAX
+    calls = (threads.ask("n", hang) if is_question else threads.work(hang) for _ in range(3 * room))
+    line = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.sleep(0)
     threads.close()
     hang.ended.set()
-    errors = await asyncio.wait_for(asyncio.gather(*line, return_exceptions=True), PATIENCE_S)
-    assert {type(error) for error in errors[NODE_ASKERS_MAX:]} == {UnavailableError}
+    errors = await asyncio.wait_for(line, PATIENCE_S)
+    assert {type(error) for error in errors[room:]} == {UnavailableError}
