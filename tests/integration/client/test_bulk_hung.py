@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -37,17 +38,21 @@ NAMESPACE: dict[str, Any] = {
 }
 
 
+def store_in_both(client: Client, prompt: Prompt) -> None:
+    store(client, prompt)
+    eventually(
+        lambda: {len(stat.zones) for stat in client.stat(prompt.tokens)} == {2},
+        "every block is in both zones",
+    )
+
+
 @pytest.fixture
 def nodes() -> Iterator[LocalCluster]:
     """Two zones that both hold the prompt."""
     with LocalCluster(LocalSettings(zones=2, memory_bytes=64 * MIB)) as running:
         with Client(running.endpoints, settings=ENDURING, **NAMESPACE) as client:
             client.connect(PATIENCE_S)
-            store(client, PROMPT)
-            eventually(
-                lambda: [len(stat.zones) for stat in client.stat(PROMPT.tokens)] == [2] * 3,
-                "every block is in both zones",
-            )
+            store_in_both(client, PROMPT)
         yield running
         running.kill(NEAREST)
 
@@ -119,3 +124,24 @@ def test_the_arena_of_a_node_that_ended_is_given_back(nodes: LocalCluster) -> No
             return len(mapped_arenas() - others)
 
         eventually(mapped_after_a_load, "one arena is left", holds=lambda count: count == 1)
+
+
+def test_stores_that_a_hung_node_finds_when_it_wakes_undo_no_delete(nodes: LocalCluster) -> None:
+    """Each waits in the node's socket while it is done in the other zone, and deleted there."""
+    prompts = {way: Prompt.draw(2, 2, at) for at, way in enumerate(("shm", "unix", "tcp", "grpc"))}
+    with ExitStack() as stack:
+        clients = {}
+        for way in prompts:
+            settings = ClientSettings(transport=way, lookup_budget_s=PATIENCE_S)
+            client = stack.enter_context(Client(nodes.endpoints, settings=settings, **NAMESPACE))
+            client.connect(PATIENCE_S)
+            store(client, PROMPT)
+            clients[way] = client
+        nodes.pause(NEAREST)
+        for way, client in clients.items():
+            assert store(client, prompts[way]).zones == ("b",)
+        for way, client in clients.items():
+            assert client.delete(prompts[way].tokens) == 2
+        nodes.resume(NEAREST)
+        store_in_both(client, Prompt.draw(3, 3))  # behind all that waited
+        assert [way for way, one in prompts.items() if client.lookup(one.tokens)] == []

@@ -33,6 +33,7 @@ _EXACT_S: Final = 0.05
 _RCV: Final = int(socket.SO_RCVTIMEO)
 _SND: Final = int(socket.SO_SNDTIMEO)
 _ALL: Final = int(socket.MSG_WAITALL)
+_RESET: Final = struct.pack("ii", 1, 0)
 _SLACK: Final = 0.2
 _FRESH_S: Final = 0.001
 _now: Final = time.monotonic
@@ -79,6 +80,9 @@ class Stream:
 
     def close(self) -> None:
         """Close the socket; nobody may be using it."""
+        if not self.open:  # or the kernel would bring a store that was given up, however late
+            with contextlib.suppress(OSError):
+                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         self.open = False
         self._sock.close()
 

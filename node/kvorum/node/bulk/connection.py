@@ -90,6 +90,8 @@ class Connection:
         if self._closed:
             return
         try:
+            if self._desk.spaces:  # nobody else can store
+                self._watch.check_peer()
             work()
             if not self._is_quiet():
                 self._send()
@@ -108,7 +110,8 @@ class Connection:
 
     def _receive(self) -> None:
         channel = self._channel
-        if not self._is_open and not self._opens():
+        self._is_open = self._is_open or channel.handshake()
+        if not self._is_open:
             return
         budget = STEP_BYTES + BUFFER_BYTES  # a MiB of payload, and what announces it
         while budget > 0 and self._watch.reads:
@@ -140,10 +143,6 @@ class Connection:
         self._inbox.arrived(count)
         if not self._prompt.answer():
             self._take()
-
-    def _opens(self) -> bool:
-        self._is_open = self._channel.handshake()
-        return self._is_open
 
     def _places(self, budget: int) -> list[memoryview]:
         """Return where the next bytes go; nowhere before what came is dealt with."""
@@ -265,9 +264,8 @@ class Connection:
             self._refuse(task.request_id, incoming.failure)
             return
         results = incoming.results()
-        count = len(results)
-        body = single.pack_result(results[0]) if count == 1 else bulk.pack_results(results)
-        self._outbox.say(reply(self._plane.role, _PUT, task.request_id, body, count=count))
+        body = single.pack_result(results[0]) if len(results) == 1 else bulk.pack_results(results)
+        self._outbox.say(reply(self._plane.role, _PUT, task.request_id, body, count=len(results)))
 
     # ------------------------------------------------------------------ out
 

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import select
+import time
 from collections.abc import Callable
+from typing import Final
+
+_HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # Linux alone has the first
+_LOOK_S: Final = 0.02
+"""Seconds between two looks for a peer's end; far less than any client waits for a store."""
 
 
 class Watch:
@@ -34,6 +41,25 @@ class Watch:
         self._fd = fd
         self._on_readable = on_readable
         self._on_writable = on_writable
+        self._look_at_s = 0.0
+
+    def check_peer(self) -> None:
+        """Check that the peer has not hung up behind what it sent.
+
+        A node that stood still finds stores whose clients have long gone to another replica. Taken
+        now, they would count as new, and undo a delete or an overwrite that came after them.
+
+        Raises:
+            ConnectionResetError: it has.
+        """
+        now_s = time.monotonic()  # the loop's time may be that from before the standstill
+        if now_s < self._look_at_s:
+            return
+        self._look_at_s = now_s + _LOOK_S
+        poll = select.poll()
+        poll.register(self._fd, _HUNG_UP)
+        if poll.poll(0):
+            raise ConnectionResetError("the peer has hung up")
 
     def read(self, *, on: bool) -> None:
         """Wait for bytes, or do not any more."""

@@ -209,3 +209,15 @@ def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
         monkeypatch.setattr(socket.socket, "shutdown", lambda *_: stream.send_short(b"a secret"))
         stream.give_up()
         assert theirs.recv(100) == b"a secret"
+
+
+def test_the_rest_of_a_send_that_was_given_up_never_arrives() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        stream = Stream(socket.create_connection(listener.getsockname()), "n")
+        theirs, _ = listener.accept()
+    with pytest.raises(DeadlineError):
+        stream.send([bytes(64 * MIB)], patience(0.1))
+    stream.close()
+    theirs.settimeout(20)
+    with theirs, theirs.makefile("rb") as received, pytest.raises(ConnectionResetError):
+        received.read()
