@@ -37,11 +37,12 @@ class Contest:
     """What was written under one name.
 
     Attributes:
-        acknowledged: values by their version.
+        acknowledged: versions with their values. Nodes that write in the same millisecond may give
+            the same version; any of those values may stay, if it does so everywhere.
         unknown: values whose writers were not told what became of them.
     """
 
-    acknowledged: dict[int, bytes] = field(default_factory=dict)
+    acknowledged: set[tuple[int, bytes]] = field(default_factory=set)
     unknown: set[bytes] = field(default_factory=set)
 
     def is_settled(self, found: Sequence[NamedValue | None]) -> bool:
@@ -50,11 +51,11 @@ class Contest:
         if len(told) != 1:
             return False
         (one,) = told
-        latest = max(self.acknowledged)
+        latest, _ = max(self.acknowledged)
         if one is None or one[0] < latest:
             return False
-        version, value = one
-        return value in self.unknown if version > latest else value == self.acknowledged[latest]
+        _, value = one
+        return one in self.acknowledged or value in self.unknown
 
 
 @dataclass(slots=True)
@@ -133,7 +134,7 @@ class Rivals:
             except KvorumError:
                 contest.unknown.add(value)
             else:
-                contest.acknowledged[written.version] = value
+                contest.acknowledged.add((written.version, value))
 
         await asyncio.gather(*(put(at, values) for at, values in enumerate(self._values)))
 

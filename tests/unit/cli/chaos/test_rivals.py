@@ -102,6 +102,8 @@ def value(version: int, text: bytes) -> NamedValue:
     ("found", "settled"),
     [
         ([value(7, b"late"), value(7, b"late")], True),
+        ([value(7, b"as late"), value(7, b"as late")], True),
+        ([value(7, b"late"), value(7, b"as late")], False),
         ([value(7, b"late"), value(5, b"early")], False),
         ([value(5, b"early"), value(5, b"early")], False),
         ([value(7, b"early"), value(7, b"early")], False),
@@ -112,5 +114,5 @@ def value(version: int, text: bytes) -> NamedValue:
     ],
 )
 def test_the_latest_value_stays_everywhere(found: list[NamedValue | None], settled: bool) -> None:
-    contest = Contest(acknowledged={5: b"early", 7: b"late"}, unknown={b"perhaps"})
+    contest = Contest(acknowledged={(5, b"early"), (7, b"late"), (7, b"as late")}, unknown={b"perhaps"})
     assert contest.is_settled(found) is settled
