@@ -114,5 +114,7 @@ def value(version: int, text: bytes) -> NamedValue:
     ],
 )
 def test_the_latest_value_stays_everywhere(found: list[NamedValue | None], settled: bool) -> None:
-    contest = Contest(acknowledged={(5, b"early"), (7, b"late"), (7, b"as late")}, unknown={b"perhaps"})
+    contest = Contest(
+        acknowledged={(5, b"early"), (7, b"late"), (7, b"as late")}, unknown={b"perhaps"}
+    )
     assert contest.is_settled(found) is settled
