@@ -13,6 +13,7 @@ import argparse
 import gc
 import hashlib
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -25,6 +26,7 @@ import psutil
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
+from kvorum.node import heap
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -139,11 +141,12 @@ def resident(keys: int, size: int, chain: int, policy: str) -> float:
 
 
 def resident_elsewhere(arguments: argparse.Namespace) -> float:
-    """Return what `resident` says in a process of its own."""
+    """Return what `resident` says in a process of its own, with a data process's heap."""
     command = [sys.executable, "-m", "bench.index", "--resident", f"--keys={arguments.keys}"]
     command += [f"--size={arguments.size}", f"--chain={arguments.chain}"]
     command += [f"--policy={arguments.policy}"]
-    done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=600)
+    env = {**os.environ, **heap.environment()}
+    done = subprocess.run(command, env=env, check=True, capture_output=True, text=True, timeout=600)
     return float(done.stdout)
 
 

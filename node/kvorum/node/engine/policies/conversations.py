@@ -18,21 +18,23 @@ from typing import Final
 
 from kvorum.node.engine.policies.base import NOTHING
 
-_NUMBERS: Final = 1 << 31
 _FORKS_OPENING: Final = 8
 
 
 class Conversations:
-    """Conversations by number, and the row at which each was used last: its tip."""
+    """Conversations by number, and the row at which each was used last: its tip.
+
+    The number of one is that of its first row, which goes last. So it costs no object: every row
+    may be a conversation.
+    """
 
     def __init__(self) -> None:
         self._of = array("I")
         self._place = array("I")
         self._forks = bytearray()
-        self._tips: dict[int, int] = {}
-        # For each conversation that holds the root of a tree: where prompts part that begin alike.
+        self._tips = array("i")
+        # Of conversations that hold a root: where prompts part that begin alike, if not there.
         self._opening: dict[int, int] = {}
-        self._last = 0
 
     def store(self, above: int, rows: Sequence[int]) -> int:
         """Note new rows; return the row that was passed over by them, or `NOTHING`.
@@ -43,12 +45,12 @@ class Conversations:
         """
         places = self._place
         if above == NOTHING:
-            number, place = self._begin(), 0
-            self._opening[number] = 0
+            number, place, tip = rows[0], 0, NOTHING
         else:
             number, place = self._of[above], places[above]
-            if self._tips.get(number) != above and self._is_opening(number, above):
-                number = self._begin()
+            tip = self._tips[number]
+            if tip != above and self._is_opening(number, above):
+                number, tip = rows[0], NOTHING
             place += 1
         for row in rows:
             if row >= len(places):
@@ -57,15 +59,14 @@ class Conversations:
             self._forks[row] = 0
             places[row] = place
             place += 1
-        tip = self._tips.get(number, NOTHING)
         self._tips[number] = rows[-1]
         return NOTHING if tip == above else tip
 
     def use(self, row: int) -> int:
         """Note that a prompt ended at `row`; return the row that it passed over, or `NOTHING`."""
         number = self._of[row]
-        tip = self._tips.get(number, NOTHING)
-        if tip == row or self._place[row] <= self._opening.get(number, NOTHING):
+        tip = self._tips[number]
+        if tip == row or self._place[row] <= self._opening.get(number, 0):
             return NOTHING
         self._tips[number] = row
         return tip
@@ -74,21 +75,17 @@ class Conversations:
         """Forget a row; return whether the row before it is of the same conversation."""
         number = self._of[row]
         is_same = above != NOTHING and self._of[above] == number
-        if self._tips.get(number) == row:
-            if is_same:
-                self._tips[number] = above
-            else:
-                del self._tips[number]
+        if self._tips[number] == row:
+            self._tips[number] = above if is_same else NOTHING
         if above == NOTHING:
             self._opening.pop(number, None)
         return is_same
 
     def _is_opening(self, number: int, row: int) -> bool:
         """Note a fork at `row`; return whether prompts begin alike up to there."""
-        opening = self._opening.get(number)
-        if opening is None:
+        if self._place[number]:  # it began behind the root
             return False
-        if self._place[row] <= opening:
+        if self._place[row] <= self._opening.get(number, 0):
             return True
         self._forks[row] += 1
         if self._forks[row] < _FORKS_OPENING:
@@ -96,12 +93,8 @@ class Conversations:
         self._opening[number] = self._place[row]
         return True
 
-    def _begin(self) -> int:
-        self._last = (self._last + 1) % _NUMBERS
-        return self._last
-
     def _grow(self, rows: int) -> None:
         more = max(rows, len(self._of) + (len(self._of) >> 4), 256) - len(self._of)
-        for column in (self._of, self._place):
+        for column in (self._of, self._place, self._tips):
             column.frombytes(bytes(more * column.itemsize))
         self._forks.extend(bytes(more))

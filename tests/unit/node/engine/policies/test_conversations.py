@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 from kvorum.node.engine.policies.base import NOTHING
 from kvorum.node.engine.policies.conversations import Conversations
 
@@ -50,3 +52,15 @@ def test_the_end_moves_back_when_blocks_go_and_numbers_of_rows_may_come_again() 
         conversations.drop(row, above)
     assert conversations.store(NOTHING, [1, 0]) == NOTHING
     assert conversations.use(0) == NOTHING
+
+
+def test_a_conversation_of_one_row_costs_a_few_bytes() -> None:
+    """A node's bound on its index counts on what a key costs."""
+    conversations, rows = Conversations(), 20_000
+    tracemalloc.start()
+    try:
+        for row in range(rows):
+            conversations.store(NOTHING, (row,))
+        assert tracemalloc.get_traced_memory()[0] < 16 * rows
+    finally:
+        tracemalloc.stop()
