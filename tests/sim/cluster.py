@@ -129,7 +129,8 @@ class Cluster:
         if any(word in reason for word in DAMAGED) and self._can_spare(host.name):
             host.disk.wipe()
             self.lost_disk(host)
-        if host.excuse == DISK_LOST:
+        # What happened to the new disk since may be the excuse by now.
+        if host.excuse == DISK_LOST or "another incarnation" in reason:
             host.rejoins = True
 
     def _operate(self) -> None:

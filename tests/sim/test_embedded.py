@@ -29,3 +29,7 @@ def check(seed: int, choice: Choice) -> None:
     assert report.acked > 20, "the run proved little"
     assert report.reads > 10
     assert sum(report.faults.values()) > 3
+
+
+def test_a_voter_is_readmitted_though_its_new_disk_was_full_at_first() -> None:
+    assert not simulate(30_048, Choice(is_shard=True)).violations
