@@ -31,6 +31,7 @@ from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.sync import Client
 from kvorum.client.views import KvView
+from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
 
 __all__ = [
@@ -47,9 +48,11 @@ __all__ = [
     "GroupReplica",
     "Hit",
     "Invalidation",
+    "KeyExtras",
     "KvView",
     "Locality",
     "LocatedBlock",
+    "MediaHash",
     "MissReason",
     "NamedChange",
     "NamedEntry",

@@ -17,6 +17,7 @@ from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.sources import Source
 from kvorum.client.tensors import Array
 from kvorum.core.errors import KvorumError
+from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain
 
 
@@ -69,6 +70,7 @@ class LookupCall(_Call):
         known: what nodes have answered.
         consistency: how fresh the answer must be, on the strong tier.
         is_patient: whether the budget may be as long as the strong tier needs.
+        extras: per-request inputs to the keys.
     """
 
     tokens: Array
@@ -80,6 +82,7 @@ class LookupCall(_Call):
     known: list[Known] = field(default_factory=list)
     consistency: Consistency = Consistency.LINEARIZABLE
     is_patient: bool = False
+    extras: KeyExtras | None = None
 
     def budget(self, least_s: float) -> float:
         """Return the budget in seconds; at least so many if its caller left it out."""
@@ -119,6 +122,7 @@ class StoreCall(_Call):
         end: when to stop, in seconds of the monotonic clock.
         done: results so far, by position of the block in the chain.
         begun: what a history says of it, likewise.
+        extras: per-request inputs to the keys.
     """
 
     tokens: Array
@@ -130,6 +134,7 @@ class StoreCall(_Call):
     end: float
     done: dict[int, StoredBlock] = field(default_factory=dict)
     begun: dict[int, Operation] = field(default_factory=dict)
+    extras: KeyExtras | None = None
 
     def left(self) -> list[int]:
         """Return the positions of the blocks that have no result yet, in order."""

@@ -6,9 +6,11 @@ lookup of a long prompt costs most.
 
 from __future__ import annotations
 
+import hashlib
 import threading
 from typing import Final
 
+from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain
 
 CHAIN_BYTES_MAX: Final = 32 << 10
@@ -21,8 +23,18 @@ _ENTRY_BYTES: Final = 512
 _KEY_BYTES: Final = 112
 
 
+def cache_key(ids: bytes, extras: KeyExtras | None, block_tokens: int) -> bytes:
+    """Return the key of a prompt in `Chains`.
+
+    Extras add 33 bytes, so the result cannot equal the 4-byte token ids of another prompt.
+    """
+    if extras is None:
+        return ids
+    return ids + hashlib.sha3_256(b"".join(extras.suffixes(block_tokens).values())).digest() + b"x"
+
+
 class Chains(dict[bytes, Chain]):
-    """Chains by the bytes of their prompts' token ids, the oldest first; add by `keep` alone."""
+    """Chains by the `cache_key` of their prompts, the oldest first; add by `keep` alone."""
 
     def __init__(self) -> None:
         super().__init__()

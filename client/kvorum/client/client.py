@@ -27,6 +27,7 @@ from kvorum.client.tensors import Into, Kv
 from kvorum.client.views import KvView
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.names import check_name
 from kvorum.core.tokens import Tokens, token_array
@@ -157,6 +158,7 @@ class AsyncClient:
         self,
         tokens: Tokens,
         *,
+        extras: KeyExtras | str | bytes | None = None,
         budget_s: float | None = None,
         lease_s: float = limits.LEASE_S_DEFAULT,
         consistency: Consistency | str = Consistency.LINEARIZABLE,
@@ -169,6 +171,7 @@ class AsyncClient:
 
         Args:
             tokens: token ids of the prompt: a sequence, array or tensor of integers.
+            extras: per-request inputs to the keys; a bare str or bytes is the cache salt.
             budget_s: seconds to wait for the cluster at most; None for the setting. Hashing the
                 prompt comes on top, about 2 ms for 100,000 tokens.
             lease_s: seconds for which the cluster should keep what was found; 0 for no promise.
@@ -178,7 +181,7 @@ class AsyncClient:
             InvalidArgumentError: an argument is malformed or out of its range.
         """
         self.use()
-        call = self.preparation.lookup(tokens, budget_s, lease_s, consistency)
+        call = self.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
         return await self.finish_lookup(call)
 
     async def finish_lookup(self, call: LookupCall) -> Hit:
@@ -261,6 +264,7 @@ class AsyncClient:
         tokens: Tokens,
         kv: Kv,
         *,
+        extras: KeyExtras | str | bytes | None = None,
         first_block: int = 0,
         overwrite: bool = False,
         deadline_s: float | None = None,
@@ -272,6 +276,7 @@ class AsyncClient:
 
         Args:
             tokens: token ids of the prompt: a sequence, array or tensor of integers.
+            extras: per-request inputs to the keys; a bare str or bytes is the cache salt.
             kv: the KV of the tokens from the block `first_block` on: an array or tensor [layers, 2,
                 kv_heads, tokens, head_size] in the fingerprint's element type, or a sequence of
                 buffers, one for each full block. It must not change until the store returns.
@@ -284,14 +289,16 @@ class AsyncClient:
             TooLargeError: a block is over 64 MiB.
         """
         self.use()
-        call = self.preparation.store(tokens, kv, first_block, deadline_s, overwrite=overwrite)
+        call = self.preparation.store(
+            tokens, kv, first_block, deadline_s, overwrite=overwrite, extras=extras
+        )
         return await self.finish_store(call)
 
     async def finish_store(self, call: StoreCall) -> StoreResult:
         """Do a store, or what is left of it."""
         return await self.use().store(call)
 
-    async def delete(self, tokens: Tokens) -> int:
+    async def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Delete the full blocks of `tokens`, and the blocks of their segments that continue them.
 
         A prompt that begins with the same tokens loses the blocks that it shares.
@@ -303,7 +310,7 @@ class AsyncClient:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: no replica of some block could be told; others may be gone.
         """
-        return await self.use().delete(token_array(tokens))
+        return await self.use().delete(token_array(tokens), check_extras(extras))
 
     async def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:
         """Mark the blocks of a hit as used and renew their lease, at every replica.
@@ -320,7 +327,7 @@ class AsyncClient:
         hit = arguments.check_hit(hit, self.namespace, self._digest)
         return await operations.touch(hit, arguments.check_lease(lease_s))
 
-    async def pin(self, tokens: Tokens) -> int:
+    async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Keep the full blocks of `tokens` from eviction, at every replica that holds them.
 
         Returns:
@@ -330,9 +337,9 @@ class AsyncClient:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: no replica of some block could be told, or it has too much under pins.
         """
-        return await self.use().pin(token_array(tokens), pinned=True)
+        return await self.use().pin(token_array(tokens), check_extras(extras), pinned=True)
 
-    async def unpin(self, tokens: Tokens) -> int:
+    async def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """End a pin.
 
         Returns:
@@ -342,10 +349,14 @@ class AsyncClient:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: no replica of some block could be told.
         """
-        return await self.use().pin(token_array(tokens), pinned=False)
+        return await self.use().pin(token_array(tokens), check_extras(extras), pinned=False)
 
     async def stat(
-        self, tokens: Tokens, *, consistency: Consistency | str = Consistency.LINEARIZABLE
+        self,
+        tokens: Tokens,
+        *,
+        extras: KeyExtras | str | bytes | None = None,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> list[BlockStat]:
         """Describe the full blocks of `tokens`, without reading or touching them.
 
@@ -353,7 +364,9 @@ class AsyncClient:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: the cluster is not known, and why.
         """
-        return await self.use().stat(token_array(tokens), check_consistency(consistency))
+        return await self.use().stat(
+            token_array(tokens), check_extras(extras), check_consistency(consistency)
+        )
 
     async def topology(self) -> Topology:
         """Return the cluster map, freshly asked for.
@@ -384,11 +397,16 @@ class AsyncClient:
         if self._closed:
             return
         self._closed = True
-        if self._loop is not None:
+        if self._loop is not None and os.getpid() == self._pid:  # a child shares the sockets
             await self.operations.close()
 
     async def __aenter__(self) -> Self:
-        self.use().start()
+        operations = self.use()
+        try:
+            await operations.start()
+        except BaseException:  # cancelled: `__aexit__` will not run
+            await self.close()
+            raise
         return self
 
     async def __aexit__(

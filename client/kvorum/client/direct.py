@@ -60,9 +60,9 @@ class Direct:
         if view is None or not self._plane.enabled:
             return None
         filters = self._operations.filters
-        if filters.enabled and filters.rules_out(view, call.tokens):
+        if filters.enabled and filters.rules_out(view, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
-        chain = call.chain = view.chain(call.tokens)
+        chain = call.chain = view.chain(call.tokens, call.extras)
         asked = time.monotonic()
         call.end = asked + call.budget_s
         question = Question.of(view, chain, call.lease_s)
@@ -252,7 +252,7 @@ class Direct:
         source = None if view is None or not indices else self._source(view, call, indices)
         if view is None or source is None:
             return None
-        chain = view.chain(call.tokens)
+        chain = view.chain(call.tokens, call.extras)
         size = view.segment_blocks
         slots = {slot_of(chain.keys[begin]) for begin in {at - at % size for at in indices}}
         orders = {view.store_order(slot) for slot in slots}

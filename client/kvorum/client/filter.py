@@ -27,6 +27,7 @@ from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.bloom import Bloom
 from kvorum.core.errors import IncarnationError, KvorumError
+from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import chain_from, slot_of
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
@@ -85,17 +86,18 @@ class Filters:
 
     # ------------------------------------------------------------ for lookups, in any thread
 
-    def rules_out(self, view: View, tokens: Array) -> bool:
+    def rules_out(self, view: View, tokens: Array, extras: KeyExtras | None = None) -> bool:
         """Return whether the first block of a prompt is surely in none of its replicas.
 
         Args:
             view: what is known of the cluster.
             tokens: ids of the prompt, at least one block.
+            extras: per-request inputs to the keys.
         """
         if not self.enabled or view.strong:  # filters are of what was, some time ago
             return False
         size = view.fingerprint.block_tokens
-        key = chain_from(view.root, size, tokens[:size]).keys[0]
+        key = chain_from(view.root, size, tokens[:size], extras).keys[0]
         now = time.monotonic()
         if view.map.epoch != self._epoch:
             # Slots have another owner by now, whose filter may be from before it had their blocks.
@@ -116,12 +118,12 @@ class Filters:
         self._stats.count_filtered()
         return True
 
-    def stored(self, view: View, tokens: Array) -> None:
+    def stored(self, view: View, tokens: Array, extras: KeyExtras | None = None) -> None:
         """Remember that this client stored the first block of a prompt just now."""
         if not self.enabled:
             return
         size = view.fingerprint.block_tokens
-        key = chain_from(view.root, size, tokens[:size]).keys[0]
+        key = chain_from(view.root, size, tokens[:size], extras).keys[0]
         now = time.monotonic()
         with self._own_lock:
             self._own.pop(key, None)

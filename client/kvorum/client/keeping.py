@@ -20,6 +20,7 @@ from kvorum.client.tensors import Array
 from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.extras import KeyExtras
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 
@@ -38,9 +39,9 @@ class BlockName:
     slot: int
 
 
-def names_of(view: View, tokens: Array) -> list[BlockName]:
+def names_of(view: View, tokens: Array, extras: KeyExtras | None = None) -> list[BlockName]:
     """Return the full blocks of a prompt."""
-    chain = view.chain(tokens)
+    chain = view.chain(tokens, extras)
     return [BlockName(at, key, chain.slot(at)) for at, key in enumerate(chain.keys)]
 
 

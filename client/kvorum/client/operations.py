@@ -5,6 +5,7 @@ Here the parts meet: the keeper's view, lookups, fetches, stores, and further tr
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -49,6 +50,7 @@ from kvorum.client.writing import PutCall
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
+from kvorum.core.extras import KeyExtras
 
 
 class Operations:
@@ -117,9 +119,12 @@ class Operations:
         """What is known of the cluster, if that is known for sure."""
         return self._keeper.view if self._keeper.error is None else None
 
-    def start(self) -> None:
-        """Begin to look for the cluster, in the background."""
-        self._keeper.start()
+    async def start(self) -> None:
+        """Start connecting, and wait up to `connect_wait_s` for the first attempt; never raises."""
+        end = time.monotonic() + self._settings.connect_wait_s
+        with contextlib.suppress(KvorumError):  # the keeper logs it and retries
+            view = await self._keeper.get(self._settings.connect_wait_s)
+            await self._connect_nodes(view, end, fail_fast=True)
 
     async def connect(self, end: float) -> None:
         """Reach the cluster and open the namespace, and connect to the nodes that are up.
@@ -128,9 +133,12 @@ class Operations:
             KvorumError: why that cannot be.
         """
         view = await self._keeper.connect(max(end - time.monotonic(), 0.0))
+        await self._connect_nodes(view, end, fail_fast=False)
+
+    async def _connect_nodes(self, view: View, end: float, *, fail_fast: bool) -> None:
         wait_s = min(end - time.monotonic(), self._settings.probe_timeout_s)
         addresses = [member.address for member in view.map.members]
-        await self.caller.pool.connect(addresses, max(wait_s, 0.0))
+        await self.caller.pool.connect(addresses, max(wait_s, 0.0), fail_fast=fail_fast)
         await self.plane.settle(max(min(end - time.monotonic(), wait_s), 0.0))
 
     async def lookup(self, call: LookupCall) -> Hit:
@@ -152,11 +160,11 @@ class Operations:
         except KvorumError as error:
             return Hit(0, reason=reason_of(error))
         waited_s = time.monotonic() - start
-        if call.chain is None and self.filters.rules_out(view, call.tokens):
+        if call.chain is None and self.filters.rules_out(view, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
         chain = call.chain
         if chain is None or chain.root != view.root:
-            chain = view.chain(call.tokens)
+            chain = view.chain(call.tokens, call.extras)
             call.known.clear()
         budget_s = call.budget(self._settings.strong_budget_s if view.strong else 0.0)
         end = time.monotonic() + budget_s - waited_s if call.end is None else call.end
@@ -246,7 +254,7 @@ class Operations:
         self.stats.count_store(blocks)
         view, first = self.view, next(iter(blocks), None)
         if view is not None and first is not None and first.index == 0 and not first.error:
-            self.filters.stored(view, call.tokens)
+            self.filters.stored(view, call.tokens, call.extras)
         return self.recording.stored(call, StoreResult(tuple(blocks)))
 
     async def _store_all(self, call: StoreCall) -> list[StoredBlock]:
@@ -269,7 +277,7 @@ class Operations:
         call.done.update((block.index, block) for block in results)
 
     async def _put(self, view: View, call: StoreCall, indices: Sequence[int]) -> list[StoredBlock]:
-        put, chain = self.put_call(view, call), view.chain(call.tokens)
+        put, chain = self.put_call(view, call), view.chain(call.tokens, call.extras)
         if view.codec is CodecPolicy.RAW:
             return await self._store.run(put, chain, call.source, indices, call.end)
         stored: list[StoredBlock] = []
@@ -325,16 +333,18 @@ class Operations:
                 raise error
         return {*trouble.late, *trouble.stalled, *(node for node, _ in trouble.failed)}
 
-    async def delete(self, tokens: Array) -> int:
+    async def delete(self, tokens: Array, extras: KeyExtras | None) -> int:
         """Delete the blocks of a prompt; return how many went.
 
         Raises:
             KvorumError: no replica of a block could be told.
         """
         view, end = await self.begin()
-        with self.recording.deleting(view, view.chain(tokens).keys):
+        with self.recording.deleting(view, view.chain(tokens, extras).keys):
             return await self.placed(
-                view, end, lambda view: self._keeping.delete(view, names_of(view, tokens), end)
+                view,
+                end,
+                lambda view: self._keeping.delete(view, names_of(view, tokens, extras), end),
             )
 
     async def touch(self, hit: Hit, lease_s: float) -> int:
@@ -346,23 +356,25 @@ class Operations:
             return 0
         return await self._keeping.touch(view, blocks, lease_s, end)
 
-    async def pin(self, tokens: Array, *, pinned: bool) -> int:
+    async def pin(self, tokens: Array, extras: KeyExtras | None, *, pinned: bool) -> int:
         """Pin or unpin the blocks of a prompt; return how many are there.
 
         Raises:
             KvorumError: no replica of a block could be told.
         """
         view, end = await self.begin()
-        return await self._keeping.pin(view, names_of(view, tokens), end, pinned=pinned)
+        return await self._keeping.pin(view, names_of(view, tokens, extras), end, pinned=pinned)
 
-    async def stat(self, tokens: Array, consistency: Consistency) -> list[BlockStat]:
+    async def stat(
+        self, tokens: Array, extras: KeyExtras | None, consistency: Consistency
+    ) -> list[BlockStat]:
         """Describe the blocks of a prompt.
 
         Raises:
             KvorumError: the cluster is not known, and why.
         """
         view, end = await self.begin()
-        return await self._keeping.stat(view, names_of(view, tokens), end, consistency)
+        return await self._keeping.stat(view, names_of(view, tokens, extras), end, consistency)
 
     async def topology(self) -> Topology:
         """Return the cluster map, freshly asked for.

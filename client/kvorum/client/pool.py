@@ -96,16 +96,18 @@ class Link:
         for channel in self._channels:
             channel.get_state(try_to_connect=True)
 
-    async def connect(self, timeout_s: float) -> None:
+    async def connect(self, timeout_s: float, *, fail_fast: bool = False) -> None:
         """Wait until every channel is connected or closed, or until the time is over.
 
         It looks again and again: gRPC cannot take a watch back, and would end it after the event
-        loop, with a traceback in whichever loop comes next.
+        loop, with a traceback in whichever loop comes next. With `fail_fast`, a failed connection
+        attempt also ends the wait.
         """
+        settled = (*_SETTLED, grpc.ChannelConnectivity.TRANSIENT_FAILURE) if fail_fast else _SETTLED
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for channel in self._channels:
-                    while channel.get_state(try_to_connect=True) not in _SETTLED:  # noqa: ASYNC110  # see above
+                    while channel.get_state(try_to_connect=True) not in settled:  # noqa: ASYNC110  # see above
                         await asyncio.sleep(_LOOK_S)
 
     async def close(self) -> None:
@@ -155,7 +157,9 @@ class Pool:
             link = self._links[address] = Link(address, self.tls, self._channels_per_node)
         return link
 
-    async def connect(self, addresses: Iterable[str], timeout_s: float) -> None:
+    async def connect(
+        self, addresses: Iterable[str], timeout_s: float, *, fail_fast: bool = False
+    ) -> None:
         """Connect to nodes, and wait for those that can be reached in time.
 
         Raises:
@@ -164,7 +168,7 @@ class Pool:
         links = [self.link(address) for address in addresses]
         async with asyncio.TaskGroup() as group:
             for link in links:
-                group.create_task(link.connect(timeout_s))
+                group.create_task(link.connect(timeout_s, fail_fast=fail_fast))
         if self._closed:
             raise _closed()
 

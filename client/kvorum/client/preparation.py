@@ -14,6 +14,7 @@ from kvorum.client.settings import ClientSettings
 from kvorum.client.sources import open_source
 from kvorum.client.tensors import Into, Kv
 from kvorum.core import limits
+from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
 
@@ -43,6 +44,7 @@ class Preparation:
         budget_s: float | None,
         lease_s: float,
         consistency: Consistency | str = Consistency.LINEARIZABLE,
+        extras: KeyExtras | str | bytes | None = None,
     ) -> LookupCall:
         """Return a lookup whose arguments are in order; see `lookup`."""
         is_patient = budget_s is None
@@ -56,6 +58,7 @@ class Preparation:
             lease_s,
             consistency=check_consistency(consistency),
             is_patient=is_patient,
+            extras=check_extras(extras),
         )
 
     def fetch(
@@ -86,6 +89,7 @@ class Preparation:
         deadline_s: float | None,
         *,
         overwrite: bool,
+        extras: KeyExtras | str | bytes | None = None,
     ) -> StoreCall:
         """Return a store whose arguments are in order; see `store`."""
         array = token_array(tokens)
@@ -96,7 +100,14 @@ class Preparation:
         source = open_source(kv, self._fingerprint, blocks - first_block)
         writer = arguments.require_writer(self._writer, self._fingerprint)
         return StoreCall(
-            array, source, first_block, blocks, writer, overwrite=bool(overwrite), end=end
+            array,
+            source,
+            first_block,
+            blocks,
+            writer,
+            overwrite=bool(overwrite),
+            end=end,
+            extras=check_extras(extras),
         )
 
     def view(

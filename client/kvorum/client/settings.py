@@ -14,6 +14,7 @@ from kvorum.core.polling import SPAN_S_DEFAULT, SPAN_S_MAX
 
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
+_OPTIONAL_WAITS_S_MAX: Final = {"poll_s": SPAN_S_MAX, "connect_wait_s": limits.CALL_S_MAX}
 _COUNTS: Final = {
     "breaker_failures": (1, 1_000),
     "breaker_timeouts": (1, 1_000),
@@ -52,6 +53,8 @@ class ClientSettings:
         fetch_deadline_s: seconds that a fetch may take.
         store_deadline_s: seconds that a store may take.
         call_deadline_s: seconds that any other call may take.
+        connect_wait_s: seconds that entering a `with` block waits for the first connection
+            attempt; 0 not to wait.
         stall_s: seconds without progress after which a transfer goes on at another replica, if
             there is one; six times as many on the strong tier.
         attempts_max: times that replicas are asked for, or offered, one block of a fetch or store
@@ -104,6 +107,7 @@ class ClientSettings:
     fetch_deadline_s: float = 10.0
     store_deadline_s: float = 30.0
     call_deadline_s: float = 5.0
+    connect_wait_s: float = 2.0
     stall_s: float = 0.5
     attempts_max: int = limits.REPLICAS_MAX + 1
     hedge_quantile: float = 0.95
@@ -173,8 +177,8 @@ class ClientSettings:
                 self._check_count(field.name, *_COUNTS[field.name])
             elif field.name == "filter_age_s" and self.filter_age_s:
                 self._check_number(field.name, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX)
-            elif field.name == "poll_s":
-                self._check_number(field.name, 0.0, SPAN_S_MAX)
+            elif field.name in _OPTIONAL_WAITS_S_MAX:
+                self._check_number(field.name, 0.0, _OPTIONAL_WAITS_S_MAX[field.name])
             elif field.name in ("filter_age_s", "hedge_quantile", "hedge_budget", "retry_budget"):
                 self._check_number(field.name, 0.0, 1.0)
             else:

@@ -27,6 +27,7 @@ from kvorum.client.tensors import Into, Kv
 from kvorum.client.views import KvView
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens
 
@@ -199,13 +200,14 @@ class Client:
         self,
         tokens: Tokens,
         *,
+        extras: KeyExtras | str | bytes | None = None,
         budget_s: float | None = None,
         lease_s: float = limits.LEASE_S_DEFAULT,
         consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> Hit:
         """Find the longest prefix of `tokens` that the cluster holds."""
         self._check()
-        call = self.core.preparation.lookup(tokens, budget_s, lease_s, consistency)
+        call = self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
         hit = self._direct.lookup(call) if call.blocks else None
         if hit is None:
             return self.run(self.core.finish_lookup(call))
@@ -251,6 +253,7 @@ class Client:
         tokens: Tokens,
         kv: Kv,
         *,
+        extras: KeyExtras | str | bytes | None = None,
         first_block: int = 0,
         overwrite: bool = False,
         deadline_s: float | None = None,
@@ -258,33 +261,39 @@ class Client:
         """Store the KV of the full blocks of `tokens`."""
         self._check()
         preparation = self.core.preparation
-        call = preparation.store(tokens, kv, first_block, deadline_s, overwrite=overwrite)
+        call = preparation.store(
+            tokens, kv, first_block, deadline_s, overwrite=overwrite, extras=extras
+        )
         blocks = self._direct.store(call)
         if blocks is None:
             return self.run(self.core.finish_store(call))
         return self.core.operations.stored(call, blocks)
 
-    def delete(self, tokens: Tokens) -> int:
+    def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Delete the blocks of `tokens`; return how many went."""
-        return self.run(self.core.delete(tokens))
+        return self.run(self.core.delete(tokens, extras=extras))
 
     def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:
         """Mark the blocks of a hit as used and renew their lease; return how many are there."""
         return self.run(self.core.touch(hit, lease_s=lease_s))
 
-    def pin(self, tokens: Tokens) -> int:
+    def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Keep the blocks of `tokens` from eviction; return how many are pinned."""
-        return self.run(self.core.pin(tokens))
+        return self.run(self.core.pin(tokens, extras=extras))
 
-    def unpin(self, tokens: Tokens) -> int:
+    def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """End a pin; return how many blocks were there."""
-        return self.run(self.core.unpin(tokens))
+        return self.run(self.core.unpin(tokens, extras=extras))
 
     def stat(
-        self, tokens: Tokens, *, consistency: Consistency | str = Consistency.LINEARIZABLE
+        self,
+        tokens: Tokens,
+        *,
+        extras: KeyExtras | str | bytes | None = None,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> list[BlockStat]:
         """Describe the blocks of `tokens`."""
-        return self.run(self.core.stat(tokens, consistency=consistency))
+        return self.run(self.core.stat(tokens, extras=extras, consistency=consistency))
 
     def topology(self) -> Topology:
         """Return the cluster map, freshly asked for."""

@@ -10,11 +10,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from kvorum.client.chains import Chains
+from kvorum.client.chains import Chains, cache_key
 from kvorum.client.nodes import NodeInfo, NodeState, Topology
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
+from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import SALT_BYTES, Chain, blocks_per_segment, chain_of, root_key
 from kvorum.core.layout import BlockLayout
@@ -94,14 +95,15 @@ class View:
         object.__setattr__(self, "segment_blocks", blocks_per_segment(fingerprint.block_tokens))
         object.__setattr__(self, "block_sizes", _block_sizes(fingerprint, self.codec))
 
-    def chain(self, tokens: npt.NDArray[np.uint32]) -> Chain:
+    def chain(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None) -> Chain:
         """Return the keys of a prompt whose ids `kvorum.core.tokens.token_array` returned."""
         ids = tokens.tobytes()
-        chain = self.chains.get(ids)
+        key = cache_key(ids, extras, self.fingerprint.block_tokens)
+        chain = self.chains.get(key)
         if chain is None:
             # Of the copy: if the caller's array changes meanwhile, no chain is kept for other ids.
-            chain = chain_of(self.root, self.fingerprint.block_tokens, ids)
-            self.chains.keep(ids, chain)
+            chain = chain_of(self.root, self.fingerprint.block_tokens, ids, extras)
+            self.chains.keep(key, chain)
         return chain
 
     def replicas_of(self, slot: int) -> tuple[Member, ...]:

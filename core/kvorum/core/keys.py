@@ -1,7 +1,7 @@
 """Block keys: a SHA3-512 chain over the fingerprint and the token ids.
 
     H0 = SHA3-512(canonical fingerprint || tenant salt)
-    Hi = SHA3-512(H(i-1) || token ids of block i as little-endian uint32)
+    Hi = SHA3-512(H(i-1) || token ids of block i as little-endian uint32 || key extras of block i)
 
 Hi names block i and, because each link hashes the one before, the whole prefix up to it. Equal
 keys mean equal prefixes in every process. Hashing is over bytes alone, so neither Python's hash
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.names import check_name
 
@@ -120,7 +121,9 @@ def _check_bytes(value: object, field: str, size: int) -> None:
         )
 
 
-def chain(fingerprint: Fingerprint, salt: bytes, tokens: Tokens) -> Chain:
+def chain(
+    fingerprint: Fingerprint, salt: bytes, tokens: Tokens, extras: KeyExtras | None = None
+) -> Chain:
     """Return the keys of every full block of `tokens`.
 
     Raises:
@@ -129,18 +132,23 @@ def chain(fingerprint: Fingerprint, salt: bytes, tokens: Tokens) -> Chain:
     """
     from kvorum.core.tokens import token_array  # noqa: PLC0415  # a node has ids and no NumPy
 
-    return chain_from(root_key(fingerprint, salt), fingerprint.block_tokens, token_array(tokens))
+    return chain_from(
+        root_key(fingerprint, salt), fingerprint.block_tokens, token_array(tokens), extras
+    )
 
 
-def chain_from(root: bytes, block_tokens: int, tokens: npt.NDArray[np.uint32]) -> Chain:
+def chain_from(
+    root: bytes, block_tokens: int, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None
+) -> Chain:
     """Return the keys of every full block of tokens that `token_array` returned, behind H0."""
-    return chain_of(root, block_tokens, tokens.tobytes())
+    return chain_of(root, block_tokens, tokens.tobytes(), extras)
 
 
-def chain_of(root: bytes, block_tokens: int, ids: bytes) -> Chain:
+def chain_of(root: bytes, block_tokens: int, ids: bytes, extras: KeyExtras | None = None) -> Chain:
     """Return the keys of every full block behind H0; a token is 4 little-endian bytes of `ids`."""
     links, link, step, sha3 = [], root, _ID_BYTES * block_tokens, hashlib.sha3_512
-    for end in range(step, len(ids) + 1, step):
-        link = sha3(link + ids[end - step : end]).digest()
+    suffixes = extras.suffixes(block_tokens) if extras else {}
+    for index, end in enumerate(range(step, len(ids) + 1, step)):
+        link = sha3(link + ids[end - step : end] + suffixes.get(index, b"")).digest()
         links.append(link)
     return Chain(root, tuple(links), block_tokens, len(ids) // _ID_BYTES)

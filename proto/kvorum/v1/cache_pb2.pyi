@@ -97,6 +97,7 @@ class LookupRequest(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     DESCRIBE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    EXTRAS_FIELD_NUMBER: _builtins.int
     lease_ms: _builtins.int
     """How long to lease the blocks that are present, in milliseconds; at most 60,000; 0 for none."""
     describe: _builtins.bool
@@ -121,6 +122,10 @@ class LookupRequest(_message.Message):
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Keys of the prompt's full blocks from the first on, 64 bytes each, at most 8,192."""
 
+    @_builtins.property
+    def extras(self) -> Global___KeyExtras:
+        """Further inputs to the keys; only with `token_ids`. Check `LookupResponse.extras_applied`."""
+
     def __init__(
         self,
         *,
@@ -131,14 +136,84 @@ class LookupRequest(_message.Message):
         lease_ms: _builtins.int = ...,
         describe: _builtins.bool = ...,
         consistency: _common_pb2.ReadConsistency.ValueType = ...,
+        extras: Global___KeyExtras | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "keys", b"keys", "lease_ms", b"lease_ms", "namespace", b"namespace", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "extras", b"extras", "keys", b"keys", "lease_ms", b"lease_ms", "namespace", b"namespace", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LookupRequest: _TypeAlias = LookupRequest  # noqa: Y015
+
+@_typing.final
+class KeyExtras(_message.Message):
+    """What separates the KV of two requests with the same tokens. Values have 1 to 1,024 bytes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CACHE_SALT_FIELD_NUMBER: _builtins.int
+    ADAPTER_FIELD_NUMBER: _builtins.int
+    MEDIA_FIELD_NUMBER: _builtins.int
+    cache_salt: _builtins.bytes
+    """Only requests with the same salt share blocks."""
+    adapter: _builtins.bytes
+    """Identity of the request's adapter weights; changes every key."""
+    @_builtins.property
+    def media(self) -> _containers.RepeatedCompositeFieldContainer[Global___MediaHash]:
+        """At most 4,096, in any order. Each changes the keys from the block of its first token on."""
+
+    def __init__(
+        self,
+        *,
+        cache_salt: _builtins.bytes | None = ...,
+        adapter: _builtins.bytes | None = ...,
+        media: _abc.Iterable[Global___MediaHash] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_adapter", b"_adapter", "_cache_salt", b"_cache_salt", "adapter", b"adapter", "cache_salt", b"cache_salt"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_adapter", b"_adapter", "_cache_salt", b"_cache_salt", "adapter", b"adapter", "cache_salt", b"cache_salt", "media", b"media"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__adapter: _TypeAlias = _typing.Literal["adapter"]  # noqa: Y015
+    _WhichOneofArgType__adapter: _TypeAlias = _typing.Literal["_adapter", b"_adapter"]  # noqa: Y015
+    _WhichOneofReturnType__cache_salt: _TypeAlias = _typing.Literal["cache_salt"]  # noqa: Y015
+    _WhichOneofArgType__cache_salt: _TypeAlias = _typing.Literal["_cache_salt", b"_cache_salt"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__adapter) -> _WhichOneofReturnType__adapter | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cache_salt) -> _WhichOneofReturnType__cache_salt | None: ...
+
+Global___KeyExtras: _TypeAlias = KeyExtras  # noqa: Y015
+
+@_typing.final
+class MediaHash(_message.Message):
+    """An image or other input that placeholder tokens stand for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    """Position of its first token in the prompt."""
+    length: _builtins.int
+    """Number of its tokens, at least 1."""
+    digest: _builtins.bytes
+    """Hash of its content and preprocessing."""
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        length: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "length", b"length", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MediaHash: _TypeAlias = MediaHash  # noqa: Y015
 
 @_typing.final
 class LookupResponse(_message.Message):
@@ -150,8 +225,16 @@ class LookupResponse(_message.Message):
     PRESENT_BLOCKS_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    EXTRAS_APPLIED_FIELD_NUMBER: _builtins.int
+    ROOT_KEY_FIELD_NUMBER: _builtins.int
     present_blocks: _builtins.int
     """Blocks of the prompt, counted from its first, that are present here without a gap."""
+    extras_applied: _builtins.bool
+    """True if the request had `extras` and the keys include them. An older node ignores `extras` and
+    leaves this false: its response describes other blocks and must be discarded.
+    """
+    root_key: _builtins.bytes
+    """H0, the `PutItem.parent` of the first block. Set for `token_ids` with `describe`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """Who answers."""
@@ -173,10 +256,12 @@ class LookupResponse(_message.Message):
         present_blocks: _builtins.int = ...,
         blocks: _abc.Iterable[Global___BlockState] | None = ...,
         lease: _common_pb2.Lease | None = ...,
+        extras_applied: _builtins.bool = ...,
+        root_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "blocks", b"blocks", "lease", b"lease", "present_blocks", b"present_blocks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "blocks", b"blocks", "extras_applied", b"extras_applied", "lease", b"lease", "present_blocks", b"present_blocks", "root_key", b"root_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -195,6 +280,7 @@ class BlockState(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ZONES_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
     """Why not; MISS_REASON_UNSPECIFIED if it is present."""
     shard: _builtins.int
@@ -213,6 +299,12 @@ class BlockState(_message.Message):
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Zones that hold the payload as far as the shard's log says; of the strong tier only."""
 
+    @_builtins.property
+    def block(self) -> _common_pb2.BlockRef:
+        """Key and slot for use in other calls, also if the block is absent or on another shard. Set if
+        the request had `token_ids`.
+        """
+
     def __init__(
         self,
         *,
@@ -223,10 +315,11 @@ class BlockState(_message.Message):
         group: _builtins.int = ...,
         version: _builtins.int = ...,
         zones: _abc.Iterable[_builtins.str] | None = ...,
+        block: _common_pb2.BlockRef | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "miss", b"miss", "parts", b"parts", "shard", b"shard", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "group", b"group", "miss", b"miss", "parts", b"parts", "shard", b"shard", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

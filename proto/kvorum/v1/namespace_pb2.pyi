@@ -227,6 +227,7 @@ class Namespace(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name within the tenant: 1 to 128 of `a-z 0-9 . _ -`."""
     revision: _builtins.int
@@ -239,6 +240,8 @@ class Namespace(_message.Message):
     """Number of its creation: if it was deleted in between, a greater one than before. Set by the
     server; 0 means 1.
     """
+    fingerprint_digest: _builtins.bytes
+    """The value for `NamespaceRef.fingerprint_digest`, 64 bytes. Set by the server."""
     @_builtins.property
     def fingerprint(self) -> Global___Fingerprint:
         """What made its blocks."""
@@ -257,10 +260,11 @@ class Namespace(_message.Message):
         tenant: _builtins.str = ...,
         key_salt: _builtins.bytes = ...,
         created: _builtins.int = ...,
+        fingerprint_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "fingerprint", b"fingerprint", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

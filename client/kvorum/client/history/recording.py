@@ -64,7 +64,7 @@ class Recording:
         if self._recorder is None or call.begun:
             return
         op = Kind.PUT if call.overwrite else Kind.PUT_IF_ABSENT
-        keys = view.chain(call.tokens).keys
+        keys = view.chain(call.tokens, call.extras).keys
         for at in call.left():
             digest = value_digest(call.source.runs(at - call.first_block))
             key = self._key(keys[at])

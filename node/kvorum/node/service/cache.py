@@ -14,7 +14,8 @@ from kvorum.core.errors import (
     NotOwnerError,
     TooLargeError,
 )
-from kvorum.core.keys import blocks_per_segment, chain_of, root_key, tenant_salt
+from kvorum.core.extras import KeyExtras, MediaHash
+from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
 from kvorum.node.engine.events import (
     BlockInfo,
     BlockView,
@@ -76,13 +77,30 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         namespace = self._namespace(request, context)
         validation.check_lookup(request)
         record = self._driver.namespace(namespace)
-        keys = tuple(request.keys) or self._keys(record, request.token_ids)
+        if request.keys:
+            return await self._lookup(request, record, tuple(request.keys), context)
+        chain = self._chain(record, request.token_ids, _extras(request.extras))
+        response = await self._lookup(request, record, chain.keys, context)
+        response.extras_applied = request.HasField("extras")
+        if request.describe:
+            response.root_key = chain.root
+            for state, key, slot in zip(response.blocks, chain.keys, chain.slots(), strict=True):
+                state.block.key, state.block.slot = key, slot
+        return response
+
+    async def _lookup(
+        self,
+        request: cache_pb2.LookupRequest,
+        record: NamespaceRecord,
+        keys: tuple[bytes, ...],
+        context: Context,
+    ) -> cache_pb2.LookupResponse:
         shards = self._shards(keys, record)
         if self._strong.holds(record):
             return await self._strong.lookup(request, record, keys, shards, context)
         owned = tuple(shard == self._shard for shard in shards)
         digest = request.namespace.fingerprint_digest
-        reply = await self._driver.tell(Lookup(namespace, digest, keys, owned, request.lease_ms))
+        reply = await self._driver.tell(Lookup(record.id, digest, keys, owned, request.lease_ms))
         response = cache_pb2.LookupResponse(
             answerer=self._desk.lifecycle.answerer(),
             present_blocks=reply.present,
@@ -322,7 +340,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         shard_of = self._standing.slots.owner
         return [shard_of(block.slot) == self._shard for block in blocks]
 
-    def _keys(self, record: NamespaceRecord, token_ids: Sequence[int]) -> tuple[bytes, ...]:
+    def _chain(self, record: NamespaceRecord, token_ids: Sequence[int], extras: KeyExtras) -> Chain:
         blocks = len(token_ids) // record.fingerprint.block_tokens
         if blocks > limits.LOOKUP_BLOCKS_MAX:
             raise TooLargeError(
@@ -333,7 +351,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         salt = tenant_salt(self._desk.cluster.key_secret, record.id.tenant)
         ids = pack(f"<{len(token_ids)}I", *token_ids)
         root = root_key(record.fingerprint, salt)
-        return chain_of(root, record.fingerprint.block_tokens, ids).keys
+        return chain_of(root, record.fingerprint.block_tokens, ids, extras)
 
     def _shards(self, keys: Sequence[bytes], record: NamespaceRecord) -> list[int]:
         """Return the shard of each block of a prompt: that of its segment's first block."""
@@ -348,6 +366,14 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             duration_ms=max(until_ms - self._driver.clock.now_ms(), 0),
             incarnation=self._desk.lifecycle.identity.incarnation,
         )
+
+
+def _extras(message: cache_pb2.KeyExtras) -> KeyExtras:
+    return KeyExtras(
+        cache_salt=message.cache_salt if message.HasField("cache_salt") else None,
+        adapter=message.adapter if message.HasField("adapter") else None,
+        media=[MediaHash(item.offset, item.length, item.digest) for item in message.media],
+    )
 
 
 def _opening(frame: Frame[cache_pb2.PutRequest] | None) -> cache_pb2.PutOpen:

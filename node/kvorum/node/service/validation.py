@@ -115,6 +115,11 @@ def check_lookup(request: cache_pb2.LookupRequest) -> None:
             field="token_ids",
             limit="one of token_ids and keys",
         )
+    if request.keys and request.HasField("extras"):
+        raise InvalidArgumentError(
+            "extras cannot be applied to precomputed keys", field="extras", limit="with token_ids"
+        )
+    check_count(request.extras.media, limits.MEDIA_ITEMS_MAX, "extras.media", low=0)
     check_count(request.token_ids, limits.PROMPT_TOKENS_MAX, "token_ids", low=0)
     check_count(request.keys, limits.LOOKUP_BLOCKS_MAX, "keys", low=0)
     for index, key in enumerate(request.keys):

@@ -158,4 +158,5 @@ def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespa
         created=record.created,
         tenant=record.id.tenant,
         key_salt=key_salt,
+        fingerprint_digest=record.fingerprint.digest(),
     )

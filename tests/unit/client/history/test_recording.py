@@ -22,11 +22,11 @@ DATA = memoryview(b"bytes")
 def recorded(path: Path, *, strong: bool, results: list[StoredBlock]) -> list[Operation]:
     recording = Recording(str(path), FINGERPRINT, 0)
     chain = SimpleNamespace(keys=KEYS)
-    view = cast("Any", SimpleNamespace(strong=strong, chain=lambda _: chain))
+    view = cast("Any", SimpleNamespace(strong=strong, chain=lambda *_: chain))
     call = cast(
         "Any",
         SimpleNamespace(
-            begun={}, overwrite=False, tokens=None, first_block=0,
+            begun={}, overwrite=False, extras=None, tokens=None, first_block=0,
             left=lambda: range(len(results)), source=SimpleNamespace(runs=lambda _: [DATA]),
         ),
     )  # fmt: skip
