@@ -14,22 +14,11 @@ import os
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.v1 import memfd
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
-
-try:
-    import fcntl
-except ImportError:  # no Unix: no memory files either
-    _ADD_SEALS = None
-else:
-    _ADD_SEALS = getattr(fcntl, "F_ADD_SEALS", None)
 
 _FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
 _PAGE: Final = mmap.PAGESIZE
-
-_SEAL_SHRINK: Final = 0x0002
-_SEAL_GROW: Final = 0x0004
-_SEAL_FUTURE_WRITE: Final = 0x0010
-"""`F_SEAL_*` of `linux/fcntl.h`; Python does not name the last. It came with Linux 5.1."""
 
 
 class Arena:
@@ -54,8 +43,9 @@ class Arena:
                 limit=f"1 to {physical} bytes",
             )
         self.capacity = capacity
-        self._file = _memory_file(capacity) if file is None else file
-        self._bytes: memoryview | None = memoryview(_map(capacity, self._file))[ARENA_HEAD_BYTES:]
+        file = _memory_file(capacity) if file is None else file
+        self._file: int | None = file
+        self._bytes: memoryview | None = memoryview(_map(capacity, file))[ARENA_HEAD_BYTES:]
 
     @classmethod
     def attach(cls, file: int, capacity: int) -> Self:
@@ -69,7 +59,7 @@ class Arena:
         The arena begins behind its first `ARENA_HEAD_BYTES`.
 
         Raises:
-            ValueError: the arena is closed, or the system has no memory files.
+            ValueError: the arena is closed.
         """
         if self._file is None:
             raise ValueError("the arena has no memory file")
@@ -95,11 +85,11 @@ class Arena:
         Returns:
             Whether the kernel can do that.
         """
-        if self._file is None or _ADD_SEALS is None:
+        if self._file is None:
             return False
-        seals = _SEAL_SHRINK | _SEAL_GROW | _SEAL_FUTURE_WRITE
+        seals = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE
         try:
-            fcntl.fcntl(self._file, _ADD_SEALS, seals)
+            memfd.add_seals(self._file, seals)
         except OSError:
             return False
         return True
@@ -112,10 +102,11 @@ class Arena:
             self._file = None
 
 
-def _memory_file(capacity: int) -> int | None:
-    if not hasattr(os, "memfd_create"):
-        return None
-    file = os.memfd_create("kvorum-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+def _memory_file(capacity: int) -> int:
+    try:
+        file = memfd.create("kvorum-arena")
+    except OSError as error:
+        raise _refused(capacity, error) from error
     try:
         os.ftruncate(file, ARENA_HEAD_BYTES + capacity)
     except OSError as error:
@@ -124,19 +115,15 @@ def _memory_file(capacity: int) -> int | None:
     return file
 
 
-def _map(capacity: int, file: int | None) -> mmap.mmap:
+def _map(capacity: int, file: int) -> mmap.mmap:
     size = ARENA_HEAD_BYTES + capacity
     try:
-        if file is None:
-            mapping = mmap.mmap(-1, size, flags=_FLAGS | mmap.MAP_ANONYMOUS)
-        else:
-            mapping = mmap.mmap(file, size, flags=_FLAGS)
+        mapping = mmap.mmap(file, size, flags=_FLAGS)
         if not hasattr(mmap, "MAP_POPULATE"):
             for offset in range(0, size, _PAGE):
                 mapping[offset] = 0
     except (OSError, ValueError) as error:
-        if file is not None:
-            os.close(file)
+        os.close(file)
         raise _refused(capacity, error) from error
     return mapping
 

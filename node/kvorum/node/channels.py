@@ -17,6 +17,7 @@ from kvorum.node.auth import credentials
 from kvorum.node.compressor import Compressor
 from kvorum.node.config import NodeConfig
 from kvorum.placement import Member
+from kvorum.v1.proxy import proxy_option
 
 _HEAD_BYTES_MAX: Final = 64 << 10
 
@@ -28,6 +29,7 @@ _OPTIONS: Final = (
     *MESSAGE_OPTIONS,
     # Channels to one address would share a connection, and heartbeats would wait behind payload.
     ("grpc.use_local_subchannel_pool", 1),
+    proxy_option(),
     # The least is also what one attempt to connect may take: time for a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),

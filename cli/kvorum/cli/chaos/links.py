@@ -1,6 +1,6 @@
 """Links: carries what nodes say to one another, and holds back what a scenario says.
 
-gRPC goes by an HTTP proxy if its environment names one. Each node is started with one of its own,
+A node uses the HTTP proxy in `KVORUM_PEER_PROXY`. Each node is started with one of its own,
 so that it is known who speaks with whom, and nobody need be root:
 
     node a ──CONNECT b──▶ proxy of a ──▶ node b
@@ -21,6 +21,7 @@ from typing import Final, Self
 
 from kvorum.cli.ports import LOOPBACK
 from kvorum.core.errors import UnavailableError
+from kvorum.v1.proxy import PROXY_VARIABLE
 
 _READ_BYTES: Final = 1 << 18
 _HEAD_S: Final = 10.0
@@ -85,7 +86,7 @@ class Links:
         except (OSError, TimeoutError) as error:
             raise UnavailableError(f"no proxy for {name}: {error}", field="links") from error
         # The second undoes a `no_proxy` for this machine's own addresses.
-        return [f"grpc_proxy=http://{LOOPBACK}:{port}", "no_grpc_proxy="]
+        return [f"{PROXY_VARIABLE}=http://{LOOPBACK}:{port}", "no_grpc_proxy="]
 
     def cut(self, links: Iterable[Link]) -> None:
         """Hold back what goes over some links, too."""

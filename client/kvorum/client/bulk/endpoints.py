@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import ssl
-from collections.abc import Iterable
+import tempfile
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -14,7 +16,7 @@ from kvorum.client.security import Tls
 from kvorum.client.settings import Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
-from kvorum.v1 import bulk_pb2
+from kvorum.v1 import bulk_pb2, memfd
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # recognised, not bound
@@ -157,12 +159,26 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
     Raises:
         OSError, ValueError: they are no certificates.
     """
-    authorities = None if tls.ca is None else tls.ca.decode("ascii")
+    # Accept what gRPC accepts: non-ASCII comments in a bundle, and a CA without the keyUsage
+    # extension, which Python rejects by default since 3.13.
+    authorities = None if tls.ca is None else tls.ca.decode("ascii", errors="ignore")
     context = ssl.create_default_context(cadata=authorities)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if tls.cert is not None and tls.key is not None:
-        # It reads them from files alone: this one has no name, and goes when it is closed.
-        with os.fdopen(os.memfd_create("kvorum-tls"), "wb") as file:
-            file.write(tls.key + b"\n" + tls.cert)
-            file.flush()
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        with _private_file() as path:  # `ssl` loads keys from files only
+            path.write_bytes(tls.key + b"\n" + tls.cert)
+            context.load_cert_chain(path)
     return context
+
+
+@contextlib.contextmanager
+def _private_file() -> Iterator[Path]:
+    """Yield a temporary file that only this user can read, in memory if the system allows."""
+    try:
+        fd = memfd.create("kvorum-tls")
+    except OSError:
+        with tempfile.NamedTemporaryFile(prefix="kvorum-tls") as file:
+            yield Path(file.name)
+    else:
+        with os.fdopen(fd, "wb"):
+            yield Path(f"/proc/self/fd/{fd}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -13,6 +15,8 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.shared import SharedMemory
 from kvorum.core.errors import KvorumError
 from kvorum.v1.bulk import ViewLease
+
+_LOG: Final = logging.getLogger(__name__)
 
 TOKEN_NONE: Final = b""
 OVER_MAX: Final = 32
@@ -65,6 +69,7 @@ class NodePool:
         self._making = 0
         self._shared: SharedMemory | None = None
         self._closed = False
+        self._warned = False
         self.ready = False
 
     @property
@@ -222,8 +227,9 @@ class NodePool:
                 channel = Channel.connect(
                     way, self.node, token, self._map_digest, patience, shared, poll_s=self._poll_s
                 )
-            except KvorumError:
-                continue  # the next way, and gRPC at last; a hello will say what is the matter
+            except KvorumError as error:
+                self._log_failure(error)
+                continue  # try the next endpoint; gRPC is the fallback
             with self._lock:
                 self._shared = channel.shared or self._shared
                 if not self._closed:
@@ -236,6 +242,14 @@ class NodePool:
         else:
             self.forget()
         return None
+
+    def _log_failure(self, error: KvorumError) -> None:
+        """Warn once about a TLS failure: gRPC may still work, so nothing else would report it."""
+        cause = error.__cause__
+        is_tls = isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError)
+        level = logging.WARNING if is_tls and not self._warned else logging.DEBUG
+        self._warned |= is_tls
+        _LOG.log(level, "bulk connection failed, using a fallback: node=%s: %s", self.node, error)
 
     def _discard(self, channel: Channel) -> None:
         with self._lock:

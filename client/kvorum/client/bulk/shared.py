@@ -7,7 +7,6 @@ afterwards therefore knows whether what was read was what was meant.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 from collections.abc import Iterable, Sequence
@@ -17,13 +16,11 @@ import numpy as np
 
 from kvorum.client.tensors import Array
 from kvorum.core.errors import InternalError
+from kvorum.v1 import memfd
 from kvorum.v1.bulk import ARENA_HEAD_BYTES, Parts, Places, Same, Welcome
 
 DESCRIPTORS: Final = 2
 _SLOT_BYTES: Final = 4
-# Older than their constants in some builds of Python.
-_F_GET_SEALS: Final = getattr(fcntl, "F_GET_SEALS", 1034)
-_F_SEAL_SHRINK: Final = getattr(fcntl, "F_SEAL_SHRINK", 2)
 
 
 class SharedMemory:
@@ -107,7 +104,7 @@ def _map(descriptor: int, size: int) -> mmap.mmap:
         raise InternalError(
             f"shared memory of {found} bytes came for {size}", field="welcome.arena_bytes"
         )
-    if not fcntl.fcntl(descriptor, _F_GET_SEALS) & _F_SEAL_SHRINK:
+    if not memfd.get_seals(descriptor) & memfd.SEAL_SHRINK:
         raise InternalError("shared memory came that could shrink", field="welcome")
     return mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
 

@@ -20,6 +20,7 @@ import grpc.aio
 
 from kvorum.consensus.embedded.settings import FRAME_BYTES_MAX
 from kvorum.v1 import raft_pb2, raft_pb2_grpc
+from kvorum.v1.proxy import proxy_option
 
 if TYPE_CHECKING:
     from kvorum.consensus.embedded.ports import Chance, LinkHandler
@@ -40,6 +41,7 @@ OPTIONS: Final = (
     ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
     # Heartbeats of one group must not wait behind the snapshot of another one.
     ("grpc.use_local_subchannel_pool", 1),
+    proxy_option(),
     # The least is also what one attempt to connect may take: time for a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 1_000),

@@ -17,6 +17,7 @@ from aetcd import rpc
 
 from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings
+from kvorum.v1.proxy import proxy_option
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +28,7 @@ _OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),
+    proxy_option(),
 )
 _WITH_LEADER: Final = ("hasleader", "true")
 """Lets an etcd member end a watch when it no longer hears of a quorum."""

@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
-from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
-
-_ADD_SEALS: Final = getattr(fcntl, "F_ADD_SEALS", 1033)
-_SEAL_SEAL: Final = 0x0001
-_SEAL_SHRINK: Final = 0x0002
-_SEAL_GROW: Final = 0x0004
-_SEAL_FUTURE_WRITE: Final = 0x0010
-"""`F_SEAL_*` of `linux/fcntl.h`; Python does not name the last. It came with Linux 5.1."""
+from kvorum.v1 import memfd
 
 
 def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryview]:
@@ -32,14 +24,14 @@ def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryvie
         InvalidArgumentError: there is no memory for it.
     """
     try:
-        fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = memfd.create(name)
     except OSError as error:
         raise _no_memory(name, size, error) from error
     try:
         os.ftruncate(fd, size)
         mapping = memoryview(mmap.mmap(fd, size))
-        seals = _SEAL_SHRINK | _SEAL_GROW | _SEAL_SEAL
-        fcntl.fcntl(fd, _ADD_SEALS, seals if writable else seals | _SEAL_FUTURE_WRITE)
+        seals = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_SEAL
+        memfd.add_seals(fd, seals if writable else seals | memfd.SEAL_FUTURE_WRITE)
     except OSError as error:
         os.close(fd)
         raise _no_memory(name, size, error) from error

@@ -28,7 +28,7 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.v1 import bulk
+from kvorum.v1 import bulk, memfd
 from tests.unit.client.bulk.peer import DIGEST, NODE, Peer, patience, playing
 
 KEYS = (bytes(64), bytes([1]) * 64)
@@ -241,7 +241,7 @@ def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
 def memory(size: int, *, sealed: bool = True) -> int:
     """Return a memory file with room for an arena, or a board, of so many bytes."""
     size += bulk.ARENA_HEAD_BYTES
-    fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = memfd.create("test")
     os.ftruncate(fd, size)
     if sealed:
         fcntl.fcntl(fd, 1033, 0x0002 | 0x0004)

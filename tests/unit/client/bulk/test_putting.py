@@ -14,7 +14,7 @@ from kvorum.client.bulk.putting import Offer, put, put_once
 from kvorum.client.bulk.shared import Stage
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
-from kvorum.v1 import bulk
+from kvorum.v1 import bulk, memfd
 from tests.unit.client.bulk.peer import Peer, patience, playing
 
 STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
@@ -30,7 +30,7 @@ def offer(*data: bytes) -> Offer:
 
 def area(size: int) -> Stage:
     """Return a staging area; that the node has it too is not of interest here."""
-    descriptor = os.memfd_create("test")
+    descriptor = memfd.create("test")
     os.ftruncate(descriptor, size)
     stage = Stage(descriptor, size)
     os.close(descriptor)
