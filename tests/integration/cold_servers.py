@@ -16,7 +16,7 @@ import pytest
 import redis
 from moto.server import ThreadedMotoServer
 
-from kvorum.cli.ports import free_ports
+from kvorum.cli.ports import free_ports, taken_ports
 
 _START_S = 20.0
 _SLOTS = 16_384
@@ -101,9 +101,8 @@ def running_redis(folder: Path) -> Iterator[RedisCluster]:
     server = shutil.which("redis-server")
     if server is None:
         pytest.skip("redis-server is not installed")
-    ports = [port for port in free_ports(6) if port < 55_536][:3]  # the bus is 10,000 above
-    if len(ports) < 3:
-        pytest.skip("no three ports below 55,536 are free")
+    # The cluster bus listens 10,000 higher; the lowest ports keep it out of the ephemeral range.
+    ports = [port for port in sorted(free_ports(32)) if not taken_ports([port + 10_000])][:3]
     cluster = RedisCluster(server, folder, ports)
     try:
         cluster.start()
@@ -153,7 +152,7 @@ class S3Server:
     """moto's S3 server, which can be away for a while; what it holds stays."""
 
     def __init__(self) -> None:
-        self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=0)
+        self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=free_ports(1)[0])
         self._server.start()
         self.host, self.port = self._server.get_host_and_port()
 

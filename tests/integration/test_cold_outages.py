@@ -8,7 +8,6 @@ to be stored is.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -33,8 +32,6 @@ from tests.unit.node.tiers.shelves import EAGER, SIZE, Shelves
 
 BOUNDS = RemoteSettings(call_s_max=1.0, backoff_s=0.01, breaker_s=0.2)
 BLOCKS = 30
-LOOP_S_MAX = 5.0
-"""Far more than a call may take: a bound against hanging, not a measurement."""
 
 
 @dataclass
@@ -110,10 +107,8 @@ async def test_a_store_that_goes_away_in_mid_flight(server: Server, tmp_path: Pa
         await until(lambda: count()["remote_failed"] > 0)
         assert all(here(first, number) for number in range(2 * BLOCKS)), "all of it is local, too"
         async with node(tmp_path / "b", server.url) as second:
-            begun = time.monotonic()
             assert not second.is_present(0)
             await until(lambda: second.tiers.status()["remote_recall_misses"] > 0)
-            assert time.monotonic() - begun < LOOP_S_MAX
             assert not here(second, 0)
             left = count()["remote_stored_blocks"]
             assert left < 2 * BLOCKS

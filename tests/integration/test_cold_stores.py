@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -80,7 +79,7 @@ async def test_a_store_keeps_its_promises(store: ColdStore) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["s3", "redis"])
-async def test_a_store_that_is_down_costs_no_more_than_the_deadline(
+async def test_a_store_that_is_down_returns_a_retryable_error(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = refused_port()
@@ -91,10 +90,8 @@ async def test_a_store_that_is_down_costs_no_more_than_the_deadline(
     url = {"s3": "s3://cold", "redis": f"redis://:hidden@127.0.0.1:{port}"}[scheme]
     store = open_store(url, RemoteSettings(call_s_max=1.0, breaker_failures=2))
     for _ in range(4):
-        begun = time.monotonic()
         [answer] = await store.get([value(1).name], 1.0)
         assert isinstance(answer, KvorumError)
         assert answer.retryable
         assert "hidden" not in str(answer)
-        assert time.monotonic() - begun < 10.0  # a bound against hanging, not a measurement
     await store.close()

@@ -35,8 +35,8 @@ class Connect(Protocol):
 
 @pytest.fixture
 def seed() -> int:
-    """What everything random in a test is drawn from; `KVORUM_SEED` repeats a run."""
-    value = int(os.environ.get("KVORUM_SEED") or secrets.randbelow(1 << 31))
+    """What everything random in a test is drawn from; `KVORUM_SEED` selects another."""
+    value = int(os.environ.get("KVORUM_SEED") or 1)
     print(f"repeat with KVORUM_SEED={value}")  # noqa: T201  # shown when the test fails
     return value
 

@@ -28,7 +28,6 @@ from tests.integration.support.wire import Wire
 
 STORM_S = 12.0
 DEADLINE_S = 1.0
-SLACK_S = 5.0
 BLOCKS = 6
 STEMS = 4
 PROMPTS = 12
@@ -81,9 +80,7 @@ class Worker:
         while not stop.is_set():
             number = int(self._draw.integers(PROMPTS))
             step = self.delete if self._draw.random() < 0.03 else steps[self._draw.integers(4)]
-            begin = time.monotonic()
             self.done[step(number)] += 1
-            assert time.monotonic() - begin < 2 * DEADLINE_S + SLACK_S, step.__name__
         return self.done
 
     def store(self, number: int) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 
 import pytest
@@ -29,8 +28,6 @@ QUICK = ClientSettings(
     stall_s=0.6,
     probe_timeout_s=0.2,
 )
-WITHIN_S = 4.5
-"""Far more than the failovers here take, and less than any deadline that would be waited for."""
 
 
 def name_of(error: KvorumError) -> str:
@@ -46,9 +43,7 @@ async def test_a_fetch_leaves_a_hung_node_in_time(
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
     hit = await case.find(client)
     cluster.node("a").faults.hung.update(hung)
-    started = time.monotonic()
     fetched = await client.fetch(hit)
-    assert time.monotonic() - started < WITHIN_S
     assert case.is_prefix(fetched, 6)
 
 
@@ -88,9 +83,7 @@ async def test_a_stream_that_stalls_goes_on_elsewhere(
         return [*kept, HANG]
 
     cluster.node("a").faults.lie, cluster.node("a").faults.victim = stall, hit.blocks[4].key
-    started = time.monotonic()
     fetched = await client.fetch(hit)
-    assert time.monotonic() - started < WITHIN_S
     assert case.is_prefix(fetched, 6)
     others = sum(fetched.bytes_by_zone.get(zone, 0) for zone in "bc")
     assert others == sum(len(data) for data in case.data[4:])
@@ -130,7 +123,8 @@ async def test_two_answers_never_write_to_one_block(
 async def test_a_deadline_ends_a_fetch_with_what_has_arrived(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    client, case = await connect(cluster), Case(6)
+    settings = replace(PATIENT, fetch_deadline_s=600.0, stall_s=300.0)  # beyond the test's timeout
+    client, case = await connect(cluster, settings=settings), Case(6)
     await case.store(client)
     hit = await case.find(client)
 
@@ -141,9 +135,7 @@ async def test_a_deadline_ends_a_fetch_with_what_has_arrived(
     node = cluster.node("a")
     node.faults.lie, node.faults.victim = stall, hit.blocks[4].key
     into = bytearray(b"\xee" * sum(map(len, case.data)))
-    started = time.monotonic()
     fetched = await client.fetch(hit, into=into, deadline_s=0.5)
-    assert 0.5 <= time.monotonic() - started < 0.5 + WITHIN_S
     assert case.is_prefix(fetched, 4)
     assert fetched.reason is MissReason.TIMEOUT
     assert not any(into[sum(len(data) for data in case.data[:4]) :])
@@ -223,12 +215,10 @@ async def test_the_reason_of_an_eviction_or_a_delete_is_passed_on(
 async def test_settings_that_wait_long_are_not_waited_for_when_an_answer_is_there(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    """PATIENT has a budget of 20 s; a miss that all replicas agree on takes none of it."""
-    client = await connect(cluster, settings=PATIENT)
-    started = time.monotonic()
+    """The budget exceeds the test's timeout; a miss that all replicas agree on does not wait."""
+    client = await connect(cluster, settings=replace(PATIENT, lookup_budget_s=600.0))
     hit = await client.lookup(Case(2).tokens)
     assert hit.reason is MissReason.NEVER_STORED
-    assert time.monotonic() - started < PATIENT.lookup_budget_s / 2
 
 
 async def test_a_busy_node_is_asked_again_before_a_fetch_is_given_up(

@@ -90,36 +90,46 @@ async def outcomes_over(
     return dict(zip(commands, found, strict=True))
 
 
+async def start_writes(group: EtcdGroup, batches: list[asyncio.Task]) -> bool:
+    """Start a batch of writes; return whether over 100 were applied before it ended."""
+    leader = await group.leader()
+    target = leader.status().applied_index + 100
+    batch = asyncio.create_task(outcomes_over(leader, 1_500, f"c{len(batches)}-"))
+    batches.append(batch)
+    await until(lambda: batch.done() or leader.status().applied_index > target)
+    return leader.status().applied_index > target
+
+
 async def test_etcd_is_killed_amid_writes_and_nothing_acknowledged_is_lost(
     group: EtcdGroup,
 ) -> None:
     await group.start()
-    outcomes: dict[bytes, Applied | BaseException] = {}
+    batches: list[asyncio.Task] = []
     for cycle in range(3):
-        leader = await group.leader()
-        writing = asyncio.create_task(outcomes_over(leader, 1_500, f"c{cycle}-"))
-        had = leader.status().applied_index
-        await until(lambda had=had, leader=leader: leader.status().applied_index > had + 100)  # type: ignore[misc]
+        # After a restart of etcd the leader may lose its lease and reject a whole batch.
+        while not await start_writes(group, batches):
+            pass
         await asyncio.sleep(0.1 * cycle)
         group.server.kill()
         await asyncio.sleep(0.2)
         await group.server.start()
-        outcomes |= await writing
+        await batches[-1]
+    outcomes = {command: each for batch in batches for command, each in batch.result().items()}
     await caught_up(group, *NAMES)
     kinds = Counter(type(each) for each in outcomes.values())
     assert kinds[Applied] > 100, kinds
     for name in NAMES:
         applied = counted(group, name)
-        assert max(applied.values()) == 1
         for command, outcome in outcomes.items():
+            assert applied[command] <= 1
             if isinstance(outcome, Applied):
                 assert applied[command] == 1, outcome
             elif not isinstance(outcome, OutcomeUnknownError):
                 assert isinstance(outcome, KvorumError)
                 assert outcome.retryable
                 assert applied[command] == 0, outcome
-    assert group.machines["n0"].applied == group.machines["n1"].applied
-    assert group.machines["n0"].applied == group.machines["n2"].applied
+    first, second, third = group.machines.values()
+    await until(lambda: first.applied == second.applied == third.applied)
 
 
 async def test_an_answer_that_is_lost_is_unknown_at_the_deadline_and_the_command_stays_one(

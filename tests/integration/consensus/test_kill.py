@@ -5,18 +5,18 @@ from __future__ import annotations
 import json
 import queue
 import signal
-import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trustme
+
+from kvorum.cli.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
 NAMES = ("n0", "n1", "n2")
@@ -85,11 +85,7 @@ class Group:
             issued.private_key_pem.write_to_path(str(folder / f"{name}.key"))
             for number, blob in enumerate(issued.cert_chain_pems):
                 blob.write_to_path(str(folder / f"{name}.pem"), append=number > 0)
-        with ExitStack() as stack:
-            sockets = [stack.enter_context(socket.socket()) for _ in NAMES]
-            for each in sockets:
-                each.bind(("127.0.0.1", 0))
-            ports = [each.getsockname()[1] for each in sockets]
+        ports = free_ports(len(NAMES))
         self.addresses = {
             name: f"127.0.0.1:{port}" for name, port in zip(NAMES, ports, strict=True)
         }
