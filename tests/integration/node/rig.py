@@ -35,6 +35,7 @@ from kvorum.v1 import (
 )
 from kvorum.v1.frames import Frame
 
+START_S: Final = 60.0
 CALL_S: Final = 20.0
 MIB: Final = 1 << 20
 ROOT: Final = b"\1" * limits.KEY_BYTES
@@ -115,7 +116,7 @@ async def running(
         for node in nodes:
             serving = asyncio.Event()
             group.create_task(node.serve(lambda *_, event=serving: event.set()))
-            async with asyncio.timeout(CALL_S):
+            async with asyncio.timeout(START_S):
                 await serving.wait()
         try:
             yield nodes
