@@ -8,16 +8,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
+from typing import Any, Final, Self, TypeAlias
 
 import torch
 from transformers.cache_utils import DynamicCache, DynamicLayer
 
 from kvorum.client.engines import rope
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
-
-if TYPE_CHECKING:
-    from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 
 Model: TypeAlias = Any
 """A transformers causal language model; its library has no types that can be checked here."""
@@ -92,6 +90,11 @@ class CacheShape:
             tokens_max=rope.tokens_max(config),
             devices=tuple(tensor.device for tensor in keys),
         )
+
+    @property
+    def token_bytes(self) -> int:
+        """Bytes of KV per token."""
+        return self.layers * 2 * self.kv_heads * self.head_size * DTYPE_BYTES[self.kv_dtype]
 
     def check(self, fingerprint: Fingerprint) -> None:
         """Check that KV under `fingerprint` has this shape.

@@ -1,7 +1,7 @@
 """PrefixReader: the longest stored prefix of a prompt, read into host memory within a bound.
 
-A read may never cost more than it can save: it gives up in a stated share of the time that the
-model would take to compute the same tokens, as measured on the prompts before.
+The fetch deadline grows with the size of the prefix and with the time that recomputing it would
+take, as measured on earlier prompts.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 _PACE_TOKENS_MIN: Final = 32
 _PACE_WEIGHT: Final = 0.25
+_FETCH_BASE_S: Final = 0.5
+_FETCH_BYTES_PER_S_MIN: Final = 100 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +120,8 @@ class PrefixReader:
         settings, recompute_s = self._settings, self.pace.seconds(tokens)
         if recompute_s is None:
             return settings.fetch_deadline_s
-        worthwhile_s = max(settings.fetch_min_s, settings.fetch_share * recompute_s)
+        transfer_s = _FETCH_BASE_S + tokens * self._shape.token_bytes / _FETCH_BYTES_PER_S_MIN
+        worthwhile_s = max(settings.fetch_min_s or transfer_s, settings.fetch_share * recompute_s)
         return min(settings.fetch_deadline_s, worthwhile_s)
 
     def _nothing(self, call: str, error: KvorumError, *, lookup_s: float) -> Prefix:

@@ -1,7 +1,7 @@
 """StoreQueue: blocks on their way to the cluster, stored by one thread in the background.
 
-Generation must not wait for the cluster, so a full queue drops what comes and counts it. Dropping
-loses nothing but a later hit.
+Generation must not wait for the cluster, so a full queue truncates or drops a job and logs it.
+That only costs a later hit.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger(__name__)
 
+_BYTES_MAX_DEFAULT: Final = 1 << 30
+_DRAIN_BASE_S: Final = 30.0
+_DRAIN_BYTES_PER_S_MIN: Final = 32 << 20
 _IDLE_S: Final = 5.0
 """Seconds without work after which the thread ends, so that a forgotten queue is not kept alive."""
 
@@ -33,11 +36,13 @@ class StoreJob:
         run: copies the blocks out of their cache and sends them; called once, in the background.
         nbytes: bytes that the job keeps in memory until it has run.
         blocks: blocks to be stored.
+        truncate: returns a job for the leading blocks that fit in so many bytes, or None.
     """
 
     run: Callable[[], StoreResult]
     nbytes: int
     blocks: int
+    truncate: Callable[[int], StoreJob | None] | None = None
 
 
 @dataclass(slots=True)
@@ -50,7 +55,7 @@ class StoreStats:
         stored: newly stored.
         already_stored: found stored by somebody else.
         staged: waiting at a node for parts of other ranks.
-        refused: sent, but not stored.
+        refused: not stored by the cluster, or skipped because an earlier window was not.
         failures: how often each class of error was met, by its name.
     """
 
@@ -68,23 +73,22 @@ class StoreQueue:
 
     Args:
         jobs_max: jobs that wait or run.
-        bytes_max: bytes that those jobs keep in memory.
+        bytes_max: bytes that those jobs keep in memory; None for 1 GiB besides the largest job.
 
     Raises:
         InvalidArgumentError: a bound is not positive.
     """
 
-    def __init__(self, jobs_max: int, bytes_max: int) -> None:
+    def __init__(self, jobs_max: int, bytes_max: int | None) -> None:
         for name, value in (("jobs_max", jobs_max), ("bytes_max", bytes_max)):
-            if value < 1:
+            if value is not None and value < 1:
                 raise InvalidArgumentError(f"{name} is {value}", field=name, limit="at least 1")
         self._jobs_max = jobs_max
         self._bytes_max = bytes_max
         self._stats = StoreStats()
         self._changed = threading.Condition()
         self._waiting: deque[StoreJob] = deque()
-        self._open_jobs = 0
-        self._open_bytes = 0
+        self._open_sizes: list[int] = []  # bytes of each waiting or running job
         self._closed = False
         self._defect: BaseException | None = None
         self._thread: threading.Thread | None = None
@@ -104,23 +108,29 @@ class StoreQueue:
                 failures=Counter(now.failures),
             )
 
-    def submit(self, job: StoreJob) -> bool:
-        """Queue `job` and return True, or drop it and return False; never waits."""
+    @property
+    def drain_timeout_s(self) -> float:
+        """The default time to wait for the jobs that are queued now."""
         with self._changed:
-            if not self._has_room(job):
-                self._stats.dropped += job.blocks
-                return False
+            return _DRAIN_BASE_S + sum(self._open_sizes) / _DRAIN_BYTES_PER_S_MIN
+
+    def submit(self, job: StoreJob) -> int:
+        """Queue `job`, or its beginning if it does not fit; return the number of blocks queued."""
+        with self._changed:
+            admitted = self._admit(job)
+            if admitted is None:
+                return 0
+            job = admitted
             if self._thread is None:
                 self._thread = threading.Thread(
                     target=self._work, name="kvorum-store-queue", daemon=True
                 )
                 self._thread.start()
-            self._open_jobs += 1
-            self._open_bytes += job.nbytes
+            self._open_sizes.append(job.nbytes)
             self._stats.queued += job.blocks
             self._waiting.append(job)
             self._changed.notify_all()
-            return True
+            return job.blocks
 
     def flush(self, timeout_s: float) -> bool:
         """Wait until every queued job has run; return whether that came true in time.
@@ -129,7 +139,7 @@ class StoreQueue:
             InternalError: the worker met a defect; what waited was thrown away.
         """
         with self._changed:
-            done = self._changed.wait_for(lambda: not self._open_jobs, timeout_s)
+            done = self._changed.wait_for(lambda: not self._open_sizes, timeout_s)
             self._raise_defect()
             return done
 
@@ -146,7 +156,7 @@ class StoreQueue:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
-            done = self._changed.wait_for(lambda: not self._open_jobs, timeout_s)
+            done = self._changed.wait_for(lambda: not self._open_sizes, timeout_s)
             self._drop_waiting()
             thread = self._thread
         if thread is not None:
@@ -156,13 +166,29 @@ class StoreQueue:
             self._raise_defect()
         return done
 
-    def _has_room(self, job: StoreJob) -> bool:
-        return (
-            not self._closed
-            and self._defect is None
-            and self._open_jobs < self._jobs_max
-            and self._open_bytes + job.nbytes <= self._bytes_max
-        )
+    def _admit(self, job: StoreJob) -> StoreJob | None:
+        sizes = self._open_sizes
+        if self._closed or self._defect is not None:
+            self._drop(job.blocks, "the store queue is closed")
+            return None
+        if len(sizes) >= self._jobs_max:
+            self._drop(job.blocks, f"the queue is full, store_jobs_max={self._jobs_max}")
+            return None
+        limit = self._bytes_max or _BYTES_MAX_DEFAULT
+        room = limit - sum(sizes)
+        if self._bytes_max is None:
+            # The largest job is exempt: this one if all others fit, otherwise a queued one.
+            room += job.nbytes if room >= 0 else max(sizes)
+        if job.nbytes <= room:
+            return job
+        head = job.truncate(room) if job.truncate else None
+        if lost := job.blocks - (head.blocks if head else 0):
+            self._drop(lost, f"{job.nbytes} bytes needed, {room} free, store_bytes_max={limit}")
+        return head
+
+    def _drop(self, blocks: int, reason: str) -> None:
+        self._stats.dropped += blocks
+        _LOG.warning("store dropped: blocks=%d: %s", blocks, reason)
 
     def _work(self) -> None:
         try:
@@ -174,8 +200,8 @@ class StoreQueue:
         except BaseException as defect:  # noqa: BLE001  # raised by flush and close
             with self._changed:
                 self._defect = defect
-                self._open_jobs -= 1
                 self._drop_waiting()
+                self._open_sizes.clear()
             _LOG.exception("store queue stopped by a defect")
 
     def _next(self) -> StoreJob | None:
@@ -195,24 +221,26 @@ class StoreQueue:
                 self._stats.refused += job.blocks
                 self._stats.failures[type(error).__name__] += 1
             return
+        refused = result.refused + job.blocks - len(result.blocks)
+        if refused:
+            cause = next(iter(result.errors), None)
+            _LOG.warning("store refused: blocks=%d of %d: %s", refused, job.blocks, cause)
         with self._changed:
             self._stats.stored += result.stored
             self._stats.already_stored += result.already_stored
             self._stats.staged += result.staged
-            self._stats.refused += result.refused
+            self._stats.refused += refused
             self._stats.failures.update(type(error).__name__ for error in result.errors)
 
     def _finish(self, job: StoreJob) -> None:
         with self._changed:
-            self._open_jobs -= 1
-            self._open_bytes -= job.nbytes
+            self._open_sizes.remove(job.nbytes)
             self._changed.notify_all()
 
     def _drop_waiting(self) -> None:
         for job in self._waiting:
-            self._stats.dropped += job.blocks
-            self._open_jobs -= 1
-            self._open_bytes -= job.nbytes
+            self._drop(job.blocks, "the store queue is closed")
+            self._open_sizes.remove(job.nbytes)
         self._waiting.clear()
         self._changed.notify_all()
 

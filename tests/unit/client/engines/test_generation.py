@@ -82,7 +82,7 @@ def test_the_first_logits_are_noted_once_and_unchanged() -> None:
         {"lookup_budget_s": 0.0},
         {"lease_s": 61.0},
         {"fetch_share": 1.5},
-        {"fetch_min_s": 6.0},
+        {"fetch_min_s": 61.0},
         {"store_deadline_s": -1.0},
     ],
 )
