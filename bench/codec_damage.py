@@ -16,14 +16,7 @@ import torch
 
 from bench.codec_base import base_of
 from bench.codec_texts import calibration_text, texts
-from kvorum.cli.demo.model import (
-    REAL,
-    cache_directory,
-    find_ready,
-    load,
-    make_ready,
-    quiet_libraries,
-)
+from kvorum.cli.demo.model import REAL, load, quiet_libraries
 from kvorum.client.engines.calibrate import attention_mass
 from kvorum.client.engines.kv_cache import cache_argument, layers_of, new_cache
 from kvorum.core.codecs import Calibration, Codec, FrameShape, decode_frame, encode_frame
@@ -59,10 +52,8 @@ class Judge:
     def __init__(self) -> None:
         quiet_libraries()
         torch.set_num_threads(1)
-        cache = cache_directory()
-        ready = find_ready(REAL, cache) or make_ready(REAL, cache)
-        self._tokenizer, self._model = load(ready)
-        self.name = ready.name
+        self._tokenizer, self._model = load(REAL)
+        self.name = REAL
         self._tokens = {
             name: self._tokenizer(text).input_ids[: PREFIX_TOKENS + FORCED_TOKENS]
             for name, text in texts().items()

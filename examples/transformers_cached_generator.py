@@ -1,12 +1,11 @@
 """Generate with a Hugging Face model whose prompts' KV is kept in a Kvorum cluster.
 
-Start a cluster in another terminal with `kvorum up`, then run this twice, or in two terminals:
+Run `pip install '.[transformers]'` in the Kvorum checkout, start a cluster in another terminal
+with `kvorum up`, then run this twice:
 
-    pip install 'kvorum[transformers]'
-    python examples/transformers_cached_generator.py --model HuggingFaceTB/SmolLM2-135M-Instruct
+    python examples/transformers_cached_generator.py
 
-The second run, in a new process, fetches what the first one computed. Any folder with a model of
-transformers will do too, such as the one that `kvorum demo` made in ~/.cache/kvorum/models.
+The second run, in a new process, fetches what the first one computed.
 """
 
 from __future__ import annotations
@@ -34,15 +33,14 @@ DOCUMENT = (
 def main() -> None:
     """Ask two questions about one document; the document is computed once."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--model", required=True, help="name on the hub, or a folder")
+    parser.add_argument(
+        "--model",
+        default="HuggingFaceTB/SmolLM2-135M-Instruct",
+        help="name on the hub, or a folder",
+    )
     parser.add_argument("--endpoints", default="127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413")
     parser.add_argument("--zone", default="a", help="the zone that this worker stands in")
-    parser.add_argument(
-        "--patience",
-        type=float,
-        default=0.1,
-        help="seconds that the cache may cost a prompt; a prefill on a CPU costs far more",
-    )
+    parser.add_argument("--patience", type=float, help="fixed lookup and fetch budget, in seconds")
     arguments = parser.parse_args()
 
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)

@@ -18,7 +18,7 @@ import pytest
 pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-pytestmark = [pytest.mark.engine, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
 
 PLAY_S = 280
 
@@ -77,9 +77,7 @@ def test_the_zone_that_served_most_dies_and_another_takes_over(played: dict[str,
     assert all(killed not in row["bytes_by_zone"] for row in after)
 
 
-def test_a_model_that_cannot_be_written_ends_the_demo_with_a_reason(tmp_path: Path) -> None:
-    blocked = tmp_path / "a-file"
-    blocked.write_text("not a folder")
-    ended = demo(blocked, "--short", "--json")
-    assert ended.returncode == 1
-    assert "making the model ready failed" in json.loads(ended.stdout)["error"]["message"]
+def test_a_directory_without_a_model_is_a_usage_error(tmp_path):
+    ended = demo(tmp_path, "--model", str(tmp_path), "--json")
+    assert ended.returncode == 2
+    assert "cannot load model" in json.loads(ended.stdout)["error"]["message"]

@@ -44,11 +44,13 @@ def test_raw_numpy(cluster: LocalCluster) -> None:
     assert lines[-1] == "every byte is what was stored"
 
 
+@pytest.mark.slow
 def test_transformers(cluster: LocalCluster, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     pytest.importorskip("transformers")
-    folder = demo_model.make_ready(demo_model.TINY, tmp_path).directory
-    flags = ("--model", folder, "--patience", "5")
+    for part in demo_model.load(demo_model.TINY):
+        part.save_pretrained(tmp_path)
+    flags = ("--model", str(tmp_path), "--patience", "5")
     first = run("transformers_cached_generator.py", cluster, *flags).splitlines()
     second = run("transformers_cached_generator.py", cluster, *flags).splitlines()
     assert first[0].startswith("0 of ")

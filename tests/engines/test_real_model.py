@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("transformers")
+transformers = pytest.importorskip("transformers")
 
 from kvorum.cli.demo import model as demo_model  # noqa: E402
 from kvorum.cli.demo import script  # noqa: E402
-from kvorum.cli.exits import UsageError  # noqa: E402
 from kvorum.client.engines import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
 from tests.engines.conftest import OpenClient  # noqa: E402
@@ -26,18 +25,6 @@ BLOCK_TOKENS = 128
 SHARED = 4 * BLOCK_TOKENS
 
 
-@pytest.fixture(scope="module")
-def ready() -> demo_model.ReadyModel:
-    try:
-        demo_model.check_installed(demo_model.REAL)
-    except UsageError as error:
-        pytest.skip(str(error))
-    demo_model.quiet_libraries()
-    cache = demo_model.cache_directory()
-    found = demo_model.find_ready(demo_model.REAL, cache)
-    return found or demo_model.make_ready(demo_model.REAL, cache)
-
-
 def tokens_of(tokenizer: Any, question: str) -> Any:
     """Return about 550 tokens: the beginning of the knowledge, and a question."""
     head = tokenizer(script.KNOWLEDGE)["input_ids"][: SHARED + 20]
@@ -45,13 +32,11 @@ def tokens_of(tokenizer: Any, question: str) -> Any:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_a_real_model_goes_on_bit_for_bit(
-    open_client: OpenClient, ready: demo_model.ReadyModel, dtype: Any
-) -> None:
-    tokenizer, model = demo_model.load(ready)
-    model = model.to(dtype)
+def test_a_real_model_goes_on_bit_for_bit(open_client: OpenClient, dtype: Any) -> None:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(demo_model.REAL)
+    model = transformers.AutoModelForCausalLM.from_pretrained(demo_model.REAL, dtype=dtype)
     tokens = tokens_of(tokenizer, script.QUESTIONS[0])
-    fingerprint = fingerprint_of(model, tokenizer, name=ready.name, revision=ready.revision)
+    fingerprint = fingerprint_of(model, tokenizer)
     client = open_client(fingerprint)
     live = prefill(model, tokens[:SHARED])
     shape = kv_cache.CacheShape.probe(model)

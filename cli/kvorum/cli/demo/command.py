@@ -18,10 +18,10 @@ from kvorum.core.limits import CALL_S_MAX
 @click.option(
     "--model",
     "model_name",
-    type=click.Choice(model.MODELS),
+    metavar="NAME",
     default=model.REAL,
     show_default=True,
-    help="The real model, or a tiny one with random weights where it cannot be installed.",
+    help="A Hugging Face model name, a directory, or 'tiny' (random weights, no download).",
 )
 @click.option("--short", is_flag=True, help="Fewer questions and shorter answers.")
 @click.option(
@@ -35,18 +35,18 @@ from kvorum.core.limits import CALL_S_MAX
     "--lookup-budget",
     "lookup_budget_s",
     type=click.FloatRange(0.001, CALL_S_MAX),
-    default=0.1,
-    show_default=True,
     metavar="SECONDS",
-    help="What a lookup may cost a question; a client's own default is 0.005.",
+    help="Fixed time limit for a lookup, instead of the client's default.",
 )
 @common_options
-def command(model_name: str, short: bool, seed: int, lookup_budget_s: float, as_json: bool) -> int:
+def command(
+    model_name: str, short: bool, seed: int, lookup_budget_s: float | None, as_json: bool
+) -> int:
     """Serve a real model's KV from a three-zone cluster, and kill a zone.
 
     Two worker processes answer the questions of a customer-service script. Every question is
     generated plainly and with the cache; the output must be the same. Exits with 1 if it is not,
-    or if a criterion fails.
+    or if too few tokens came from the cache. Timings do not affect the exit code.
     """
     from kvorum.cli.demo.play import DemoOptions, run_demo  # starts processes
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
 import traceback
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, Final
-
-import numpy as np
-import numpy.typing as npt
 
 from kvorum.cli.demo import model, script
 from kvorum.cli.demo.messages import (
@@ -32,9 +30,6 @@ if TYPE_CHECKING:
 
 NAMESPACE: Final = "demo"
 THREADS_MAX: Final = 8
-FETCH_MIN_S: Final = 1.0
-"""Seconds that a fetch may always take: the tiny model recomputes in less than a busy machine may
-need to answer, and the demo is there to show hits."""
 
 _CONNECT_S: Final = 20.0
 _FLUSH_S: Final = 60.0
@@ -59,6 +54,7 @@ def worker_main(pipe: Connection, spec: WorkerSpec) -> None:
 
 def _serve(pipe: Connection, spec: WorkerSpec) -> None:
     from kvorum.client import Client  # only workers need them
+    from kvorum.client.engines.kv_cache import CacheShape, text_config
     from kvorum.client.engines.transformers import (
         CachedGenerator,
         GeneratorSettings,
@@ -67,14 +63,13 @@ def _serve(pipe: Connection, spec: WorkerSpec) -> None:
 
     began = time.perf_counter()
     language_model, tokenizer = _load(spec)
-    fingerprint = fingerprint_of(
-        language_model,
-        tokenizer,
-        name=spec.ready.name,
-        revision=spec.ready.revision,
-        block_tokens=spec.block_tokens,
+    fingerprint = fingerprint_of(language_model, tokenizer, block_tokens=spec.block_tokens)
+    context_tokens = min(
+        CacheShape.probe(language_model).tokens_max or math.inf,
+        getattr(text_config(language_model), "max_position_embeddings", None) or math.inf,
     )
-    settings = GeneratorSettings(lookup_budget_s=spec.lookup_budget_s, fetch_min_s=FETCH_MIN_S)
+    prompts = script.prompts(tokenizer, context_tokens - spec.max_new_tokens)
+    settings = GeneratorSettings(lookup_budget_s=spec.lookup_budget_s)
     with (
         Client(
             spec.endpoints, namespace=NAMESPACE, fingerprint=fingerprint, zone=spec.zone
@@ -84,7 +79,7 @@ def _serve(pipe: Connection, spec: WorkerSpec) -> None:
         ) as generator,
     ):
         client.connect(_CONNECT_S)
-        desk = Desk(generator, client, tokenizer, spec.max_new_tokens)
+        desk = Desk(generator, client, prompts, spec.max_new_tokens)
         desk.warm_up()
         pipe.send(Started(time.perf_counter() - began))
         while True:
@@ -97,7 +92,7 @@ def _load(spec: WorkerSpec) -> tuple[Any, Any]:
 
     # One worker computes at a time, and the nodes need a core only while they send.
     torch.set_num_threads(min(THREADS_MAX, torch.get_num_threads()))
-    tokenizer, language_model = model.load(spec.ready)
+    tokenizer, language_model = model.load(spec.model, spec.cache)
     return language_model, tokenizer
 
 
@@ -108,17 +103,17 @@ class Desk:
         self,
         generator: CachedGenerator,
         client: Client,
-        tokenizer: Any,
+        prompts: dict[str, list[int]],
         max_new_tokens: int,
     ) -> None:
         self._generator = generator
         self._client = client
-        self._tokenizer = tokenizer
+        self._prompts = prompts
         self._max_new_tokens = max_new_tokens
 
     def warm_up(self) -> None:
         """Let the model allocate what it keeps, so that no measurement pays for it."""
-        tokens = self._prompt(script.QUESTIONS[0])[:_WARM_TOKENS]
+        tokens = self._prompts[script.QUESTIONS[0]][:_WARM_TOKENS]
         self._generator.generate(tokens, max_new_tokens=2, cached=False)
 
     def handle(self, request: Request) -> Reply:
@@ -128,7 +123,7 @@ class Desk:
         return self._ask(request)
 
     def _ask(self, request: Ask) -> Answer:
-        tokens = self._prompt(request.question)
+        tokens = self._prompts[request.question]
         if request.plain_first:
             plain = self._generate(tokens, cached=False)
             cached = self._generate(tokens, cached=True)
@@ -152,7 +147,7 @@ class Desk:
             reason=None if reason is None else reason.name,
         )
 
-    def _generate(self, tokens: npt.NDArray[np.int64], *, cached: bool) -> Generation:
+    def _generate(self, tokens: list[int], *, cached: bool) -> Generation:
         result = self._generator.generate(
             tokens, max_new_tokens=self._max_new_tokens, cached=cached
         )
@@ -162,17 +157,10 @@ class Desk:
         return result
 
     def _await_replicas(self, request: AwaitReplicas) -> Replicas:
-        tokens = self._prompt(request.question)
+        tokens = self._prompts[request.question]
         deadline = time.monotonic() + request.timeout_s
         while True:
             zones = min(len(block.zones) for block in self._client.stat(tokens))
             if zones >= request.zones or time.monotonic() >= deadline:
                 return Replicas(zones)
             time.sleep(_POLL_S)
-
-    def _prompt(self, question: str) -> npt.NDArray[np.int64]:
-        text = self._tokenizer.apply_chat_template(
-            script.messages(question), tokenize=False, add_generation_prompt=True
-        )
-        ids = self._tokenizer(text, add_special_tokens=False)["input_ids"]
-        return np.asarray(ids, dtype=np.int64)

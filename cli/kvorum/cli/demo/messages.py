@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TypeAlias
-
-from kvorum.cli.demo.model import ReadyModel
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,19 +16,21 @@ class WorkerSpec:
         name: its name.
         zone: the zone that it stands in.
         endpoints: host:port of every node.
-        ready: the model.
+        model: name or directory of the model.
         block_tokens: tokens a block.
         max_new_tokens: most tokens of an answer.
-        lookup_budget_s: seconds that a lookup may take.
+        lookup_budget_s: seconds that a lookup may take; None for the client's default.
+        cache: directory for downloaded models; None for the default.
     """
 
     name: str
     zone: str
     endpoints: tuple[str, ...]
-    ready: ReadyModel
+    model: str
     block_tokens: int
     max_new_tokens: int
-    lookup_budget_s: float
+    lookup_budget_s: float | None
+    cache: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)

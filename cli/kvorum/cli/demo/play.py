@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import random
-import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -19,7 +16,7 @@ from kvorum.cli.demo.messages import WorkerSpec
 from kvorum.cli.demo.reminders import reminders
 from kvorum.cli.demo.report import DemoReport, Row
 from kvorum.cli.demo.workers import Worker
-from kvorum.cli.exits import CommandError, UsageError
+from kvorum.cli.exits import CommandError
 from kvorum.cli.local_cluster import LocalCluster, LocalSettings
 
 Progress: TypeAlias = Callable[[str], None]
@@ -27,12 +24,10 @@ Progress: TypeAlias = Callable[[str], None]
 
 ZONES: Final = 3
 REPLICAS: Final = 2
-LOOKUP_BUDGET_S_DEFAULT: Final = 0.1
 MEMORY_BYTES_DEFAULT: Final = 256 << 20
 
-_MAKE_S: Final = 600.0
-_KILLED_S: Final = 5.0
-_START_S: Final = 180.0
+_ARENA_TOKENS: Final = 4096
+_START_S: Final = 3600.0  # includes the download
 _ASK_S: Final = 300.0
 _REPLICATE_S: Final = 30.0
 _SHORT_MAIN: Final = 4
@@ -46,31 +41,28 @@ class DemoOptions:
     """What is played.
 
     Attributes:
-        model: "smollm2" or "tiny".
+        model: a Hugging Face model name, a directory, or "tiny".
         short: six questions with short answers instead of sixteen.
         seed: decides for each question whether the plain generation comes first.
-        lookup_budget_s: seconds that a lookup may take.
-        memory_bytes: bytes of each node's arena.
-        cache: folder for models; None for `model.cache_directory()`.
-
-    Raises:
-        UsageError: the model is unknown.
+        lookup_budget_s: seconds that a lookup may take; None for the client's default.
+        memory_bytes: bytes of each node's arena; None to size it for the model.
+        cache: directory for downloads; None for $KVORUM_CACHE_DIR or the Hugging Face cache.
     """
 
     model: str = model.REAL
     short: bool = False
     seed: int = 1
-    lookup_budget_s: float = LOOKUP_BUDGET_S_DEFAULT
-    memory_bytes: int = MEMORY_BYTES_DEFAULT
+    lookup_budget_s: float | None = None
+    memory_bytes: int | None = None
     cache: Path | None = None
 
     def __post_init__(self) -> None:
-        if self.model not in model.MODELS:
-            raise UsageError(
-                f"there is no model {self.model!r}",
-                field="--model",
-                limit=", ".join(model.MODELS),
-            )
+        object.__setattr__(self, "model", model.ALIASES.get(self.model, self.model))
+
+    @property
+    def block_tokens(self) -> int:
+        """Block size: small for unknown tokenizers, as the last partial block is never shared."""
+        return {model.REAL: 128, model.TINY: 64}.get(self.model, 16)
 
     @property
     def main_questions(self) -> int:
@@ -94,16 +86,18 @@ def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoR
     """Play, and return what was measured; the report says what failed.
 
     Raises:
-        UsageError: something must be installed first.
-        CommandError: the model could not be made ready, or a worker failed.
+        UsageError: a library is missing, or the model cannot be found.
+        CommandError: a worker failed.
         KvorumError: the cluster could not be started.
     """
     began = time.perf_counter()
-    model.check_installed(options.model)
-    ready = _ready_model(options, progress)
-    settings = LocalSettings(zones=ZONES, memory_bytes=options.memory_bytes)
-    progress(f"starting {ZONES} zones and loading the model in two workers")
-    with LocalCluster(settings) as cluster, _workers(options, ready, cluster) as workers:
+    model.check_installed()
+    progress(f"starting {ZONES} zones and loading {options.model} in two workers")
+    tiny = options.model == model.TINY
+    token_bytes = 0 if tiny else model.kv_bytes_per_token(options.model, options.cache)
+    memory_bytes = options.memory_bytes or max(MEMORY_BYTES_DEFAULT, _ARENA_TOKENS * token_bytes)
+    settings = LocalSettings(zones=ZONES, memory_bytes=memory_bytes)
+    with LocalCluster(settings) as cluster, _workers(options, cluster) as workers:
         for worker in workers:
             with reminders(progress, f"loading the model in {worker.spec.name}"):
                 load_s = worker.started(_START_S).load_s
@@ -117,10 +111,10 @@ def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoR
         for question in options.questions[options.main_questions :]:
             stage.ask(question, after_zone_kill=True)
     return DemoReport(
-        model=ready.name,
-        random_weights=ready.random_weights,
+        model="tiny random Llama" if tiny else options.model,
+        random_weights=tiny,
         short=options.short,
-        block_tokens=model.BLOCK_TOKENS[options.model],
+        block_tokens=options.block_tokens,
         max_new_tokens=options.max_new_tokens,
         lookup_budget_s=options.lookup_budget_s,
         zone_killed=zone,
@@ -181,9 +175,7 @@ class _Stage:
 
 
 @contextlib.contextmanager
-def _workers(
-    options: DemoOptions, ready: model.ReadyModel, cluster: LocalCluster
-) -> Iterator[list[Worker]]:
+def _workers(options: DemoOptions, cluster: LocalCluster) -> Iterator[list[Worker]]:
     """Yield two workers in two zones, loading at the same time."""
     zones = sorted({member.zone for member in cluster.members})
     with contextlib.ExitStack() as stack:
@@ -194,8 +186,9 @@ def _workers(
                         name=f"worker-{number}",
                         zone=zone,
                         endpoints=cluster.endpoints,
-                        ready=ready,
-                        block_tokens=model.BLOCK_TOKENS[options.model],
+                        model=options.model,
+                        cache=options.cache,
+                        block_tokens=options.block_tokens,
                         max_new_tokens=options.max_new_tokens,
                         lookup_budget_s=options.lookup_budget_s,
                     )
@@ -203,36 +196,3 @@ def _workers(
             )
             for number, zone in enumerate(zones[:2], start=1)
         ]
-
-
-def _ready_model(options: DemoOptions, progress: Progress) -> model.ReadyModel:
-    """Return the model, made ready first if it is not.
-
-    In a process of its own, which keeps the memory and the libraries of that out of this one.
-    """
-    cache = options.cache or model.cache_directory()
-    ready = model.find_ready(options.model, cache)
-    if ready is not None:
-        return ready
-    progress(f"making the model ready in {cache}, once; half a minute for the real one")
-    context = multiprocessing.get_context("spawn")
-    process = context.Process(target=make_model, args=(options.model, cache), daemon=True)
-    process.start()
-    with reminders(progress, "making the model ready"):
-        process.join(_MAKE_S)
-    if process.is_alive():
-        process.kill()
-        process.join(_KILLED_S)
-        raise CommandError("the model was not ready in time", limit=f"{_MAKE_S:g} s")
-    ready = model.find_ready(options.model, cache)
-    if ready is None:
-        raise CommandError(f"making the model ready failed with status {process.exitcode}")
-    return ready
-
-
-def make_model(kind: str, cache: Path) -> None:
-    """Run in the process that makes the model ready."""
-    # The parent ends with this signal when it is interrupted; the half-made folder goes first.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    model.quiet_libraries()
-    model.make_ready(kind, cache)

@@ -75,7 +75,7 @@ class Criterion:
         name: what.
         limit: the limit, as text.
         measured: the measurement, as text.
-        passed: whether it held; None if it says nothing for this model and was not judged.
+        passed: whether it held; None for timings, which depend on the machine and its load.
     """
 
     name: str
@@ -94,7 +94,7 @@ class DemoReport:
         short: whether this was the short form.
         block_tokens: tokens a block.
         max_new_tokens: most tokens an answer had.
-        lookup_budget_s: seconds that a lookup was given.
+        lookup_budget_s: seconds that a lookup was given; None for the client's default.
         zone_killed: name of the zone whose processes were killed.
         processes_killed: names of those processes.
         rows: the questions in order.
@@ -106,7 +106,7 @@ class DemoReport:
     short: bool
     block_tokens: int
     max_new_tokens: int
-    lookup_budget_s: float
+    lookup_budget_s: float | None
     zone_killed: str
     processes_killed: tuple[str, ...]
     rows: tuple[Row, ...]
@@ -208,7 +208,6 @@ class DemoReport:
         identical = sum(row.identical for row in self.rows)
         after = self.rows_after_zone_kill
         slowest_s = max((row.slower_s for row in after), default=0.0)
-        fast_enough = self.ttft_ratio_p50 >= TTFT_RATIO_MIN
         return (
             Criterion(
                 "outputs identical to plain generation",
@@ -226,8 +225,7 @@ class DemoReport:
                 "time to first token, p50, plain : cached",
                 f">= {TTFT_RATIO_MIN:g}",
                 f"{self.ttft_ratio_p50:.1f}",
-                # So small a model computes as fast as any cache answers: times say nothing.
-                None if self.random_weights else fast_enough,
+                None,
             ),
             Criterion(
                 f"hits while zone {self.zone_killed} is dead",
@@ -239,7 +237,7 @@ class DemoReport:
                 "slowest request after that, against plain",
                 f"<= +{SLOWER_S_MAX * 1000:.0f} ms",
                 f"{slowest_s * 1000:+.0f} ms",
-                None if self.random_weights else slowest_s <= SLOWER_S_MAX,
+                None,
             ),
         )
 

@@ -6,7 +6,7 @@ differs comes last.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 COMPANY: Final = "Quillmere Cycles"
 
@@ -101,6 +101,26 @@ QUESTIONS: Final = (
 MAIN_QUESTIONS: Final = 12
 
 
-def messages(question: str) -> list[dict[str, str]]:
+def messages(question: str, knowledge: str = KNOWLEDGE) -> list[dict[str, str]]:
     """Return the conversation that asks `question`: the static text first."""
-    return [{"role": "system", "content": KNOWLEDGE}, {"role": "user", "content": question}]
+    return [{"role": "system", "content": knowledge}, {"role": "user", "content": question}]
+
+
+def prompts(tokenizer: Any, tokens_max: float) -> dict[str, list[int]]:
+    """Return the token ids for each question, shortening the knowledge until all prompts fit."""
+    knowledge = KNOWLEDGE
+    while True:
+        encoded = {question: _encode(tokenizer, question, knowledge) for question in QUESTIONS}
+        if not knowledge or max(map(len, encoded.values())) <= tokens_max:
+            return encoded
+        knowledge = knowledge.rpartition(". ")[0]
+
+
+def _encode(tokenizer: Any, question: str, knowledge: str) -> list[int]:
+    try:
+        encoding = tokenizer.apply_chat_template(
+            messages(question, knowledge), add_generation_prompt=True, return_dict=True
+        )
+    except Exception:  # noqa: BLE001  # no chat template, or one that rejects the system role
+        encoding = tokenizer(f"{knowledge}\n\nQuestion: {question}\nAnswer:")
+    return list(encoding["input_ids"])

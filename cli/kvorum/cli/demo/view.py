@@ -20,11 +20,10 @@ _STYLES: Final = {
 }
 _LEFT: Final = frozenset({"worker", "zones", "identical", "question", "criterion", "verdict"})
 _RANDOM_NOTE: Final = (
-    "RANDOM weights: the answers mean nothing, and the prefill is too short for a cache to matter; "
-    "times are not judged"
+    "RANDOM weights: the answers mean nothing, and the prefill is too short for a cache to matter"
 )
 _REAL_NOTE: Final = (
-    "a model this small is often wrong; what counts is that it says the same with the cache"
+    "a small model is often wrong; what counts is that it says the same with the cache"
 )
 _DISPENSABLE: Final = ("question", "worker")
 """Columns that go, in this order, where a terminal is too narrow."""
@@ -85,8 +84,7 @@ def facts(report: DemoReport) -> dict[str, str]:
         "KV read": ", ".join(f"zone {zone} {size / 1e6:.1f} MB" for zone, size in sent) or "none",
         "killed": f"zone {report.zone_killed}: {', '.join(report.processes_killed)}",
         "hits after that": f"{hits} of {asked}",
-        "lookup budget": f"{_ms(report.lookup_budget_s)}, not the default 5 ms: all of this "
-        "shares one machine, and a prefill costs far more",
+        "lookup budget": _ms(report.lookup_budget_s) if report.lookup_budget_s else "default",
     }
     found["note"] = _RANDOM_NOTE if report.random_weights else _REAL_NOTE
     return found

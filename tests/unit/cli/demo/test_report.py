@@ -62,7 +62,7 @@ def failed(judged: DemoReport) -> list[int]:
 def test_a_good_play_passes_with_the_right_figures() -> None:
     good = report()
     assert good.passed
-    assert [item.passed for item in good.criteria] == [True] * 5
+    assert [item.passed for item in good.criteria] == [True, True, None, True, None]
     assert good.hit_ratio == 0.96  # the first question doesn't count
     assert good.ttft_ratio_p50 == pytest.approx(10.0)
     assert good.hits_after_zone_kill == 2
@@ -73,22 +73,17 @@ def test_each_criterion_fails_alone() -> None:
     rows = [row(number) for number in range(1, 7)]
     assert failed(report([*rows[:2], row(3, identical=False), *rows[3:]])) == [0]
     assert failed(report([row(number, cached_tokens=899) for number in range(1, 7)])) == [1]
-    slow = [row(number, ttft_cached_s=0.21) for number in range(1, 7)]
-    assert failed(report(slow)) == [2]
     assert failed(report([*rows[:5], row(6, cached_tokens=0, prompt_tokens=10)])) == [3]
-    assert failed(report([*rows[:5], row(6, ttft_cached_s=1.101)])) == [4]
-    assert failed(report([*rows[:5], row(6, total_cached_s=2.101)])) == [4]
-    assert not failed(report([*rows[:5], row(6, total_cached_s=2.099)]))
     assert failed(report(rows[:4])) == [3]
 
 
-def test_random_weights_say_nothing_about_time() -> None:
+def test_timings_never_fail_the_demo() -> None:
     slow = [row(number, ttft_cached_s=9.0) for number in range(1, 7)]
     judged = report(slow, random_weights=True)
     assert judged.passed
     assert [item.passed for item in judged.criteria] == [True, True, None, True, None]
     assert "RANDOM" in facts(judged)["note"]
-    assert not report(slow).passed
+    assert report(slow).passed
 
 
 def test_json_has_the_keys_that_scripts_read() -> None:

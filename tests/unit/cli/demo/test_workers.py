@@ -14,7 +14,6 @@ import pytest
 
 from kvorum.cli.demo import messages, workers
 from kvorum.cli.demo.messages import WorkerSpec
-from kvorum.cli.demo.model import ReadyModel
 from kvorum.cli.demo.workers import Worker
 from kvorum.cli.exits import CommandError
 
@@ -26,7 +25,7 @@ def spec(name: str) -> WorkerSpec:
         name=name,
         zone="a",
         endpoints=("127.0.0.1:1",),
-        ready=ReadyModel("/nowhere", "none", "1", True, {}),
+        model="/nowhere",
         block_tokens=16,
         max_new_tokens=1,
         lookup_budget_s=0.01,
@@ -57,6 +56,7 @@ def obey(pipe: Connection, _: WorkerSpec) -> None:
         return
 
 
+@pytest.mark.slow
 def test_a_model_that_cannot_be_loaded_is_reported_with_its_trace(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -83,6 +83,7 @@ def test_a_request_to_a_dead_worker_is_an_error(monkeypatch: pytest.MonkeyPatch)
             worker.ask("?", plain_first=True, timeout_s=WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_worker_that_hangs_is_given_up_and_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "worker_main", hang)
     monkeypatch.setattr(workers, "_STOP_S", 0.1)
