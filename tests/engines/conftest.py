@@ -76,3 +76,21 @@ def open_client(cluster: LocalCluster) -> Iterator[OpenClient]:
             )
 
         yield opened
+
+
+@pytest.fixture
+def serve(open_client):
+    """Return a factory of generators; those with equal fingerprints share a client."""
+    from kvorum.client.engines.transformers import fingerprint_of  # noqa: PLC0415  # needs torch
+    from tests.engines.tiny import BLOCK_TOKENS, generator_of  # noqa: PLC0415
+
+    clients = {}
+    with contextlib.ExitStack() as stack:
+
+        def create(model, fingerprint=None, **settings):
+            fingerprint = fingerprint or fingerprint_of(model, block_tokens=BLOCK_TOKENS)
+            if fingerprint not in clients:
+                clients[fingerprint] = open_client(fingerprint)
+            return stack.enter_context(generator_of(model, clients[fingerprint], **settings))
+
+        yield create

@@ -236,7 +236,9 @@ def test_prompts_beyond_the_limit_of_a_changing_rotary_embedding_bypass_the_cach
         assert generator.bypassed.total() == 1
 
 
-@pytest.mark.parametrize("bad", [[], [-1, 2], [1.5], [[1, 2]], "text without a tokenizer"])
+@pytest.mark.parametrize(
+    "bad", [[], [-1, 2], [1.5], [[1, 2], [3, 4]], {}, "text without a tokenizer"]
+)
 def test_bad_prompts_are_refused(open_client: OpenClient, bad: Any) -> None:
     model = make_model()
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))

@@ -18,8 +18,10 @@ BLOCK_TOKENS: Final = 16
 VOCABULARY: Final = 512
 
 
-def make_model(dtype: Any = torch.float32, *, seed: int = 7, **settings: object) -> Any:
-    """Build a Llama with random weights that never ends an answer by itself."""
+def make_model(
+    dtype: Any = torch.float32, *, kind: str = "llama", seed: int = 7, **settings: object
+) -> Any:
+    """Build a model with random weights that never ends an answer by itself."""
     torch.manual_seed(seed)
     sizes = {
         "vocab_size": VOCABULARY,
@@ -33,8 +35,8 @@ def make_model(dtype: Any = torch.float32, *, seed: int = 7, **settings: object)
         "eos_token_id": None,
         "pad_token_id": 0,
     }
-    config = transformers.LlamaConfig(**{**sizes, **settings})
-    return transformers.LlamaForCausalLM(config).to(dtype).eval()
+    config = transformers.AutoConfig.for_model(kind, **{**sizes, **settings})
+    return transformers.AutoModelForCausalLM.from_config(config).to(dtype).eval()
 
 
 def make_prompt(length: int, *, seed: int = 1) -> Any:
@@ -104,3 +106,23 @@ def go_on(model: Any, tokens: Any, cache: Any, capture: Capture, steps: int) -> 
             **{kv_cache.cache_argument(model): cache},
         )
     return tuple(out[0, len(tokens) :].tolist())
+
+
+def reused(generator, prompt=None, **options):
+    """Generate, check the logits against an uncached run, and return the cached token count."""
+    prompt = make_prompt(40) if prompt is None else prompt
+    options = {"max_new_tokens": 2, **options}
+    seen, expected = Capture(), Capture()
+    result = generator.generate(prompt, logits_processor=[seen], **options)
+    assert generator.flush()
+    generator.generate(prompt, logits_processor=[expected], cached=False, **options)
+    torch.testing.assert_close(seen.steps, expected.steps, rtol=1e-4, atol=1e-5)
+    return result.cached_tokens
+
+
+def with_fixed_weights(model):
+    """Set weights that depend on no random number generator, for comparison with known hashes."""
+    for index, (_, weight) in enumerate(sorted(model.named_parameters())):
+        values = (torch.arange(weight.numel()) * 37 + index) % 101 - 50
+        weight.data.copy_(values.reshape(weight.shape) / 256)
+    return model

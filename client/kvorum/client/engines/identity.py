@@ -1,15 +1,17 @@
 """Fingerprint of a transformers model: which computation made its KV.
 
 Two workers may share KV only if their fingerprints are equal, so that a field which cannot be
-told from the model is computed from its bytes, never guessed.
+told from the model is computed from its bytes, never guessed. Existing namespaces depend on these
+values: whatever else affects the KV belongs in `guard`, which adds it to the keys.
 """
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -23,6 +25,7 @@ from kvorum.client.engines.kv_cache import (
     text_config,
 )
 from kvorum.client.engines.rope import canonical_json, text_checksum
+from kvorum.client.engines.snapshot import Snapshot, checksums
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
 from kvorum.core.fingerprint import Fingerprint
@@ -33,10 +36,10 @@ Tokenizer: TypeAlias = Any
 NO_ADAPTER: Final = "none"
 NO_TOKENIZER: Final = "none"
 
-_WeightsState: TypeAlias = "tuple[tuple[int, int], ...]"
-_checksums: weakref.WeakKeyDictionary[torch.nn.Module, tuple[_WeightsState, str]] = (
-    weakref.WeakKeyDictionary()
-)
+_Checksums: TypeAlias = "dict[str, Hashable]"
+_digests: weakref.WeakKeyDictionary[Model, tuple[_Checksums, str]] = weakref.WeakKeyDictionary()
+_revisions: weakref.WeakKeyDictionary[Model, dict[str, str]] = weakref.WeakKeyDictionary()
+"""For each model and revision, the state of the weights when it was first fingerprinted."""
 
 
 def fingerprint_of(
@@ -67,9 +70,12 @@ def fingerprint_of(
         FingerprintError: a field is out of its range, or the weights are not in memory.
     """
     shape = CacheShape.probe(model)
+    revision = _revision(model, revision)
+    state = text_checksum(repr(checksums(Snapshot(model).tensors)))
+    _revisions.setdefault(base_model(model), {}).setdefault(revision, state)
     return Fingerprint(
         model=name or _name(model),
-        weights_revision=_revision(model, revision),
+        weights_revision=revision,
         tokenizer=NO_TOKENIZER if tokenizer is None else tokenizer_checksum(tokenizer),
         adapter=adapter_identity(model),
         kv_dtype=shape.kv_dtype,
@@ -86,6 +92,17 @@ def fingerprint_of(
     )
 
 
+def has_revision(model: Model, revision: str, current: _Checksums) -> bool:
+    """Whether `revision` describes the base weights, whose checksums are `current`.
+
+    A revision that is no checksum is trusted unless this model had other weights under it.
+    """
+    base = base_model(model)
+    if known := _revisions.get(base, {}).get(revision):
+        return known == text_checksum(repr(current))
+    return not revision.startswith("sha256:") or revision.startswith(weights_checksum(base))
+
+
 def weights_checksum(model: torch.nn.Module) -> str:
     """Return "sha256:" and the SHA-256 over the name, type, shape and bytes of every weight.
 
@@ -95,14 +112,10 @@ def weights_checksum(model: torch.nn.Module) -> str:
         FingerprintError: a weight is not in memory, as when it was offloaded to disk.
     """
     tensors = {name: tensor.detach() for name, tensor in model.state_dict().items()}
-    state = _weights_state(tensors.values())
-    known = _checksums.get(model)
-    if known is not None and state is not None and known[0] == state:
-        return known[1]
-    text = _tensors_checksum(tensors)
-    if state is not None:
-        _checksums[model] = (state, text)
-    return text
+    state = checksums(tensors)
+    if model not in _digests or _digests[model][0] != state:
+        _digests[model] = (state, tensors_checksum(tensors))
+    return _digests[model][1]
 
 
 def tokenizer_checksum(tokenizer: Tokenizer) -> str:
@@ -133,13 +146,13 @@ def adapter_identity(model: Model) -> str:
     active = active_adapters(model)
     if not active:
         return NO_ADAPTER
-    settings = {name: repr(model.peft_config[name]) for name in active}
+    settings = {name: _stable_repr(model.peft_config[name]) for name in active}
     tensors = {
         key: tensor.detach()
         for key, tensor in model.state_dict().items()
         if any(name in key.split(".") for name in active)
     }
-    checksum = _tensors_checksum(tensors, prefix=canonical_json(settings))
+    checksum = tensors_checksum(tensors, prefix=canonical_json(settings))
     return f"{'+'.join(active)} {checksum}"
 
 
@@ -173,15 +186,22 @@ def _revision(model: Model, revision: str | None) -> str:
     return f"{text} quantized {text_checksum(canonical_json(as_dict))}"
 
 
-def _weights_state(tensors: Iterable[torch.Tensor]) -> _WeightsState | None:
-    """Return what changes when a weight is replaced or written to; None if that cannot be seen."""
-    tensors = list(tensors)
-    if any(tensor.is_inference() for tensor in tensors):
-        return None
-    return tuple((tensor.data_ptr(), tensor._version) for tensor in tensors)  # noqa: SLF001
+class _SortedSet(set[object]):
+    def __repr__(self) -> str:
+        return "{" + ", ".join(sorted(map(repr, self))) + "}"
 
 
-def _tensors_checksum(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> str:
+def _stable_repr(config: object) -> str:
+    """Return `repr(config)` with its sets sorted; their order depends on the hash seed."""
+    config = copy.copy(config)
+    for name, value in getattr(config, "__dict__", {}).items():
+        if isinstance(value, set) and value:
+            setattr(config, name, _SortedSet(value))
+    return repr(config)
+
+
+def tensors_checksum(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> str:
+    """Return the SHA-256 of `prefix` and each tensor's name, type, shape and bytes."""
     digest = hashlib.sha256(prefix.encode())
     for name in sorted(tensors):
         tensor = tensors[name]
@@ -191,6 +211,6 @@ def _tensors_checksum(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> 
                 field="fingerprint.weights_revision",
             )
         digest.update(f"{name} {tensor.dtype} {list(tensor.shape)}\n".encode())
-        flat = tensor.cpu().contiguous().reshape(-1).view(torch.uint8)
+        flat = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
         digest.update(flat.numpy().data)
     return f"sha256:{digest.hexdigest()}"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Self, TypeAlias
 
 import torch
-from transformers.cache_utils import DynamicCache, DynamicLayer
+from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
 from kvorum.client.engines import rope
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
@@ -45,6 +45,7 @@ class CacheShape:
         tokens_max: tokens up to which the KV of a token depends on the tokens before it alone;
             None without such a limit. Some rotary embeddings change for longer prompts.
         devices: where each layer keeps its KV.
+        window: the smallest sliding window, which also bounds `tokens_max`; None without one.
     """
 
     layers: int
@@ -53,6 +54,7 @@ class CacheShape:
     kv_dtype: str
     tokens_max: int | None
     devices: tuple[torch.device, ...]
+    window: int | None = None
 
     @classmethod
     def probe(cls, model: Model) -> Self:
@@ -62,8 +64,8 @@ class CacheShape:
 
         Raises:
             InvalidArgumentError: the model's cache is not one pair of equal-shaped tensors for
-                every layer and every token, as with sliding windows, linear attention, latent
-                attention, or heads split over devices.
+                every layer and every token, as with linear attention, latent attention,
+                or heads split over devices.
         """
         keys, values = zip(*_probe_layers(model), strict=True)
         shapes = {tuple(tensor.shape) for tensor in (*keys, *values)}
@@ -78,16 +80,20 @@ class CacheShape:
             raise _unsupported(f"it kept {tokens} of {_PROBE_TOKENS} tokens", "every token")
         config = text_config(model)
         whole = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
-        if kv_heads != whole:
+        multi_query = kv_heads == 1 and getattr(config, "multi_query", False)
+        if kv_heads < (getattr(config, "num_kv_heads", None) or whole) and not multi_query:
             raise _unsupported(
                 f"it holds {kv_heads} of {whole} KV heads", "all KV heads in one process"
             )
+        layers = new_cache(model).layers
+        window = min((layer.sliding_window for layer in layers if layer.is_sliding), default=None)
         return cls(
             layers=len(keys),
             kv_heads=kv_heads,
             head_size=head_size,
             kv_dtype=_dtype_name(dtypes.pop()),
-            tokens_max=rope.tokens_max(config),
+            tokens_max=min(filter(None, (rope.tokens_max(config), window)), default=None),
+            window=window,
             devices=tuple(tensor.device for tensor in keys),
         )
 
@@ -131,9 +137,27 @@ class CacheShape:
         return torch.empty(shape, dtype=DTYPES[self.kv_dtype], pin_memory=pinned)
 
 
+class _WindowLayer(DynamicSlidingWindowLayer):  # type: ignore[misc]  # untyped base
+    """A sliding-window layer that also keeps the KV of its first window, to be stored."""
+
+    _layer_type = None  # do not replace the base class in the registry of transformers
+    first_window: LayerKv | None = None
+
+    def update(self, *args: object, **kwargs: object) -> LayerKv:
+        kv: LayerKv = super().update(*args, **kwargs)
+        if self.cumulative_length <= self.sliding_window:
+            self.first_window = kv
+        return kv
+
+
 def new_cache(model: Model) -> DynamicCache:
     """Return an empty cache of the kinds of layers that the model's configuration names."""
-    return DynamicCache(config=base_model(model).config)
+    cache = DynamicCache(config=base_model(model).config)
+    cache.layers = [
+        _WindowLayer(layer.sliding_window) if type(layer) is DynamicSlidingWindowLayer else layer
+        for layer in cache.layers
+    ]
+    return cache
 
 
 def fill(cache: DynamicCache, kv: torch.Tensor, devices: Sequence[torch.device]) -> None:
@@ -151,11 +175,13 @@ def fill(cache: DynamicCache, kv: torch.Tensor, devices: Sequence[torch.device])
 
 
 def layers_of(cache: DynamicCache) -> list[LayerKv]:
-    """Return the keys and values that `cache` holds now.
+    """Return the keys and values of each layer, from the first token on.
 
     Dynamic layers never write in place, so that these tensors stay as they are.
     """
-    return [(layer.keys, layer.values) for layer in cache.layers]
+    return [
+        getattr(layer, "first_window", None) or (layer.keys, layer.values) for layer in cache.layers
+    ]
 
 
 def copy_out(layers: Sequence[LayerKv], shape: CacheShape, start: int, stop: int) -> torch.Tensor:
@@ -193,7 +219,12 @@ def _probe_layers(model: Model) -> Iterator[LayerKv]:
     _check_layers(cache)
     ids = torch.zeros((1, _PROBE_TOKENS), dtype=torch.long, device=model.device)
     with torch.inference_mode():
-        model(input_ids=ids, use_cache=True, **{cache_argument(model): cache})
+        model(
+            input_ids=ids,
+            attention_mask=torch.ones_like(ids),
+            use_cache=True,
+            **{cache_argument(model): cache},
+        )
     _check_layers(cache)
     if not cache.layers:
         raise _unsupported("it left its cache empty", "a model that fills a DynamicCache")
@@ -205,10 +236,10 @@ def _probe_layers(model: Model) -> Iterator[LayerKv]:
 
 def _check_layers(cache: DynamicCache) -> None:
     for index, layer in enumerate(cache.layers):
-        if type(layer) is not DynamicLayer:
+        if type(layer) not in (DynamicLayer, _WindowLayer):
             raise _unsupported(
                 f"layer {index} is a {type(layer).__name__}",
-                "full attention in every layer; hybrid and sliding-window caches forget tokens",
+                "full or sliding-window attention in every layer",
             )
 
 
@@ -217,6 +248,8 @@ def _start(layer: DynamicLayer, keys: torch.Tensor, values: torch.Tensor) -> Non
     wanted = len(inspect.signature(layer.lazy_initialization).parameters)
     layer.lazy_initialization(*(keys, values)[:wanted])
     layer.keys, layer.values = keys, values
+    if layer.is_sliding:
+        layer.cumulative_length = keys.shape[-2]
 
 
 def _dtype_name(dtype: torch.dtype) -> str:
@@ -227,7 +260,8 @@ def _dtype_name(dtype: torch.dtype) -> str:
 
 
 def base_model(model: Model) -> Model:
-    """Return the transformers model inside a PEFT wrapper, or the model itself."""
+    """Return the transformers model inside PEFT and `torch.compile` wrappers."""
+    model = getattr(model, "_orig_mod", model)
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 

@@ -22,7 +22,7 @@ from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.errors import KvorumError
 
 if TYPE_CHECKING:
-    from kvorum.client import Client, MissReason
+    from kvorum.client import Client, KeyExtras, MissReason
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -88,12 +88,15 @@ class PrefixReader:
         self._shape = shape
         self._settings = settings
 
-    def read(self, tokens: npt.NDArray[np.uint32]) -> Prefix:
+    def read(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None) -> Prefix:
         """Look `tokens` up and fetch the longest prefix that the cluster holds."""
         started = time.perf_counter()
         try:
             hit = self._client.lookup(
-                tokens, budget_s=self._settings.lookup_budget_s, lease_s=self._settings.lease_s
+                tokens,
+                budget_s=self._settings.lookup_budget_s,
+                lease_s=self._settings.lease_s,
+                extras=extras,
             )
         except KvorumError as error:
             return self._nothing("lookup", error, lookup_s=time.perf_counter() - started)

@@ -38,9 +38,33 @@ def tokens_max(config: Any) -> int | None:  # noqa: ANN401  # a configuration of
         or getattr(config, "original_max_position_embeddings", None)
         or config.max_position_embeddings
         for kind in settings(config)
-        if kind["rope_type"] in _LENGTH_DEPENDENT
+        if depends_on_length(kind["rope_type"])
     ]
-    return min(bounds, default=None)
+    return min(*bounds, config.max_position_embeddings) if bounds else None
+
+
+def depends_on_length(rope_type: object) -> bool:
+    """Whether a rotary type, or any in a mapping by layer type, changes for long prompts."""
+    return rope_type is not None and any(kind in str(rope_type) for kind in _LENGTH_DEPENDENT)
+
+
+def stays_stretched(module: object, prompt_tokens: int) -> bool:
+    """Whether a dynamic rotary module would reuse the frequencies of an earlier, longer request.
+
+    It resets them only for a prompt strictly shorter than its original length.
+    """
+    state = vars(module)
+    original = state.get("original_max_seq_len")
+    if original is None or prompt_tokens < original:
+        return False
+    return any(state[name] > original for name in state if name.endswith("max_seq_len_cached"))
+
+
+def clear_position_offsets(model: Any) -> None:  # noqa: ANN401  # a model of transformers
+    """Clear the last request's image offsets, which Qwen-VL models apply to any filled cache."""
+    for module in model.modules():
+        if "rope_deltas" in vars(module):
+            module.rope_deltas = None
 
 
 def settings(config: Any) -> list[dict[str, Any]]:  # noqa: ANN401  # see above

@@ -10,22 +10,27 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import torch
 
+from kvorum.client import KeyExtras, StoreResult
+from kvorum.client.engines import rope
 from kvorum.client.engines.generation import (
     FirstLogits,
     Generation,
+    Prompt,
     generate_arguments,
+    requested_adapter,
+    split_prompt,
+    uncacheable_option,
 )
+from kvorum.client.engines.guard import ModelGuard, UncacheableError
 from kvorum.client.engines.identity import (
-    NO_ADAPTER,
     Tokenizer,
-    active_adapters,
     fingerprint_of,
 )
 from kvorum.client.engines.kv_cache import (
@@ -43,21 +48,22 @@ from kvorum.client.engines.kv_cache import (
 from kvorum.client.engines.prefix import Prefix, PrefixReader
 from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.client.engines.store_queue import StoreJob, StoreQueue, StoreStats
-from kvorum.core.errors import FingerprintError, InvalidArgumentError
-from kvorum.core.tokens import Tokens, token_array
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.tokens import token_array
 
 if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
     from transformers.cache_utils import DynamicCache
 
-    from kvorum.client import Client, StoreResult
+    from kvorum.client import Client, StoredBlock
 
 __all__ = ["CachedGenerator", "Generation", "GeneratorSettings", "Prefix", "fingerprint_of"]
 
 _LOG: Final = logging.getLogger(__name__)
 
 _PACE_TOKENS: Final = 64
+_WINDOW_BYTES: Final = 128 << 20
 
 
 class CachedGenerator:
@@ -101,8 +107,6 @@ class CachedGenerator:
         self._shape = CacheShape.probe(model)
         self._fingerprint = client.fingerprint
         self._shape.check(self._fingerprint)
-        self._adapters = active_adapters(model)
-        _check_adapter(self._adapters, self._fingerprint.adapter)
         self._model = model
         self._client = client
         self._tokenizer = tokenizer
@@ -114,6 +118,10 @@ class CachedGenerator:
         positions = getattr(text_config(model), "max_position_embeddings", None) or _PACE_TOKENS
         sample = [0] * min(_PACE_TOKENS, positions - 1)
         self.generate(sample, max_new_tokens=1, cached=False)
+        # After the first generation, so that lazily created state does not count as a change.
+        self._guard = ModelGuard(
+            model, self._fingerprint, verify_weights=self._settings.verify_weights
+        )
 
     def __enter__(self) -> Self:
         return self
@@ -138,44 +146,52 @@ class CachedGenerator:
 
     def generate(
         self,
-        prompt: str | Tokens,
+        prompt: Prompt,
         *,
         max_new_tokens: int = 64,
         greedy: bool = True,
         cached: bool = True,
+        cache_salt: str | bytes | None = None,
         **options: object,
     ) -> Generation:
         """Generate for one prompt.
 
         Args:
-            prompt: text, to which the tokenizer adds its special tokens; or token ids, as they
-                are.
+            prompt: text, to which the tokenizer adds its special tokens; token ids of shape [n]
+                or [1, n]; or what a tokenizer or processor returns for one prompt.
             max_new_tokens: most tokens to generate.
             greedy: take the likeliest token each time; False lets the model's generation
                 configuration decide.
             cached: False neither reads nor stores: plain generation by the same code.
-            options: further options of the model's `generate`, `stopping_criteria` for instance.
+            cache_salt: only requests with the same salt share blocks.
+            options: passed to the model's `generate`. Images, and any other option that may
+                change the KV, bypass the cache; `bypassed` counts the reasons.
 
         Raises:
             InvalidArgumentError: the prompt is empty or not token ids, or an option interferes
                 with the cache or asks for more than one sequence.
         """
         started = time.perf_counter()
-        tokens = self._tokens(prompt)
+        tokens, inputs = self._inputs(prompt)
         first = FirstLogits()
         arguments = generate_arguments(
             self._model, options, first, greedy=greedy, max_new_tokens=max_new_tokens
         )
-        prefix = self._read(tokens) if cached and self._may_use_cache(tokens.size) else None
+        arguments = {"tokenizer": self._tokenizer, **inputs, **arguments}
+        extras = self._extras(tokens.size, arguments, cache_salt) if cached else None
+        prefix = None if extras is None else self._read(tokens, extras)
+        read_at = time.perf_counter()
         cache = new_cache(self._model)
         known = 0 if prefix is None else self._restore(cache, prefix, tokens.size)
         sequence = self._run(tokens, cache, arguments)
         total_s = time.perf_counter() - started
-        spent_s = 0.0 if prefix is None else prefix.lookup_s + prefix.fetch_s
-        self._reader.pace.observe(tokens.size - known, first.at - started - spent_s)
+        self._reader.pace.observe(tokens.size - known, first.at - read_at)
         queued = 0
-        if prefix is not None:
-            queued = self._store(sequence, tokens.size, cache, prefix.tokens)
+        if prefix is not None and extras is not None:
+            end = self._storable_tokens(cache, tokens.size, len(sequence))
+            # A callback or another thread may have changed the model during the generation.
+            if end > prefix.tokens and self._extras(0, arguments, cache_salt) == extras:
+                queued = self._store(sequence[:end], prefix.tokens, layers_of(cache), extras)
         new = tuple(sequence[tokens.size :])
         text = None
         if self._tokenizer is not None:
@@ -193,65 +209,95 @@ class CachedGenerator:
 
     def generate_batch(
         self,
-        prompts: Iterable[str | Tokens],
+        prompts: Iterable[Prompt],
         *,
         max_new_tokens: int = 64,
         greedy: bool = True,
         cached: bool = True,
+        cache_salt: str | bytes | None = None,
         **options: object,
     ) -> list[Generation]:
         """Generate for prompts of any lengths, one after the other; see `generate`."""
+        if isinstance(prompts, Mapping):
+            raise InvalidArgumentError(
+                "prompts is a mapping", field="prompts", limit="a list with one item per prompt"
+            )
         return [
             self.generate(
-                prompt, max_new_tokens=max_new_tokens, greedy=greedy, cached=cached, **options
+                prompt,
+                max_new_tokens=max_new_tokens,
+                greedy=greedy,
+                cached=cached,
+                cache_salt=cache_salt,
+                **options,
             )
             for prompt in prompts
         ]
 
-    def flush(self, timeout_s: float = 30.0) -> bool:
+    def flush(self, timeout_s: float | None = None) -> bool:
         """Wait until all queued blocks were sent; return whether that came true in time.
+
+        The default timeout is 30 s plus 1 s per 32 MiB queued.
 
         Raises:
             InternalError: the background store met a defect.
         """
-        return self._queue.flush(timeout_s)
+        return self._queue.flush(self._queue.drain_timeout_s if timeout_s is None else timeout_s)
 
-    def close(self, timeout_s: float = 30.0) -> bool:
+    def close(self, timeout_s: float | None = None) -> bool:
         """Send what is queued, within the time, and end the background thread; see `flush`.
 
         Model and client stay open: they belong to the caller.
         """
-        return self._queue.close(timeout_s)
+        return self._queue.close(self._queue.drain_timeout_s if timeout_s is None else timeout_s)
 
-    def _tokens(self, prompt: str | Tokens) -> npt.NDArray[np.uint32]:
+    def key_extras(
+        self, *, cache_salt: str | bytes | None = None, adapter: str | None = None
+    ) -> KeyExtras:
+        """Return the `extras` with which the client's own methods address this model's blocks.
+
+        Raises:
+            InvalidArgumentError: the model bypasses the cache in its current state.
+        """
+        try:
+            return KeyExtras(cache_salt=cache_salt, adapter=self._guard.variant(0, adapter))
+        except UncacheableError as error:
+            raise InvalidArgumentError(str(error), field="model") from error
+
+    def _inputs(self, prompt: Prompt) -> tuple[npt.NDArray[np.uint32], dict[str, Any]]:
         if not isinstance(prompt, str):
-            return token_array(prompt)
+            return split_prompt(prompt, self._model.device)
         if self._tokenizer is None:
             raise InvalidArgumentError(
                 "prompt is text, but there is no tokenizer", field="prompt", limit="token ids"
             )
-        return token_array(self._tokenizer(prompt)["input_ids"])
+        return token_array(self._tokenizer(prompt)["input_ids"]), {}
 
-    def _may_use_cache(self, prompt_tokens: int) -> bool:
-        """Whether the KV that the model computes now is what the client's fingerprint says."""
-        limit = self._shape.tokens_max
-        if self._model.training:
-            reason = "the model is in training mode"
-        elif active_adapters(self._model) != self._adapters:
-            reason = "another adapter is active"
-        elif limit is not None and prompt_tokens > limit:
+    def _extras(
+        self, prompt_tokens: int, arguments: dict[str, Any], cache_salt: str | bytes | None
+    ) -> KeyExtras | None:
+        """Return the key extras of a request, or None if it must bypass the cache."""
+        if option := uncacheable_option(self._model, arguments):
+            reason = f"{option} may change the KV"
+        elif self._shape.window and prompt_tokens > self._shape.window:
+            reason = "the prompt is longer than the sliding window"
+        elif self._shape.tokens_max and prompt_tokens > self._shape.tokens_max:
             reason = "the rotary embedding changes at this length"
         else:
-            return True
+            try:
+                variant = self._guard.variant(prompt_tokens, requested_adapter(arguments))
+                return KeyExtras(cache_salt=cache_salt, adapter=variant)
+            except UncacheableError as error:
+                reason = str(error)
         if not self._bypassed[reason]:
-            _LOG.warning("generating without the cache from now on, while %s", reason)
+            _LOG.warning("generating without the cache: %s", reason)
         self._bypassed[reason] += 1
-        return False
+        return None
 
-    def _read(self, tokens: npt.NDArray[np.uint32]) -> Prefix:
+    def _read(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras) -> Prefix:
         if tokens.size < self._fingerprint.block_tokens:
             return Prefix()
-        return self._reader.read(tokens)
+        return self._reader.read(tokens, extras)
 
     def _restore(self, cache: DynamicCache, prefix: Prefix, prompt_tokens: int) -> int:
         """Put what was read into `cache`; return the tokens that the model need not compute."""
@@ -260,6 +306,7 @@ class CachedGenerator:
         # The model must see at least one token to say what follows it.
         known = min(prefix.tokens, prompt_tokens - 1)
         fill(cache, prefix.kv[:, :, :, :known], self._shape.devices)
+        rope.clear_position_offsets(self._model)
         return known
 
     def _run(
@@ -268,49 +315,63 @@ class CachedGenerator:
         """Let the model compute what `cache` lacks and generate; return all tokens."""
         ids = torch.from_numpy(tokens.astype("int64"))[None].to(self._model.device)
         with torch.inference_mode():
-            sequences = self._model.generate(
-                input_ids=ids,
-                attention_mask=torch.ones_like(ids),
-                **{self._cache_argument: cache},
-                **arguments,
-            )
+            inputs = {"attention_mask": torch.ones_like(ids), self._cache_argument: cache}
+            sequences = self._model.generate(input_ids=ids, **inputs | arguments)
         sequence: list[int] = sequences[0].tolist()
         return sequence
 
-    def _store(
-        self, sequence: Sequence[int], prompt_tokens: int, cache: DynamicCache, read_tokens: int
-    ) -> int:
-        """Queue the full blocks that were not read from the cluster; return their number."""
+    def _storable_tokens(self, cache: DynamicCache, prompt_tokens: int, all_tokens: int) -> int:
+        """Return how many leading tokens may be stored, in whole blocks."""
         # The last generated token was never put through the model, and so has no KV.
-        held = min(cache.get_seq_length(), len(sequence))
+        held: int = min(cache.get_seq_length(), all_tokens)
         if not self._settings.store_generated:
             held = min(held, prompt_tokens)
         if self._shape.tokens_max is not None:
             held = min(held, self._shape.tokens_max)
+        return held - held % self._fingerprint.block_tokens
+
+    def _store(
+        self, tokens: list[int], start: int, layers: Sequence[LayerKv], extras: KeyExtras
+    ) -> int:
+        """Queue the blocks from token `start` on; return how many the queue took."""
+        size, ids = self._fingerprint.block_tokens, token_array(tokens)
+        blocks = (len(tokens) - start) // size
+        unsent = [(keys[:, :, start:], values[:, :, start:]) for keys, values in layers]
+
+        def truncate(room_bytes: int) -> StoreJob | None:
+            kept = min(blocks, room_bytes // (size * self._shape.token_bytes))
+            if kept < 1:
+                return None
+            # A copy, because a view would keep the whole cache in memory.
+            kv = copy_out(unsent, self._shape, 0, kept * size)
+            head = [(keys[None], values[None]) for keys, values in kv]
+            run = partial(self._send, ids[: start + kept * size], start, head, extras)
+            return StoreJob(run, nbytes(head), kept)
+
+        run = partial(self._send, ids, start, unsent, extras)
+        return self._queue.submit(StoreJob(run, nbytes(layers), blocks, truncate))
+
+    def _send(
+        self,
+        tokens: npt.NDArray[np.uint32],
+        start: int,
+        layers: Sequence[LayerKv],
+        extras: KeyExtras,
+    ) -> StoreResult:
+        """Store `layers`, the KV from token `start` on, one window at a time; runs in the queue."""
         size = self._fingerprint.block_tokens
-        first, blocks = read_tokens // size, held // size
-        if blocks <= first:
-            return 0
-        layers = layers_of(cache)
-        run = partial(self._send, list(sequence[: blocks * size]), first, layers)
-        queued = self._queue.submit(StoreJob(run, nbytes(layers), blocks - first))
-        return blocks - first if queued else 0
-
-    def _send(self, tokens: list[int], first: int, layers: Sequence[LayerKv]) -> StoreResult:
-        """Copy the blocks from `first` on out of the cache and store them; runs in the queue."""
-        start = first * self._fingerprint.block_tokens
-        with torch.inference_mode():
-            kv = copy_out(layers, self._shape, start, len(tokens))
-        return self._client.store(
-            tokens, kv, first_block=first, deadline_s=self._settings.store_deadline_s
-        )
-
-
-def _check_adapter(active: Sequence[str], told: str) -> None:
-    if bool(active) == (told != NO_ADAPTER):
-        return
-    raise FingerprintError(
-        f"adapter is {told!r}, but the model's active adapters are {list(active)}",
-        field="fingerprint.adapter",
-        limit="the adapters that are active",
-    )
+        step = size * max(1, _WINDOW_BYTES // (size * self._shape.token_bytes))
+        blocks: list[StoredBlock] = []
+        for begin in range(start, tokens.size, step):
+            end = min(begin + step, tokens.size)
+            result = self._client.store(
+                tokens[:end],
+                copy_out(layers, self._shape, begin - start, end - start),
+                first_block=begin // size,
+                deadline_s=self._settings.store_deadline_s,
+                extras=extras,
+            )
+            blocks += result.blocks
+            if result.refused:  # no lookup reaches the blocks behind a gap
+                break
+        return StoreResult(tuple(blocks))

@@ -41,21 +41,18 @@ def test_the_shape_is_read_from_the_cache(make_llama: Callable[..., Any], dtype:
     assert shape.tokens_max is None
 
 
-def test_a_sliding_window_is_refused() -> None:
+def test_a_sliding_window_limits_the_prompt() -> None:
     config = transformers.MistralConfig(**SIZES, sliding_window=16)
     model = transformers.MistralForCausalLM(config).eval()
-    with pytest.raises(InvalidArgumentError, match="SlidingWindow") as caught:
-        CacheShape.probe(model)
-    assert caught.value.field == "model"
+    assert CacheShape.probe(model).tokens_max == 16
 
 
-def test_a_hybrid_cache_is_refused() -> None:
+def test_a_hybrid_cache_limits_the_prompt() -> None:
     config = transformers.Gemma3TextConfig(
         **SIZES, sliding_window=16, layer_types=["full_attention", "sliding_attention"]
     )
     model = transformers.Gemma3ForCausalLM(config).eval()
-    with pytest.raises(InvalidArgumentError, match=r"layer 1 is a .*SlidingWindow"):
-        CacheShape.probe(model)
+    assert CacheShape.probe(model).tokens_max == 16
 
 
 def test_an_encoder_decoder_is_refused() -> None:

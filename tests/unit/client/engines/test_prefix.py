@@ -50,8 +50,8 @@ class Recorder:
     arrived: Arrived | KvorumError | None = None
     asked: dict[str, Any] = field(default_factory=dict)
 
-    def lookup(self, tokens: Any, *, budget_s: float | None, lease_s: float) -> Hit:
-        self.asked.update(tokens=tokens, budget_s=budget_s, lease_s=lease_s)
+    def lookup(self, tokens: Any, *, budget_s: float | None, lease_s: float, extras: Any) -> Hit:
+        self.asked.update(tokens=tokens, budget_s=budget_s, lease_s=lease_s, extras=extras)
         if isinstance(self.hit, KvorumError):
             raise self.hit
         return self.hit
@@ -149,3 +149,10 @@ def test_the_pace_follows_long_prefills_only() -> None:
     for _ in range(50):
         pace.observe(100, 2.0)
     assert pace.seconds(100) == pytest.approx(2.0, rel=0.01)
+
+
+def test_default_deadline_grows_with_size_however_fast_the_model_is():
+    under_test = reader(Recorder(Hit(0)))
+    under_test.pace.observe(1000, 1e-9)
+    assert under_test.deadline_s(16) == pytest.approx(0.5, abs=0.01)
+    assert under_test.deadline_s((4 << 30) // SHAPE.token_bytes) == pytest.approx(41.46)

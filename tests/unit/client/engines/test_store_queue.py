@@ -152,3 +152,16 @@ def test_bounds_must_be_positive(jobs: int, size: int, field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         StoreQueue(jobs, size)
     assert caught.value.field == field
+
+
+@pytest.mark.parametrize("sizes", [(4 << 30, 1 << 29), (1 << 29, 4 << 30)])
+def test_default_limit_exempts_the_largest_job_and_truncates_the_next(gate, sizes, caplog):
+    queue = StoreQueue(8, None)
+    assert all(queue.submit(StoreJob(blocked(gate), size, 1)) for size in sizes)
+    job = StoreJob(
+        blocked(gate), 4 << 30, 8, lambda room: StoreJob(blocked(gate), room, room >> 29)
+    )
+    assert queue.submit(job) == 1
+    assert "store dropped: blocks=7" in caplog.text
+    gate.set()
+    assert queue.close(WAIT_S)

@@ -1,0 +1,222 @@
+"""Decides for each request whether a model's KV may be shared, and under which keys.
+
+Adapters are expected to change between requests and get keys of their own. Any other change to
+the model after the guard was created bypasses the cache.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+from typing import Any, Final
+
+import torch
+
+from kvorum.client.engines import identity, rope
+from kvorum.client.engines.configuration import canonical, config_fields, deviations
+from kvorum.client.engines.kv_cache import Model, text_config
+from kvorum.client.engines.snapshot import WRAPPED, Snapshot, checksums, versions
+from kvorum.core.errors import FingerprintError
+from kvorum.core.fingerprint import Fingerprint
+
+_PER_TOKEN_ADAPTERS: Final = (
+    *("LORA", "ADALORA", "IA3", "LOHA", "LOKR", "OFT", "BOFT", "VERA", "FOURIERFT", "HRA"),
+    "LN_TUNING",
+)
+"""PEFT methods known to transform each token independently of the rest of the prompt."""
+
+_HARMLESS_PEFT_FIELDS: Final = frozenset(
+    {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
+)
+_ADAPTER_DIGESTS_MAX: Final = 1024
+
+
+class UncacheableError(Exception):
+    """The request must run without the cache; the message is the reason."""
+
+
+class ModelGuard:
+    """Compares a model with the fingerprint that its client uses.
+
+    Raises:
+        FingerprintError: only one of model and fingerprint has an adapter.
+    """
+
+    def __init__(self, model: Model, fingerprint: Fingerprint, *, verify_weights: bool) -> None:
+        self._model = model
+        self._verify_weights = verify_weights
+        self._active = identity.active_adapters(model)
+        if bool(self._active) != (fingerprint.adapter != identity.NO_ADAPTER):
+            raise FingerprintError(
+                f"adapter is {fingerprint.adapter!r}, "
+                f"but the model's active adapters are {list(self._active)}",
+                field="fingerprint.adapter",
+                limit="the adapters that are active",
+            )
+        snapshot = Snapshot(model)
+        self._config = config_fields(model)
+        self._attributes = snapshot.attributes
+        self._checksums = checksums(snapshot.tensors)
+        self._versions: dict[str, Hashable] = {}
+        self._deviations = deviations(model, snapshot, fingerprint)
+        if not identity.has_revision(model, fingerprint.weights_revision, self._checksums):
+            self._deviations["weights"] = identity.tensors_checksum(snapshot.tensors)
+        self._adapter_digests: dict[str, str] = {}
+        self._fingerprinted_adapter = None if self._active else identity.NO_ADAPTER
+        if self._active and self._adapter_matches(snapshot, fingerprint.adapter):
+            self._fingerprinted_adapter = self._adapter_digest(snapshot, None)
+
+    def variant(self, prompt_tokens: int, adapter: str | None = None) -> str | None:
+        """Return a digest of what affects the KV beyond the fingerprint; None if nothing does.
+
+        Args:
+            prompt_tokens: length of the prompt.
+            adapter: the adapter that the request names; None for the active ones.
+
+        Raises:
+            UncacheableError: the KV cannot be identified.
+        """
+        snapshot = Snapshot(self._model)
+        self._check_mode()
+        self._check_adapters(snapshot, adapter)
+        if any(rope.stays_stretched(one, prompt_tokens) for one in snapshot.modules.values()):
+            raise UncacheableError("an earlier request stretched the rotary embedding")
+        if snapshot.attributes != self._attributes or config_fields(self._model) != self._config:
+            raise UncacheableError("the configuration changed; create a new CachedGenerator")
+        current = {} if self._verify_weights else versions(snapshot.tensors)
+        if self._verify_weights or current != self._versions:
+            if checksums(snapshot.tensors) != self._checksums:
+                raise UncacheableError("the weights changed; create a new CachedGenerator")
+            self._versions = current
+        parts = dict(self._deviations)
+        if (digest := self._adapter_digest(snapshot, adapter)) != self._fingerprinted_adapter:
+            parts["adapter"] = digest
+        return rope.text_checksum(rope.canonical_json(canonical(parts))) if parts else None
+
+    def _check_mode(self) -> None:
+        model, config = self._model, text_config(self._model)
+        device = model.device.type
+        if (
+            torch.amp.is_autocast_available(device)
+            and torch.is_autocast_enabled(device)
+            and torch.get_autocast_dtype(device) != model.dtype
+        ):
+            raise UncacheableError("autocast changes the model's precision")
+        bidirectional = getattr(config, "use_bidirectional_attention", None) in (True, "all")
+        if bidirectional or getattr(config, "is_causal", None) is False:
+            raise UncacheableError("the model's attention is not causal")
+        shared = vars(torch.nn.modules.module)
+        hooks = [*shared["_global_forward_hooks"].values()]
+        hooks += shared["_global_forward_pre_hooks"].values()
+        for module in model.modules():
+            state = vars(module)
+            # New adapter layers start in training mode, which matters only with dropout.
+            if module.training and (
+                module is model or state.get("p") or state.get("attention_dropout")
+            ):
+                raise UncacheableError("the model is in training mode")
+            hooks += (*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values())
+        # Those of transformers only record outputs.
+        if not all(
+            str(getattr(one, "__module__", "")).startswith("transformers.") for one in hooks
+        ):
+            raise UncacheableError("the model has forward hooks")
+
+    def _check_adapters(self, snapshot: Snapshot, requested: str | None) -> None:
+        configs = getattr(self._model, "peft_config", {})
+        if requested is not None and any(one.peft_type != "LORA" for one in configs.values()):
+            raise UncacheableError("adapter_names is used with an adapter other than LoRA")
+        active = identity.active_adapters(self._model)
+        names = {*active, requested}
+        for layer in snapshot.adapter_layers.values():
+            if not hasattr(layer, "active_adapters"):
+                raise UncacheableError("the adapter type is not supported")
+            if layer.disable_adapters and vars(layer).get("merged_adapters"):
+                raise UncacheableError("the forward pass will unmerge a disabled adapter")
+            names.update(layer.active_adapters)
+        for config in (configs[name] for name in names & configs.keys()):
+            if (
+                getattr(config, "peft_type", None) not in _PER_TOKEN_ADAPTERS
+                or getattr(config, "alora_invocation_tokens", None)
+                or getattr(config, "arrow_config", None)
+            ):
+                raise UncacheableError(
+                    "the adapter type is not supported"
+                    if active == self._active
+                    else "another adapter is active"
+                )
+
+    def _adapter_matches(self, snapshot: Snapshot, fingerprinted: str) -> bool:
+        """Whether the active adapters are the fingerprinted ones, applied as configured."""
+        if " sha256:" in fingerprinted and identity.adapter_identity(self._model) != fingerprinted:
+            return False
+        for layer in snapshot.adapter_layers.values():
+            state = vars(layer)
+            if state.get("merged_adapters") or _in_use(layer, None) != list(self._active):
+                return False
+            for name, scaling in state.get("scaling", {}).items():
+                if name not in self._active:
+                    continue
+                alpha = state.get("lora_alpha", state.get("alpha", {})).get(name)
+                stabilized = getattr(self._model.peft_config[name], "use_rslora", False)
+                if alpha is None or not math.isclose(
+                    scaling * layer.r[name] ** (0.5 if stabilized else 1), alpha
+                ):
+                    return False
+        return True
+
+    def _adapter_digest(self, snapshot: Snapshot, requested: str | None) -> str:
+        """Return a SHA-256 of the weights and settings of the adapters that a request uses."""
+        settings: dict[str, Any] = {}
+        tensors: dict[str, torch.Tensor] = {}
+        used: set[str] = set()
+        for path, layer in snapshot.adapter_layers.items():
+            state = vars(layer)
+            merged = state.get("merged_adapters", [])
+            for order, name in enumerate(merged or _in_use(layer, requested)):
+                key = f"{path}.{order}"
+                if own := _adapter_tensors(layer, name, key):
+                    tensors |= own
+                    used.add(name)
+                    settings[key] = {"merged": bool(merged)} | {
+                        field: values[name]
+                        for field, values in state.items()
+                        if type(values) is dict and field[0] != "_" and name in values
+                    }
+        if not used:
+            return identity.NO_ADAPTER
+        for name, config in getattr(self._model, "peft_config", {}).items():
+            if name in used:
+                fields = vars(config)
+                settings[name] = {key: fields[key] for key in fields.keys() - _HARMLESS_PEFT_FIELDS}
+        # PEFT has a separate forward pass for `adapter_names`, which rounds differently.
+        text = rope.canonical_json(canonical([settings, requested]))
+        memo = rope.text_checksum(f"{text}{checksums(tensors)}")
+        if memo not in self._adapter_digests:
+            if len(self._adapter_digests) >= _ADAPTER_DIGESTS_MAX:
+                self._adapter_digests.clear()
+            if any(tensor.is_meta for tensor in tensors.values()):
+                raise UncacheableError("the adapter's weights are not in memory")
+            self._adapter_digests[memo] = identity.tensors_checksum(tensors, prefix=text)
+        return self._adapter_digests[memo]
+
+
+def _in_use(layer: Model, requested: str | None) -> list[str]:
+    if getattr(layer, "disable_adapters", True):
+        return []
+    return list(layer.active_adapters) if requested is None else [requested]
+
+
+def _adapter_tensors(layer: Model, name: str, path: str) -> dict[str, torch.Tensor]:
+    """Return the tensors of one adapter; a PEFT layer keeps them in containers keyed by name."""
+    found: dict[str, torch.Tensor] = {}
+    for field, child in vars(layer)["_modules"].items():
+        if field in WRAPPED or child is None:
+            continue
+        if not hasattr(child, "keys"):
+            found |= _adapter_tensors(child, name, f"{path}.{field}")
+        elif name in child:
+            part = child[name]
+            parts = {"": part} if isinstance(part, torch.Tensor) else part.state_dict()
+            found |= {f"{path}.{field}.{key}": tensor for key, tensor in parts.items()}
+    return found
