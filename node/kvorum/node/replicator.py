@@ -23,6 +23,7 @@ from kvorum.node.engine.events import (
     Refetch,
     Replicate,
     ReplicateTombstone,
+    SegmentEvicted,
     Stat,
 )
 from kvorum.node.engine.pipe import Pipe
@@ -113,7 +114,7 @@ class Replicator:
         goes to every member of the shard: one that took a store in another's place holds the block,
         too.
         """
-        if isinstance(effect, DropCold | KeepTombstone):
+        if isinstance(effect, DropCold | KeepTombstone | SegmentEvicted):
             return  # no peer's business
         if isinstance(effect, Refetch):
             (self._spreading if effect.is_extra else self._refetching).offer(effect)

@@ -23,6 +23,7 @@ from kvorum.node.engine.events import (
     NamespaceId,
     NamespaceRecord,
     Policy,
+    SegmentEvicted,
 )
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control import Control
@@ -36,6 +37,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.moving import Ground, Moving
 from kvorum.node.port.client import RemoteDriver
 from kvorum.node.port.messages import EndWrites, SetBehind, SetDraining, SetSlots
+from kvorum.node.pruner import Pruner
 from kvorum.node.repairer import Repairer
 from kvorum.node.replicator import Replicator
 from kvorum.node.service.desk import Desk
@@ -121,6 +123,9 @@ class Node:
         self._replicator = Replicator(
             config, cluster.map, self._driver, self._channels, self._lifecycle, self._membership
         )
+        self._pruner = Pruner(
+            self._standing, self._driver, self._channels, self._lifecycle, self._membership
+        )
         self._driver.on_effect = self._carry
         self._driver.on_lost = self._replicator.lost
         self._repairer = Repairer(
@@ -147,6 +152,7 @@ class Node:
             "heartbeats": self._heartbeats,
             "timekeeping": timekeeping,
             "replicator": self._replicator,
+            "pruner": self._pruner,
             "repairer": self._repairer,
             "spreading": Spreading(self._membership, self._standing, self._driver),
             "lagging": Lagging(self._lifecycle, lambda at: self._driver.tell(SetBehind(at))),
@@ -234,6 +240,9 @@ class Node:
 
     def _carry(self, effect: Effect) -> None:
         """Have what the engine asks for carried to the peers, and to whoever gets the slot."""
+        # A remote store can bring an evicted segment back, so its successors stay useful.
+        if isinstance(effect, SegmentEvicted) and not self._config.cold_store:
+            self._pruner.offer(effect)
         self._replicator.offer(effect)
         self._moving.bridges.offer(effect)
 

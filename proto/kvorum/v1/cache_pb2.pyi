@@ -20,6 +20,40 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _LookupMode:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LookupModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LookupMode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOOKUP_MODE_UNSPECIFIED: _LookupMode.ValueType  # 0
+    """Report, refresh and lease every block that is present."""
+    LOOKUP_MODE_PEEK: _LookupMode.ValueType  # 1
+    """Report the blocks; neither refresh nor lease them."""
+    LOOKUP_MODE_RETAIN: _LookupMode.ValueType  # 2
+    """Refresh and lease the blocks, and record the order of their segments for eviction.
+    `present_blocks` counts all that are present. Needs `keys`, and no `describe`.
+    """
+    LOOKUP_MODE_ANNOUNCE: _LookupMode.ValueType  # 3
+    """Before a store: record the order of the segments. Needs `keys`, and no `describe`."""
+
+class LookupMode(_LookupMode, metaclass=_LookupModeEnumTypeWrapper):
+    """What a lookup does to the blocks that it finds. A prompt of several segments spans several nodes:
+    send each node PEEK for its segments, merge the responses, and send RETAIN for the usable prefix.
+    """
+
+LOOKUP_MODE_UNSPECIFIED: LookupMode.ValueType  # 0
+"""Report, refresh and lease every block that is present."""
+LOOKUP_MODE_PEEK: LookupMode.ValueType  # 1
+"""Report the blocks; neither refresh nor lease them."""
+LOOKUP_MODE_RETAIN: LookupMode.ValueType  # 2
+"""Refresh and lease the blocks, and record the order of their segments for eviction.
+`present_blocks` counts all that are present. Needs `keys`, and no `describe`.
+"""
+LOOKUP_MODE_ANNOUNCE: LookupMode.ValueType  # 3
+"""Before a store: record the order of the segments. Needs `keys`, and no `describe`."""
+Global___LookupMode: _TypeAlias = LookupMode  # noqa: Y015
+
 class _PutCondition:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -98,6 +132,8 @@ class LookupRequest(_message.Message):
     DESCRIBE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     EXTRAS_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_KEYS_FIELD_NUMBER: _builtins.int
     lease_ms: _builtins.int
     """How long to lease the blocks that are present, in milliseconds; at most 60,000; 0 for none."""
     describe: _builtins.bool
@@ -106,6 +142,8 @@ class LookupRequest(_message.Message):
     """
     consistency: _common_pb2.ReadConsistency.ValueType
     """How fresh the answer must be; of the strong tier only."""
+    mode: Global___LookupMode.ValueType
+    """Side effects of the lookup; the strong tier has none."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """About the caller."""
@@ -120,11 +158,19 @@ class LookupRequest(_message.Message):
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys of the prompt's full blocks from the first on, 64 bytes each, at most 8,192."""
+        """Keys of the prompt's full blocks in order, 64 bytes each, at most 8,192. Whole segments may be
+        left out.
+        """
 
     @_builtins.property
     def extras(self) -> Global___KeyExtras:
         """Further inputs to the keys; only with `token_ids`. Check `LookupResponse.extras_applied`."""
+
+    @_builtins.property
+    def successor_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With RETAIN and ANNOUNCE: for each segment in `keys`, the key of the prompt's next block. The
+        last segment of a prompt has none.
+        """
 
     def __init__(
         self,
@@ -137,10 +183,12 @@ class LookupRequest(_message.Message):
         describe: _builtins.bool = ...,
         consistency: _common_pb2.ReadConsistency.ValueType = ...,
         extras: Global___KeyExtras | None = ...,
+        mode: Global___LookupMode.ValueType = ...,
+        successor_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "extras", b"extras", "keys", b"keys", "lease_ms", b"lease_ms", "namespace", b"namespace", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "extras", b"extras", "keys", b"keys", "lease_ms", b"lease_ms", "mode", b"mode", "namespace", b"namespace", "successor_keys", b"successor_keys", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

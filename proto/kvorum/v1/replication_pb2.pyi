@@ -195,6 +195,78 @@ class ResendResponse(_message.Message):
 Global___ResendResponse: _TypeAlias = ResendResponse  # noqa: Y015
 
 @_typing.final
+class PruneRequest(_message.Message):
+    """Blocks to check and segments to evict."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CHECK_KEYS_FIELD_NUMBER: _builtins.int
+    EVICT_KEYS_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Tenant of the namespace."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    age_ms: _builtins.int
+    """Milliseconds since the prefix was evicted. Blocks that were used since then stay."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def check_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keys of blocks that the caller evicted; at most 1,024."""
+
+    @_builtins.property
+    def evict_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """First keys of segments whose prefix is gone; at most 1,024."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        check_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        evict_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "check_keys", b"check_keys", "context", b"context", "evict_keys", b"evict_keys", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PruneRequest: _TypeAlias = PruneRequest  # noqa: Y015
+
+@_typing.final
+class PruneResponse(_message.Message):
+    """Result of the check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HELD_KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def held_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Those of `check_keys` that this node holds."""
+
+    def __init__(
+        self,
+        *,
+        held_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_keys", b"held_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PruneResponse: _TypeAlias = PruneResponse  # noqa: Y015
+
+@_typing.final
 class ReplicateRequest(_message.Message):
     """One message of the pipe. On the wire `payload` is the last field."""
 

@@ -65,6 +65,11 @@ class ReplicationServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.ResendRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_replication__pb2.ResendResponse.FromString,
                 _registered_method=True)
+        self.Prune = channel.unary_unary(
+                '/kvorum.v1.ReplicationService/Prune',
+                request_serializer=kvorum_dot_v1_dot_replication__pb2.PruneRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_replication__pb2.PruneResponse.FromString,
+                _registered_method=True)
 
 
 class ReplicationServiceServicer(object):
@@ -118,6 +123,14 @@ class ReplicationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Prune(self, request, context):
+        """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
+        blocks with no copy left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ReplicationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -150,6 +163,11 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
                     servicer.Resend,
                     request_deserializer=kvorum_dot_v1_dot_replication__pb2.ResendRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_replication__pb2.ResendResponse.SerializeToString,
+            ),
+            'Prune': grpc.unary_unary_rpc_method_handler(
+                    servicer.Prune,
+                    request_deserializer=kvorum_dot_v1_dot_replication__pb2.PruneRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_replication__pb2.PruneResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -315,6 +333,33 @@ class ReplicationService(object):
             '/kvorum.v1.ReplicationService/Resend',
             kvorum_dot_v1_dot_replication__pb2.ResendRequest.SerializeToString,
             kvorum_dot_v1_dot_replication__pb2.ResendResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Prune(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.ReplicationService/Prune',
+            kvorum_dot_v1_dot_replication__pb2.PruneRequest.SerializeToString,
+            kvorum_dot_v1_dot_replication__pb2.PruneResponse.FromString,
             options,
             channel_credentials,
             insecure,

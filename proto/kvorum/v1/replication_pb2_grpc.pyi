@@ -55,6 +55,10 @@ class ReplicationServiceStub:
     """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
     there: the node asked puts those that it has into its pipe to the caller.
     """
+    Prune: _grpc.UnaryUnaryMultiCallable[_replication_pb2.PruneRequest, _replication_pb2.PruneResponse]
+    """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
+    blocks with no copy left.
+    """
 
 @_typing.type_check_only
 class ReplicationServiceAsyncStub(ReplicationServiceStub):
@@ -82,6 +86,10 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     Resend: _aio.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]  # type: ignore[assignment]
     """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
     there: the node asked puts those that it has into its pipe to the caller.
+    """
+    Prune: _aio.UnaryUnaryMultiCallable[_replication_pb2.PruneRequest, _replication_pb2.PruneResponse]  # type: ignore[assignment]
+    """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
+    blocks with no copy left.
     """
 
 class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -143,6 +151,16 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_replication_pb2.ResendResponse, _abc.Awaitable[_replication_pb2.ResendResponse]]:
         """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
         there: the node asked puts those that it has into its pipe to the caller.
+        """
+
+    @_abc_1.abstractmethod
+    def Prune(
+        self,
+        request: _replication_pb2.PruneRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.PruneResponse, _abc.Awaitable[_replication_pb2.PruneResponse]]:
+        """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
+        blocks with no copy left.
         """
 
 def add_ReplicationServiceServicer_to_server(servicer: ReplicationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

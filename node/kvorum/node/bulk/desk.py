@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
@@ -9,12 +10,14 @@ from typing import Final, TypeAlias
 from kvorum.core import limits
 from kvorum.core.errors import (
     InvalidArgumentError,
+    KvorumError,
     MapMismatchError,
     OverloadedError,
     ProtocolVersionError,
     UnauthenticatedError,
 )
 from kvorum.core.keys import blocks_per_segment, slot_of
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.bulk.handing import hand_over
 from kvorum.node.bulk.incoming import Put
 from kvorum.node.bulk.memoryfile import read_only
@@ -44,6 +47,7 @@ _ELSEWHERE: Final = int(Miss.STALE_EPOCH)
 _PING_BYTES_MAX: Final = 64
 _NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # half the time of calling it
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
+_MODES: Final = tuple(LookupMode)
 _PUT: Final = int(bulk.Opcode.PUT)
 
 
@@ -152,7 +156,7 @@ class Desk:
             zone=role.zone,
         )
         files = () if board is None else (read_only(plane.arena.file), board.descriptor())
-        return self._with_files(header, bulk.pack_welcome(welcome), files, bulk.TRAILER)
+        return self._with_files(header, bulk.pack_welcome(welcome), files, bulk.TRAILER | bulk.MODE)
 
     def _open(self, header: bulk.Header, body: memoryview) -> Answer:
         opening = bulk.parse_open(body)
@@ -171,10 +175,24 @@ class Desk:
     def _lookup(self, header: bulk.Header, body: memoryview) -> Answer:
         space = self._space(header)
         keys, lease_ms = bulk.parse_lookup(header, body)
-        return self.found(space, keys, lease_ms, header.flags, header.request_id)
+        count, flags = header.count, header.flags
+        serve = partial(
+            self.found, space, keys[:count], lease_ms, flags, header.request_id, keys[count:]
+        )
+        if not (flags & bulk.QUIET and flags & bulk.MODE):
+            return serve()
+        with contextlib.suppress(KvorumError):  # the client's next request gets the same error
+            serve()
+        return None
 
     def found(
-        self, space: Space, keys: tuple[bytes, ...], lease_ms: int, flags: int, request_id: int
+        self,
+        space: Space,
+        keys: tuple[bytes, ...],
+        lease_ms: int,
+        flags: int,
+        request_id: int,
+        successors: tuple[bytes, ...] = (),
     ) -> bytes:
         """Return the answer to a LOOKUP.
 
@@ -182,7 +200,8 @@ class Desk:
             KvorumError: it is refused.
         """
         driver, role = self._plane.driver, self._plane.role
-        describe = flags & bulk.DESCRIBE
+        mode = _MODES[(flags & bulk.MODE) >> bulk.MODE_SHIFT]
+        describe = flags & bulk.DESCRIBE if mode <= LookupMode.PEEK else 0
         locate = bool(describe and flags & bulk.LOCATE and self.views is not None)
         segment = space.segment_blocks or self._segment_blocks(space)
         count, mine = len(keys), role.shard
@@ -201,6 +220,8 @@ class Desk:
                 lease_ms,
                 bool(describe),
                 locate,
+                mode,
+                successors,
             )
         )
         until_ms, left_ms = found.lease_until_ms or 0, 0

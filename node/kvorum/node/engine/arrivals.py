@@ -69,6 +69,7 @@ class Arrivals:
         self._weigh(namespace, arrival)
         self._history.forget(namespace, arrival.keys)
         self._link(namespace, arrival, rows, chosen)
+        self._retention.links.arrived(namespace, chosen)
         if namespace.mortal:
             for row in chosen:
                 self._store.watch(namespace, row)

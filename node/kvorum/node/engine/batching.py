@@ -114,7 +114,14 @@ class Batching:
         if namespace is None:
             return None
         sizes = [size for key, size in event.parts if key not in namespace.rows]
-        return self._room.prepare(sizes, event.freed_bytes) if sizes else None
+        if not sizes:
+            return None
+        held = self._hold(namespace, event.parts[-1][0], ())
+        try:
+            return self._room.prepare(sizes, event.freed_bytes)
+        finally:
+            for row in held:
+                self._retention.release(row)
 
     def commit(self, event: CommitWriteBatch) -> list[WriteReply | KvorumError]:
         """Keep parts whose bytes arrived."""
@@ -182,9 +189,8 @@ class Batching:
             check_item(namespace, item)
         except KvorumError:
             return None  # again, to be answered
-        _, parent, index, _, _, _, sizes, checksums, _, codec = item
-        above = rows.get(parent) if index % namespace.blocks_per_segment else None
-        held = [] if above is None else [above]
+        key, parent, index, _, _, _, sizes, checksums, _, codec = item
+        held = self._retention.prefix_of(namespace, key, parent) if index else []
         for row in held:
             self._retention.hold(row)
         try:
@@ -214,7 +220,7 @@ class Batching:
                 check_item(namespace, item)
         except KvorumError:
             return None  # item by item it is said which, and why
-        held = self._hold(namespace, [one.parent for one in items], [one.index for one in items])
+        held = self._hold(namespace, keys[-1], [one.parent for one in items])
         answers: list[WriteSpan | WriteReply | KvorumError] = []
         runs: dict[int, int] = {}
         table, stage = self._parts.runs, self._room.stage
@@ -246,7 +252,7 @@ class Batching:
         wanted = [position for position, row in enumerate(rows) if row is None]
         if not wanted:
             return WriteBatch(0, [one for one in answers if one is not None])
-        held = self._hold(namespace, columns[1], columns[2])
+        held = self._hold(namespace, keys[-1], columns[1])
         told: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
         if here:
             told = [[column[position] for position in wanted] for column in told]
@@ -267,18 +273,10 @@ class Batching:
             self._release(batch)
         return WriteBatch(self._grant(batch), [one for one in answers if one is not None])
 
-    def _hold(
-        self, namespace: Namespace, parents: Sequence[bytes], indexes: Sequence[int]
-    ) -> list[int]:
+    def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
         """Keep the blocks that the batch continues until it ends."""
-        known = list(map(namespace.rows.get, parents))
-        if known.count(None) == len(known):
-            return []
-        held = {
-            row
-            for row, index in zip(known, indexes, strict=True)
-            if row is not None and not namespace.first_in_segment(index)
-        }
+        held = {row for row in map(namespace.rows.get, parents) if row is not None}
+        held.update(self._retention.links.ancestors(namespace, last_key))
         for row in held:
             self._retention.hold(row)
         return list(held)

@@ -34,6 +34,7 @@ class Counters:
         restamped: blocks and deletes that had a time from the future; see `restamping`.
         evicted_blocks: blocks that made room.
         evicted_bytes: arena bytes of these.
+        pruned_blocks: those of them that were evicted because their prefix was.
         chilled_blocks: blocks that made room and are left in the cold tier.
         mended_blocks: blocks whose arena bytes failed their checksum, and that have a copy there.
         promoted_blocks: blocks that came back from there.
@@ -70,6 +71,7 @@ class Counters:
     restamped: int = 0
     evicted_blocks: int = 0
     evicted_bytes: int = 0
+    pruned_blocks: int = 0
     chilled_blocks: int = 0
     mended_blocks: int = 0
     promoted_blocks: int = 0

@@ -53,6 +53,14 @@ class Refetch(NamedTuple):
     is_extra: bool = False
 
 
+class SegmentEvicted(NamedTuple):
+    """The last block of a segment was evicted; prune its successors if no replica has it."""
+
+    namespace: NamespaceId
+    key: bytes
+    successors: tuple[bytes, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class DropCold:
     """Nothing needs the cold copy `handle` any more: its block is gone for ever, or replaced."""
@@ -60,4 +68,6 @@ class DropCold:
     handle: int
 
 
-Effect: TypeAlias = Replicate | ReplicateTombstone | KeepTombstone | Refetch | DropCold
+Effect: TypeAlias = (
+    Replicate | ReplicateTombstone | KeepTombstone | Refetch | DropCold | SegmentEvicted
+)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core.errors import KvorumError  # noqa: F401  # named in the string arguments below
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.batches import (
     AbortWriteBatch,
     BeginReadBatch,
@@ -51,6 +52,7 @@ from kvorum.node.engine.effects import (
     Refetch,
     Replicate,
     ReplicateTombstone,
+    SegmentEvicted,
 )
 from kvorum.node.engine.event import Event
 from kvorum.node.engine.values import (
@@ -126,6 +128,7 @@ __all__ = [
     "Pin",
     "Policy",
     "PromoteGrant",
+    "Prune",
     "ReadBatch",
     "ReadGrant",
     "ReadItem",
@@ -136,6 +139,7 @@ __all__ = [
     "ReplicateTombstone",
     "RestoreCold",
     "RestoreColdBatch",
+    "SegmentEvicted",
     "SetCold",
     "SetQuota",
     "SetSkew",
@@ -199,6 +203,9 @@ class Lookup(Event[LookupReply]):
     segment; their view is STALE_EPOCH. A block behind the first miss of its segment is a miss for
     the same reason. Present blocks count as used and are leased for `lease_ms`. Without `describe`
     the reply may leave the blocks' state out.
+
+    `keys` may omit whole segments. `mode` changes the side effects; `RETAIN` and `ANNOUNCE` take
+    `successors`, the first key after each segment, and describe no block.
     """
 
     namespace: NamespaceId
@@ -208,6 +215,8 @@ class Lookup(Event[LookupReply]):
     lease_ms: int
     describe: bool = True
     locate: bool = False
+    mode: LookupMode = LookupMode.USE
+    successors: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,6 +342,19 @@ class Delete(Event["tuple[int, ...]"]):
     fingerprint_digest: bytes
     keys: tuple[bytes, ...]
     slots: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Prune(Event[None]):
+    """Evict the segments that start at `keys`, and later ones: their prefix is gone.
+
+    Blocks stay if they are leased, pinned, or were used in the last `age_ms`, that is, after the
+    prefix was evicted.
+    """
+
+    namespace: NamespaceId
+    keys: tuple[bytes, ...]
+    age_ms: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.node.engine.columns import NOTHING
 from kvorum.node.engine.events import (
     ApplyTombstone,
     BlockInfo,
     Delete,
     Miss,
     Pin,
+    Prune,
     ReplicateTombstone,
     Stat,
 )
@@ -20,7 +22,7 @@ from kvorum.node.engine.validation import check_keys, check_range
 
 
 class Keeping:
-    """Handles `Pin`, `Delete`, `ApplyTombstone` and `Stat`."""
+    """Handles `Pin`, `Delete`, `Prune`, `ApplyTombstone` and `Stat`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -32,6 +34,8 @@ class Keeping:
         self._tombstones = state.tombstones
         self._clock = state.clock
         self._effects = state.effects
+        self._counters = state.counters
+        self._evictions_max = state.settings.evictions_max
 
     def pin(self, event: Pin) -> tuple[Miss | None, ...] | KvorumError:
         """Pin or unpin blocks; each keeps all that it continues within its segment.
@@ -73,6 +77,30 @@ class Keeping:
             self._delete(namespace, key, slot)
             for key, slot in zip(event.keys, event.slots, strict=True)
         )
+
+    def prune(self, event: Prune) -> None:
+        """Evict segments that no lookup can reach, at most `evictions_max` blocks.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            InvalidArgumentError: a key is not 64 bytes, or there are too many.
+        """
+        namespace, rows = self._namespaces.get(event.namespace), self._rows
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        evicted_ms = self._clock.now_ms - event.age_ms
+        pending = [row for row in map(namespace.rows.get, event.keys) if row is not None]
+        unreachable: set[int] = set()
+        while pending and len(unreachable) < self._evictions_max:
+            row = pending.pop()
+            if row not in unreachable and rows.used_ms[row] <= evicted_ms:
+                unreachable.add(row)
+                pending += rows.children(row)
+                pending += self._retention.links.heads.get(row, ())
+        for row in sorted(unreachable, key=rows.index.__getitem__, reverse=True):
+            in_use = rows.child[row] != NOTHING or rows.holds[row] or rows.pins[row]
+            if not in_use and self._retention.leases.is_over(row):
+                self._store.drop(row, Miss.EVICTED)
+                self._counters.pruned_blocks += 1
 
     def apply_tombstone(self, event: ApplyTombstone) -> None:
         """Delete what a peer deleted, unless it was stored again later.

@@ -11,6 +11,7 @@ import numpy as np
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.events import (
     BlockView,
     Lookup,
@@ -22,6 +23,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.namespaces import Namespace
 from kvorum.node.engine.rows import COLD
+from kvorum.node.engine.segment_links import PromptPath
 from kvorum.node.engine.state import State
 from kvorum.node.engine.validation import check_keys
 
@@ -30,6 +32,7 @@ _NOT_OWNED: Final = _ABSENT[Miss.STALE_EPOCH]
 _NEW_VIEW: Final = partial(tuple.__new__, BlockView)
 # From so many rows on numpy is faster than a loop.
 _MANY: Final = 12
+_PEEK: Final = LookupMode.PEEK
 
 
 class Lookups:
@@ -62,6 +65,8 @@ class Lookups:
             raise InvalidArgumentError(
                 f"{len(event.owned)} flags for {len(event.keys)} keys", field="owned"
             )
+        if event.mode > _PEEK:
+            return self._record_path(namespace, event)
         if namespace.digest != event.fingerprint_digest:
             views = self._other_fingerprint(event)
             self._count(namespace, 0, views, event.owned)
@@ -71,14 +76,15 @@ class Lookups:
             return self._walk(namespace, event, found)
         rows = [row for row in found if row is not None]
         count = len(rows)
+        used = [] if event.mode == _PEEK else rows
         if count < _MANY:
-            self._afterwards.use(rows)
+            self._afterwards.use(used)
         else:
-            self._use(rows, is_end=True)
+            self._use(used, is_end=True)
         self._counters.lookup_hits += count
         namespace.lookup_hits += count
         views = self._views(namespace, rows) if event.describe else []
-        until_ms = self._lease(namespace, rows, event.lease_ms) if event.lease_ms else None
+        until_ms = self._lease(namespace, used, event.lease_ms) if event.lease_ms else None
         spans = self._spans(namespace, rows) if event.locate else ()
         if spans:
             self._count_reads(rows)
@@ -126,16 +132,33 @@ class Lookups:
         self._use(found, is_end=True)
         return tuple(misses), self._lease(namespace, found, event.lease_ms)
 
+    def _record_path(self, namespace: Namespace, event: Lookup) -> LookupReply:
+        """Handle `ANNOUNCE` and `RETAIN`; the reply counts all blocks that were retained."""
+        check_keys(event.successors, len(event.keys))
+        if namespace.digest != event.fingerprint_digest:
+            return LookupReply(0, (), None)
+        keys, size = event.keys, namespace.blocks_per_segment
+        segments = [keys[begin : begin + size] for begin in range(0, len(keys), size)]
+        path = PromptPath(namespace, segments, event.successors)
+        if event.mode == LookupMode.ANNOUNCE:
+            self._retention.links.announce(path)
+            return LookupReply(0, (), None)
+        if namespace.mortal:
+            for key in keys:
+                self._store.find(namespace, key)  # drops it if it has expired
+        self._retention.links.connect(path)
+        rows = [row for row in map(namespace.rows.get, keys) if row is not None]
+        if rows:
+            self._retention.use_many(np.array(rows), is_end=False)
+        return LookupReply(len(rows), (), self._lease(namespace, rows, event.lease_ms))
+
     def _walk(self, namespace: Namespace, event: Lookup, rows: Sequence[int | None]) -> LookupReply:
         found: list[int] = []
-        segment: list[int] = []
         views: list[BlockView] = []
         broken: BlockView | None = None
         for index, known in enumerate(rows):
             if namespace.first_in_segment(index):
-                self._use(segment, is_end=broken is None)
-                found += segment
-                segment, broken = [], None
+                broken = None
             if not event.owned[index]:
                 views.append(_NOT_OWNED)
                 continue
@@ -149,17 +172,17 @@ class Lookups:
                 view = broken
             else:
                 view = self._store.view(namespace, row)
-                segment.append(row)
+                found.append(row)
             views.append(view)
-        self._use(segment, is_end=broken is None)
-        found += segment
+        used = [] if event.mode == _PEEK else found
+        self._use(used, is_end=broken is None)
         self._count(namespace, len(found), views, event.owned)
         if self._demand.slots:
             self._demand.hear(namespace, event.keys, event.owned, rows)
         present = 0
         while present < len(views) and views[present].miss is None:
             present += 1
-        return LookupReply(present, tuple(views), self._lease(namespace, found, event.lease_ms))
+        return LookupReply(present, tuple(views), self._lease(namespace, used, event.lease_ms))
 
     def _views(self, namespace: Namespace, rows: list[int]) -> list[BlockView]:
         if namespace.parts > 1:

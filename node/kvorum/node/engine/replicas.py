@@ -160,10 +160,8 @@ class Replicas:
         return ttl_ms > 0 and block.stored_ms + ttl_ms <= self._clock.now_ms
 
     def _grant(self, namespace: Namespace, block: ReplicaBlock) -> ReplicaGrant:
-        names = (
-            (block.key,) if namespace.first_in_segment(block.index) else (block.key, block.parent)
-        )
-        held = tuple(one for name in names if (one := namespace.rows.get(name)) is not None)
+        prefix = self._retention.prefix_of(namespace, block.key, block.parent)
+        held = tuple(one for one in (namespace.rows.get(block.key), *prefix) if one is not None)
         for row in held:
             self._retention.hold(row)
         runs: list[int] = []

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 import numpy as np
@@ -28,12 +29,14 @@ from kvorum.node.engine.rows import (
     CANDIDATE,
     COLD,
     KNOWN,
+    LINKED,
     LIVE,
     ORPHANED,
     PARKED,
     PINNED,
     REACHABLE,
 )
+from kvorum.node.engine.segment_links import SegmentLinks
 
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _NAME_BYTES: Final = 8
@@ -48,6 +51,7 @@ class Retention:
         pinned_bytes: arena bytes of blocks that are pinned or continued by one that is.
         orphans: candidates that no lookup can find.
         leases: until when blocks are promised to stay.
+        links: the order of the segments of long prompts.
     """
 
     def __init__(self, ground: Ground, policy: EvictionPolicy, pinned_bytes_max: int) -> None:
@@ -60,6 +64,7 @@ class Retention:
         self.policy = policy
         self._pinned_bytes_max = pinned_bytes_max
         self.leases = Leases(ground.rows, ground.clock)
+        self.links = SegmentLinks(ground.rows, policy, self.hold, self.release)
         self._parked = Deadlines()
         self._loose: dict[int, Namespace] = {}
         self.orphans = 0
@@ -115,11 +120,20 @@ class Retention:
                 self._lifespans.use(row, now_ms)
         table.all_stamp[rows] = stamp
         table.all_used_ms[rows] = now_ms
-        self._tell_many(rows[is_fresh].tolist(), is_end=is_end)
+        used = rows[is_fresh].tolist()
+        if self.links.anchors:
+            # An anchor inherits the use of the segment that is linked to it.
+            inner = (
+                self.links.heads
+                if is_read
+                else {*map(self.links.anchors.get, rows[heads].tolist())}
+            )
+            used = [row for row in used if row not in inner]
+        self._tell_many(used, is_end=is_end)
 
     def read(self, row: int) -> None:
         """Count a use by a read: of a leased block it ends what a lookup began, no new request."""
-        if self.touch(row) and self.leases.is_over(row):
+        if self.touch(row) and self.leases.is_over(row) and row not in self.links.heads:
             self.tell(row, is_end=True)
 
     def lease_many(self, rows: NDArray[np.int64], until_ms: int) -> None:
@@ -174,6 +188,7 @@ class Retention:
         for row in chain:
             rows.flags[row] |= KNOWN
         self.policy.store(self._clock.now_ms, namespace.number, above, chain, names)
+        self.links.arrived(namespace, chain)
 
     # ------------------------------------------------------------ holds and leases
 
@@ -186,6 +201,13 @@ class Retention:
         """Keep `row` until `release`."""
         self._rows.holds[row] += 1
         self._withdraw(row)
+
+    def prefix_of(self, namespace: Namespace, key: bytes, parent: bytes) -> list[int]:
+        """Return the blocks to hold while block `key` is stored, so that its prefix stays."""
+        rows = self.links.ancestors(namespace, key)
+        if (above := namespace.rows.get(parent)) is not None:
+            rows.append(above)
+        return rows
 
     def release(self, row: int) -> None:
         """End one `hold`; the block may have been dropped since."""
@@ -242,7 +264,7 @@ class Retention:
                 yield row
 
     def coldest(self, count_max: int) -> list[int]:
-        """Return the candidates that would go next, without the orphans; they stay candidates."""
+        """Return the last blocks of the segments that would be evicted next, without orphans."""
         found: list[int] = []
         for row in self.policy.victims(self._clock.now_ms):
             if len(found) == count_max:
@@ -253,7 +275,8 @@ class Retention:
             found.append(row)
         for row in found:
             self.settle(row)
-        return found
+        ends = (end for row in found for end in (row, *self.links.exclusive_anchors(row)))
+        return list(islice(ends, count_max))
 
     def is_free(self, row: int) -> bool:
         """Whether a block may be evicted now."""
@@ -333,6 +356,7 @@ class Retention:
             if not rows.flags[row] & PINNED:
                 rows.flags[row] |= PINNED
                 self._weigh(row, 1)
+                self.links.unlink(rows.top(row))
 
     def unpin(self, row: int) -> None:
         """End the pin of a block, if it has one."""
@@ -358,10 +382,8 @@ class Retention:
         """Let go of a block that is being dropped and that nothing continues any more."""
         rows = self._rows
         self.unpin(row)
-        self._withdraw(row)
+        self.chill(row)
         flags = rows.flags[row]
-        if flags & KNOWN:
-            self.policy.drop(row)
         if flags & PARKED:
             self._parked.discard(row)
         rows.flags[row] = flags & ~(LIVE | KNOWN | PARKED | REACHABLE)
@@ -369,8 +391,16 @@ class Retention:
     def chill(self, row: int) -> None:
         """Let go of a block that stays visible but leaves the arena."""
         self._withdraw(row)
-        if self._rows.flags[row] & KNOWN:
-            self._rows.flags[row] &= ~KNOWN
+        rows = self._rows
+        flags = rows.flags[row]
+        if not flags & KNOWN:
+            return
+        rows.flags[row] = flags & ~KNOWN
+        if flags & LINKED:
+            rows.holds[row] += 1  # losing its last link must not make it a candidate
+            self.links.drop(row)
+            rows.holds[row] -= 1
+        else:
             self.policy.drop(row)
 
     def _check_pinned(self, more_bytes: int) -> None:

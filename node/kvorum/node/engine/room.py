@@ -72,6 +72,11 @@ class Room:
         self.staged_bytes = 0
         self.index_bytes = 0
 
+    @property
+    def index_bytes_total(self) -> int:
+        """Index memory of visible blocks, staged parts and segment links."""
+        return self._store.index_bytes + self.index_bytes + self._retention.links.index_bytes
+
     def stage(
         self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int
     ) -> int:
@@ -222,7 +227,7 @@ class Room:
         Raises:
             OverloadedError: they do not.
         """
-        if self._store.index_bytes + self.index_bytes + need > self._settings.index_bytes_max:
+        if self.index_bytes_total + need > self._settings.index_bytes_max:
             raise self._no_index()
 
     def unstage(self, namespace: Namespace, staged: Iterable[int]) -> None:
@@ -242,9 +247,9 @@ class Room:
 
     def _spare_run(self, namespace: Namespace, need: int, described: int) -> int | None:
         """Return a run if no bound is near and nothing has to go for it; None otherwise."""
-        settings, described = self._settings, described + self._store.index_bytes
+        settings = self._settings
         is_over = self.staged_bytes + need > settings.staged_bytes_max
-        is_over |= described + self.index_bytes > settings.index_bytes_max
+        is_over |= described + self.index_bytes_total > settings.index_bytes_max
         if is_over or self.quotas.of(namespace):
             return None
         return self._allocator.allocate(need)
@@ -276,7 +281,7 @@ class Room:
     def _make_index(self, need: int) -> None:
         limit = self._settings.index_bytes_max
         victims = self._victims(None)
-        while self._store.index_bytes + self.index_bytes + need > limit:
+        while self.index_bytes_total + need > limit:
             if self._sweeps.reclaim(_RECLAIM_STEP):
                 continue
             if self._store.forget_coldest():
@@ -313,7 +318,8 @@ class Room:
                     return run
         self._counters.refused_arena_full += 1
         raise ArenaFullError(
-            f"no room for {need} bytes: what is pinned, leased or in use does not go",
+            f"no room for {need} bytes: all blocks are pinned, leased, in use, "
+            "or earlier blocks of the same prompt",
             field="engine.capacity_bytes",
             limit=f"{self._settings.capacity_bytes} bytes",
             retry_after_s=1.0,

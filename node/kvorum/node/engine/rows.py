@@ -39,6 +39,8 @@ COPIED: Final = 512
 """It has a copy in the cold tier."""
 FUTILE: Final = 1_024
 """Not to be encoded in the arena: it gained too little, or is encoded already."""
+LINKED: Final = 2_048
+"""`SegmentLinks` may have entries for it."""
 
 
 class Rows(Columns):
@@ -59,7 +61,7 @@ class Rows(Columns):
         used_ms: time of that event.
         leased: end of the longest lease; see `leases`.
         pins: pinned blocks among itself and its descendants.
-        holds: stores of its children or its replacement that are under way.
+        holds: stores in progress that continue or replace it, and segments linked to it.
         readers: reads of what is stored that are under way.
         flags: see the constants above.
         group: which of the groups that writers offered is stored.

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from kvorum.node.engine.columns import NOTHING
 from kvorum.node.engine.copies import Copies
 from kvorum.node.engine.deadlines import Deadlines
-from kvorum.node.engine.effects import DropCold, Effect
+from kvorum.node.engine.effects import DropCold, Effect, SegmentEvicted
 from kvorum.node.engine.ground import Ground
 from kvorum.node.engine.history import History
 from kvorum.node.engine.namespaces import Namespace
 from kvorum.node.engine.payload import Payload
 from kvorum.node.engine.retention import Retention
-from kvorum.node.engine.rows import COLD, COPIED, LIVE, OVERWRITE, REACHABLE
+from kvorum.node.engine.rows import COLD, COPIED, LINKED, LIVE, OVERWRITE, REACHABLE
 from kvorum.node.engine.values import BlockView, Miss
 
 
@@ -272,6 +272,10 @@ class Store:
         del namespace.rows[key]
         self.blocks -= 1
         self._retention.forget(row)
+        if rows.flags[row] & LINKED:
+            successors = self._retention.links.pop_successors(row)
+            if successors and reason is Miss.EVICTED and not namespace.gone:
+                self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
         self._unlink(namespace, row)
         self.expiry.discard(row)
         self._lifespans.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)

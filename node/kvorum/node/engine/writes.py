@@ -148,10 +148,8 @@ class Writes:
                     limit=f"index {index} after the same parent",
                 )
         if group is None:
-            above = None
-            if not namespace.first_in_segment(item.index):
-                above = namespace.rows.get(item.parent)
-            held = tuple(one for one in (row, above) if one is not None)
+            prefix = self._retention.prefix_of(namespace, item.key, item.parent)
+            held = tuple(one for one in (row, *prefix) if one is not None)
             group = StagedGroup(namespace, item, event.writer, event.condition, held=held)
             self._staging.add(group)
         return group

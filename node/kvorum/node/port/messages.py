@@ -21,6 +21,7 @@ from kvorum.node.engine.events import (
     Refetch,
     Replicate,
     ReplicateTombstone,
+    SegmentEvicted,
     Snapshot,
 )
 from kvorum.node.engine.hot import SetHot
@@ -132,12 +133,14 @@ class Answer(enum.IntEnum):
     """A store of the strong tier."""
     AREA_GONE = 8
     """The staging area of this number is gone."""
+    SEGMENT_EVICTED = 9
 
 
 SHAPES: Final = {
     Answer.REPLICATE: Shape(Replicate),
     Answer.TOMBSTONE: Shape(ReplicateTombstone),
     Answer.REFETCH: Shape(Refetch),
+    Answer.SEGMENT_EVICTED: Shape(SegmentEvicted),
     Answer.HANDOVER: Shape(Handover),
     Answer.AREA_GONE: Shape(int),
     Answer.LOST: Shape(int),

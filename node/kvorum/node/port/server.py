@@ -24,6 +24,7 @@ from kvorum.node.engine.events import (
     Refetch,
     Replicate,
     ReplicateTombstone,
+    SegmentEvicted,
 )
 from kvorum.node.handover import Handover
 from kvorum.node.port.codec import ERROR
@@ -41,7 +42,7 @@ from kvorum.node.port.messages import (
 Handlers: TypeAlias = "Mapping[type[Event[Any]], Callable[[Any], object]]"
 """What answers the requests of `messages`: returns the reply, or something to wait for it by."""
 
-_Carried: TypeAlias = "Replicate | ReplicateTombstone | Refetch"
+_Carried: TypeAlias = "Replicate | ReplicateTombstone | Refetch | SegmentEvicted"
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ _KINDS: Final[Mapping[type[_Carried], Answer]] = {
     Replicate: Answer.REPLICATE,
     ReplicateTombstone: Answer.TOMBSTONE,
     Refetch: Answer.REFETCH,
+    SegmentEvicted: Answer.SEGMENT_EVICTED,
 }
 
 EFFECTS_MAX: Final = 65_536

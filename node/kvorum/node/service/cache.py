@@ -16,6 +16,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.events import (
     BlockInfo,
     BlockView,
@@ -100,7 +101,12 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             return await self._strong.lookup(request, record, keys, shards, context)
         owned = tuple(shard == self._shard for shard in shards)
         digest = request.namespace.fingerprint_digest
-        reply = await self._driver.tell(Lookup(record.id, digest, keys, owned, request.lease_ms))
+        mode, successors = LookupMode(request.mode), tuple(request.successor_keys)
+        reply = await self._driver.tell(
+            Lookup(
+                record.id, digest, keys, owned, request.lease_ms, mode=mode, successors=successors
+            )
+        )
         response = cache_pb2.LookupResponse(
             answerer=self._desk.lifecycle.answerer(),
             present_blocks=reply.present,

@@ -19,6 +19,7 @@ from kvorum.node.engine.audit import CLAIMS_MAX, CheckClaims, Claim
 from kvorum.node.engine.comparison import BUCKETS, slots_of
 from kvorum.node.engine.events import AskDigest, AskOutline, NamespaceId
 from kvorum.node.membership import Membership
+from kvorum.node.pruner import handle_prune
 from kvorum.node.service.desk import Desk
 from kvorum.node.service.guard import Context
 from kvorum.node.service.replica_stream import ReplicaStream
@@ -125,6 +126,15 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             answerer=self._desk.lifecycle.answerer(),
             held=await self._resend(name, space, slots),
         )
+
+    async def Prune(
+        self, request: replication_pb2.PruneRequest, context: Context
+    ) -> replication_pb2.PruneResponse:
+        """Report copies of evicted blocks, and evict segments whose prefix is gone."""
+        self._desk.gatekeeper.peer(request.context, context)
+        check_count(request.check_keys, limits.BATCH_ITEMS_MAX, "check_keys", low=0)
+        check_count(request.evict_keys, limits.BATCH_ITEMS_MAX, "evict_keys", low=0)
+        return await handle_prune(self._desk.driver, request)
 
     async def Replicate(  # type: ignore[override]  # frames, not messages
         self,

@@ -11,6 +11,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.checks import check_count, check_key, check_range
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.names import check_name
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 
@@ -119,6 +120,13 @@ def check_lookup(request: cache_pb2.LookupRequest) -> None:
         raise InvalidArgumentError(
             "extras cannot be applied to precomputed keys", field="extras", limit="with token_ids"
         )
+    check_range(request.mode, 0, max(LookupMode), "mode")
+    if request.mode > LookupMode.PEEK and (request.token_ids or request.describe):
+        raise InvalidArgumentError(
+            f"mode {LookupMode(request.mode).name} cannot be combined with token_ids or describe",
+            field="mode",
+        )
+    check_count(request.successor_keys, len(request.keys), "successor_keys", low=0)
     check_count(request.extras.media, limits.MEDIA_ITEMS_MAX, "extras.media", low=0)
     check_count(request.token_ids, limits.PROMPT_TOKENS_MAX, "token_ids", low=0)
     check_count(request.keys, limits.LOOKUP_BLOCKS_MAX, "keys", low=0)

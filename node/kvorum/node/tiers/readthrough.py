@@ -33,7 +33,7 @@ class ReadThroughDriver(Driver):
             assert isinstance(reply, LookupReply)  # noqa: S101  # for the type checker
             missed = [
                 key
-                for key, block in zip(event.keys, reply.blocks, strict=True)
+                for key, block in zip(event.keys, reply.blocks, strict=False)  # may be empty
                 if block.miss in (Miss.NEVER_STORED, Miss.EVICTED)
             ]
             if missed:

@@ -60,6 +60,9 @@ class Flag(enum.IntFlag):
             said; in its answer: places follow the states.
         TRAILER: in PUT of one whole block: its checksums follow its bytes, as the payload's end;
             in the answer to AUTH: the node takes such stores.
+        MODE: in LOOKUP: two bits, the `LookupMode`; in the answer to AUTH: both are set if the node
+            supports modes and QUIET.
+        QUIET: in LOOKUP with a mode: send no answer.
     """
 
     REPLY = 1
@@ -69,6 +72,8 @@ class Flag(enum.IntFlag):
     FDS = 16
     LOCATE = 32
     TRAILER = 64
+    MODE = 128 | 256
+    QUIET = 512
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -78,6 +83,9 @@ FATAL: Final = int(Flag.FATAL)
 FDS: Final = int(Flag.FDS)
 LOCATE: Final = int(Flag.LOCATE)
 TRAILER: Final = int(Flag.TRAILER)
+MODE: Final = int(Flag.MODE)
+MODE_SHIFT: Final = 7
+QUIET: Final = int(Flag.QUIET)
 
 
 class Header(NamedTuple):

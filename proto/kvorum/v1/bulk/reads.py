@@ -12,6 +12,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     LOCATE,
+    MODE,
     Header,
     Octets,
     check_length,
@@ -178,7 +179,7 @@ def pack_lookup(keys: Sequence[bytes], lease_ms: int = 0) -> bytes:
 
 
 def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
-    """Return keys and `lease_ms` of a LOOKUP.
+    """Return keys and `lease_ms` of a LOOKUP; keys beyond `header.count` are successors.
 
     Raises:
         InvalidArgumentError: no keys, another length, or a lease that is too long.
@@ -186,6 +187,8 @@ def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
     """
     count, size = header.count, limits.KEY_BYTES
     check_number(count, limits.LOOKUP_BLOCKS_MAX, "keys")
+    if header.flags & MODE:
+        count = min(max(count, (len(body) - _LOOKUP.size) // size), 2 * count)
     check_length(body, _LOOKUP.size + count * size)
     lease_ms: int = _LOOKUP.unpack_from(body)[0]
     check_range(lease_ms, 0, LEASE_MS_MAX, "lease_ms")

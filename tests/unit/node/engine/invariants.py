@@ -185,6 +185,7 @@ def _holds(engine: Engine) -> Counter[int]:
         holds.update(replica.held)
     holds.update(ticket.row for ticket in engine._tiering._tickets.values())
     holds.update(engine._batching.held())
+    holds.update(engine._state.retention.links.anchors.values())
     return holds
 
 

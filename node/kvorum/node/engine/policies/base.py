@@ -6,6 +6,7 @@ once a row was dropped. For the engine a row is a block; for the simulator it is
 that no request has ever told apart, which is the same thing for any policy, and faster.
 
     store(…)   a request left new rows behind, each continuing the one before
+    link(r, a)  the first row of a segment continues a, a row of an earlier segment
     use(…)     a request went along a path that is present
     insert(r, d)  r may be evicted from now on: nothing continues it, nothing holds it
     remove(r)  r may not be evicted any more, or is about to be dropped
@@ -61,6 +62,9 @@ class EvictionPolicy(Protocol):
             keys: a name for each row that it has again if it comes back after it was dropped;
                 for the engine the first 8 bytes of the block key as a whole number.
         """
+
+    def link(self, row: int, above: int) -> None:
+        """Attach the root `row` below `above`, which is no candidate; detach it with `NOTHING`."""
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
         """Hear that a request used `row` and all that it continues.

@@ -81,6 +81,7 @@ class Learned:
         lineage, pace = self._lineage, NO_PACE
         if above != NOTHING and lineage.heir[above] == NOTHING:
             pace = self._pace[above]
+            self._returns.cancel(self._key[above])
         lineage.store(now_ms, space, above, rows)
         if len(self._key) < len(lineage.above):
             self._grow(len(lineage.above) - len(self._key))
@@ -98,6 +99,23 @@ class Learned:
                 lineage.uses[row] = lineage.known[row] = uses + 1 if uses < USES_MAX else uses
             self._pace[row] = pace
             self._passed[row] = False
+
+    def link(self, row: int, above: int) -> None:
+        """Attach a segment, which joins the conversation before it, or detach it."""
+        lineage = self._lineage
+        chain = lineage.chain(row)
+        if above != NOTHING and lineage.heir[above] == NOTHING:
+            self._returns.cancel(self._key[above])
+            for one in chain:
+                self._pace[one] = self._pace[above] or self._pace[one]
+        lineage.link(row, above)
+        over = self._conversations.store(above, chain)
+        if over != NOTHING:
+            self._pass_over(over)
+        if chain[-1] in self._pool:
+            self._returns.cancel(self._key[chain[-1]])
+            self._pool.take(chain[-1])
+            self._shelve(chain[-1])
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
         """Note a use; what its conversation used before was passed over if it is another row."""

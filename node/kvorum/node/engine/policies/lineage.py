@@ -62,6 +62,27 @@ class Lineage:
                 self.heir[above] = row
             above = row
 
+    def link(self, row: int, above: int) -> None:
+        """Attach the root `row` below `above`; detach it with `NOTHING`."""
+        if above == NOTHING:
+            for one in reversed(self.chain(row)):
+                self._pass_up(one)
+            if self.heir[self.above[row]] == row:
+                self.heir[self.above[row]] = NOTHING
+        else:
+            if self.heir[above] == NOTHING:
+                for one in self.chain(row):
+                    self.uses[one] = self.known[one] = max(self.uses[one], self.uses[above])
+            self.heir[above] = row
+        self.above[row] = above
+
+    def chain(self, row: int) -> list[int]:
+        """Return `row` and its youngest descendants, down to a leaf."""
+        rows = [row]
+        while (row := self.heir[row]) != NOTHING:
+            rows.append(row)
+        return rows
+
     def use(self, now_ms: int, row: int) -> None:
         """Note that a request used `row`."""
         self.now += 1
@@ -76,13 +97,18 @@ class Lineage:
         above = self.above[row]
         if above == NOTHING:
             return
+        self._pass_up(row)
+        if self.heir[above] == row:
+            self.heir[above] = NOTHING
+
+    def _pass_up(self, row: int) -> None:
+        above = self.above[row]
         if self.stamp[row] > self.stamp[above]:
             self.stamp[above] = self.stamp[row]
             self.used_ms[above] = self.used_ms[row]
         if more := self.uses[row] - self.known[row]:
             self.uses[above] = min(USES_MAX, self.uses[above] + more)
-        if self.heir[above] == row:
-            self.heir[above] = NOTHING
+            self.known[row] = self.uses[row]
 
     def _grow(self, rows: int) -> None:
         more = max(rows, len(self.above) + (len(self.above) >> 4), 256) - len(self.above)

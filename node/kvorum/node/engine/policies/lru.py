@@ -88,6 +88,10 @@ class RadixLru:
             self._stamp[row] = self._now
             above = row
 
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self._above[row] = above
+
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # see `store`
         """Note a use."""
         self._now += 1

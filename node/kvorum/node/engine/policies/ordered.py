@@ -51,6 +51,10 @@ class OrderedPolicy(ABC):
         """Note new rows."""
         self.lineage.store(now_ms, space, above, rows)
 
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self.lineage.link(row, above)
+
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
         """Note a use."""
         self.lineage.use(now_ms, row)

@@ -73,6 +73,12 @@ class Returns:
             self._ended_ms[slot] = now_ms
             self._returned[slot] = True
 
+    def cancel(self, key: int) -> None:
+        """Discard the open observation of a row: it is no leaf, so its uses are not reported."""
+        if key in self._slots:
+            slot = self._slots.pop(key)
+            self._ended_ms[slot] = self._entered_ms[slot]
+
     def counts(self, now_ms: int) -> tuple[Floats, Floats]:
         """Return rows at risk and rows used; both float64 [states, BINS].
 

@@ -59,6 +59,10 @@ class S3Fifo:
             self._is_main[row] = key in self._ghosts or is_main
             self._ghosts.pop(key, None)
 
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self._lineage.link(row, above)
+
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
         """Note a use."""
         self._lineage.use(now_ms, row)
