@@ -193,7 +193,7 @@ class Pool:
             warm=lambda: None,
         )
 
-    async def connect(self, addresses: Iterable[str], timeout_s: float) -> None:
+    async def connect(self, addresses: Iterable[str], timeout_s: float, **_: object) -> None:
         """Connect to nodes: nothing to do."""
 
     async def keep_only(self, addresses: Iterable[str]) -> None:

@@ -12,7 +12,8 @@ from typing import NamedTuple
 from kvorum.client.consistency import Consistency
 from kvorum.client.destinations import Destination
 from kvorum.client.history.operation import Operation
-from kvorum.client.prefix import Known
+from kvorum.client.lookup import LookupState
+from kvorum.client.lookup_budget import LookupBudget
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.sources import Source
 from kvorum.client.tensors import Array
@@ -62,12 +63,11 @@ class LookupCall(_Call):
     Attributes:
         tokens: token ids of the prompt.
         blocks: its full blocks.
-        budget_s: seconds to wait for the cluster.
+        budget_s: seconds to wait for the cluster; None for the default budget.
         lease_s: seconds for which to lease what is found.
-        end: when to answer at the latest, in seconds of the monotonic clock; None before the
-            prompt was hashed, which the budget does not cover.
+        budget: the time left; None before the prompt is hashed, which the budget does not cover.
         chain: keys of the prompt, once hashed.
-        known: what nodes have answered.
+        state: the responses that the caller's thread received; None if there were none.
         consistency: how fresh the answer must be, on the strong tier.
         is_patient: whether the budget may be as long as the strong tier needs.
         extras: per-request inputs to the keys.
@@ -75,18 +75,14 @@ class LookupCall(_Call):
 
     tokens: Array
     blocks: int
-    budget_s: float
+    budget_s: float | None
     lease_s: float
-    end: float | None = None
+    budget: LookupBudget | None = None
     chain: Chain | None = None
-    known: list[Known] = field(default_factory=list)
+    state: LookupState | None = None
     consistency: Consistency = Consistency.LINEARIZABLE
     is_patient: bool = False
     extras: KeyExtras | None = None
-
-    def budget(self, least_s: float) -> float:
-        """Return the budget in seconds; at least so many if its caller left it out."""
-        return max(self.budget_s, least_s) if self.is_patient else self.budget_s
 
 
 @dataclass(slots=True)

@@ -172,8 +172,9 @@ class AsyncClient:
         Args:
             tokens: token ids of the prompt: a sequence, array or tensor of integers.
             extras: per-request inputs to the keys; a bare str or bytes is the cache salt.
-            budget_s: seconds to wait for the cluster at most; None for the setting. Hashing the
-                prompt comes on top, about 2 ms for 100,000 tokens.
+            budget_s: seconds to wait for the cluster at most, after hashing the prompt. None for
+                `ClientSettings.lookup_budget_s`. When it ends, the prefix confirmed so far is
+                returned with the reason `TIMEOUT`.
             lease_s: seconds for which the cluster should keep what was found; 0 for no promise.
             consistency: of the strong tier; see `Consistency`. A fetch of the hit reads alike.
 

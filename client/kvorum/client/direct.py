@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from typing import Final
 
 from kvorum.client.bulk import asking
-from kvorum.client.bulk.asking import Told, nothing
+from kvorum.client.bulk.asking import Told
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.getting import Getting
 from kvorum.client.bulk.located import Located
@@ -21,10 +22,12 @@ from kvorum.client.bulk.staged import storing_at
 from kvorum.client.calls import FetchCall, LookupCall, StoreCall
 from kvorum.client.coded import noting
 from kvorum.client.health import NodeHealth
-from kvorum.client.hits import make_hit, whole_hit
-from kvorum.client.lookup import Question
+from kvorum.client.hits import whole_hit
+from kvorum.client.lookup import KEY_S, QUIET_S, LookupState
+from kvorum.client.lookup_budget import LookupBudget
 from kvorum.client.operations import Operations
-from kvorum.client.prefix import Known, PrefixMerge
+from kvorum.client.prefix import LookupAnswer
+from kvorum.client.question import Question
 from kvorum.client.reading import Sink
 from kvorum.client.results import FetchOutcome, Hit, MissReason, StoredBlock
 from kvorum.client.retries import Budgets
@@ -37,6 +40,8 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.placement import Member
+
+_SLOW_S: Final = 0.01
 
 
 class Direct:
@@ -63,89 +68,122 @@ class Direct:
         if filters.enabled and filters.rules_out(view, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
         chain = call.chain = view.chain(call.tokens, call.extras)
-        asked = time.monotonic()
-        call.end = asked + call.budget_s
+        lookups = self._operations.lookups
+        budget = call.budget = lookups.budget(view, chain, call.budget_s)
         question = Question.of(view, chain, call.lease_s)
-        if len(chain.keys) <= view.segment_blocks:
-            replicas = view.readers_of(slot_of(chain.keys[0]))
-            told = self._ask(call, question, replicas[0], asked, rivals=len(replicas) > 1)
-            if told is None:
-                return None
-            hit = whole_hit(view, chain, replicas[0], told, asked)
-            if hit is not None:
-                return hit
-            call.known.append(Known(replicas[0].name, asked, told.answer(replicas[0])))
-        return self._merge(call, question, chain)
+        if len(chain.keys) > view.segment_blocks:
+            return self._complete(
+                call, budget, LookupState(question, *lookups.spans(view, chain)), chain
+            )
+        replicas, asked = view.readers_of(slot_of(chain.keys[0])), time.monotonic()
+        told = self._ask(call, budget, question, replicas, asked)
+        if told is None:
+            return None
+        hit = whole_hit(view, chain, replicas[0], told, asked)
+        if hit is not None:
+            return hit
+        state = call.state = LookupState(question, *lookups.spans(view, chain))
+        state.add(replicas[0].name, asked, told.answer(replicas[0]))
+        return self._complete(call, budget, state, chain)
 
     def _count_hedge(self, budgets: Budgets) -> None:
         """A node was slow, so that the general way asks another one."""
         budgets.hedges.spend()
         self._stats.hedges += 1
 
-    def _merge(self, call: LookupCall, question: Question, chain: Chain) -> Hit | None:
-        """Ask one node after the other, as long as there is one that may help."""
-        view, known = question.view, call.known
-        spans, members = self._operations.lookups.spans(view, chain)
-        while True:
-            merge = PrefixMerge(spans)
-            for node, _, answer in known:
-                merge.answer(node, answer.blocks)
-            wanted: list[str] = []
-            if not known:
-                wanted = list({span.replicas[0] for span in spans})
-            elif merge.short():
-                wanted = merge.wanted([node for node, _, _ in known])
-            if not wanted:
-                leases = [(x.asked, x.answer.lease) for x in known if x.answer.lease is not None]
-                transports = tuple(dict.fromkeys(x.answer.transport for x in known))
-                located = known[0].answer.located if len(known) == 1 else None
-                return make_hit(view, chain, merge, leases, transports, located)
-            if len(wanted) > 1:
+    def _complete(
+        self, call: LookupCall, budget: LookupBudget, state: LookupState, chain: Chain
+    ) -> Hit | None:
+        """Query replicas until none can extend the prefix, then retain it."""
+        merge, located = state.merge, None
+        while nodes := merge.wanted(state.asked) if state.asked else merge.first():
+            if not all(self._health.of(node).breaker.trusted for node in nodes):
                 return None
-            self._stats.failovers += bool(known)
-            member, asked = members[wanted[0]], time.monotonic()
-            told = self._ask(call, question, member, asked, rivals=len(members) > len(known) + 1)
-            if told is None:
+            if state.asked:
+                self._stats.failovers += len(nodes)
+            else:
+                self._operations.lookup_budgets.earn()
+            asked = time.monotonic()
+            answers = self._exchange(call, budget, [state.request(node) for node in nodes])
+            for node, answer in answers.items():
+                state.add(node, asked, answer)
+                call.state, located = state, answer.located
+            if len(answers) < len(nodes):
                 return None
-            known.append(Known(member.name, asked, told.answer(member)))
+        if requests := self._operations.lookups.deliverable(state.retain_requests()):
+            asked = time.monotonic()
+            answers = self._exchange(call, budget, requests)
+            if len(answers) < len(requests):
+                return None
+            state.add_leases(asked, answers)
+        return state.hit(chain, located if len(state.asked) == 1 else None)
+
+    def _exchange(
+        self, call: LookupCall, budget: LookupBudget, requests: Sequence[tuple[Member, Question]]
+    ) -> dict[str, LookupAnswer]:
+        """Send requests in parallel; a slow node is left to the event loop, which can hedge."""
+        nodes = {member.name: self._health.of(member.name) for member, _ in requests}
+        slowest_s = max(node.round_trip_s for node in nodes.values())
+        slow_s = _SLOW_S + 4 * slowest_s + KEY_S * call.blocks
+        wait_s, started = min(slow_s, budget.wait_s / 2, budget.left_s()), time.monotonic()
+        if wait_s <= 0:
+            return {}
+        results = asking.lookup_all(self._plane, requests, budget.end, wait_s)
+        elapsed_s, answers = time.monotonic() - started, {}
+        for member, _ in requests:
+            result = results.get(member.name)
+            if isinstance(result, Told):
+                answers[member.name] = result.answer(member)
+            elif isinstance(result, DeadlineError):
+                call.note().late.append(member.name)
+            elif result is not None:
+                call.note().failed.append((member.name, result))
+        if len(answers) < len(requests):
+            budget.wait_s -= min(elapsed_s, wait_s)
+        elif not requests[0][1].quiet:
+            for node in nodes.values():
+                node.observe(elapsed_s)
+        return answers
 
     def _ask(
         self,
         call: LookupCall,
+        budget: LookupBudget,
         question: Question,
-        member: Member,
+        replicas: Sequence[Member],
         asked: float,
-        *,
-        rivals: bool,
     ) -> Told | None:
-        """Ask a node; None if the general way has to go on."""
+        """Query the nearest replica of one segment; None if the event loop has to continue."""
+        member, rivals = replicas[0], len(replicas) > 1
         node = self._health.of(member.name)
-        if call.end is None or not node.breaker.trusted:
+        if not node.breaker.trusted:
             return None
-        budgets, end = self._operations.lookup_budgets, call.end
+        budgets, end = self._operations.lookup_budgets, min(budget.end, asked + budget.wait_s / 2)
         if rivals and budgets.retries.affords:
             end = min(end, asked + self._operations.lookups.failover_s)
         wait_s = end - asked
         may_hedge = rivals and node.lookups.hedge_delay_s < wait_s and budgets.hedges.affords
         if may_hedge:
             wait_s = node.lookups.hedge_delay_s
-        earn = nothing if call.known else budgets.earn
         try:
-            told = asking.lookup(self._plane, member, question, end, wait_s, earn)
+            told = asking.lookup(self._plane, member, question, end, wait_s, budgets.earn)
         except DeadlineError:
             call.note().late.append(member.name)
+            budget.wait_s -= wait_s
             if may_hedge:
                 self._count_hedge(budgets)
-            elif end < call.end:
-                budgets.retries.spend()  # or all would ask twice just when all nodes are slow
+            elif end < budget.end:
+                budgets.retries.spend()  # or every lookup would be doubled when all nodes are slow
             return None
         except KvorumError as error:
             call.note().failed.append((member.name, error))
             return None
-        if told is None and time.monotonic() >= end:  # it took no connection
+        now = time.monotonic()
+        if told is not None:
+            node.observe(now - asked)
+            node.lookups.add(now - asked)
+        elif now >= end:  # it accepted no connection
             call.note().late.append(member.name)
-        if told is not None and rivals:  # or nobody asks how long it takes: there is no other
-            node.lookups.add(time.monotonic() - asked)
         return told
 
     # ------------------------------------------------------------ fetches
@@ -260,6 +298,8 @@ class Direct:
         node = self._healthy(member)
         if others or node is None or node.draining_until > time.monotonic():
             return None
+        if requests := self._operations.lookups.announcements(view, chain):
+            asking.lookup_all(self._plane, requests, call.end, QUIET_S)
         start = time.monotonic()
         end = shared_end(call.end, len(next(iter(orders)))) if view.strong else call.end
         storing = storing_at(self._plane, member, self._operations.put_call(view, call), end)

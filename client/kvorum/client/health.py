@@ -24,6 +24,7 @@ from kvorum.v1 import common_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 _DRAINING_S: Final = 2.0
+_ROUND_TRIP_DECAY: Final = 0.95
 
 
 @dataclass(slots=True)
@@ -37,6 +38,7 @@ class NodeHealth:
         reads: how long the first frames of its gets take.
         incarnation: its birth number; 0 if it never answered.
         draining_until: when to try to store there again, in seconds of the client's clock.
+        round_trip_s: decaying maximum of its recent response times.
     """
 
     name: str
@@ -45,6 +47,11 @@ class NodeHealth:
     reads: LatencyTracker
     incarnation: int = 0
     draining_until: float = field(default=0.0)
+    round_trip_s: float = 0.0
+
+    def observe(self, round_trip_s: float) -> None:
+        """Record the response time of a lookup, a probe or a handshake."""
+        self.round_trip_s = max(round_trip_s, self.round_trip_s * _ROUND_TRIP_DECAY)
 
 
 class Health:

@@ -1,18 +1,24 @@
-"""Lookup: asks the nearest replicas for a prompt's longest prefix, the others when that pays."""
+"""Finds the longest prefix of a prompt: nearest replicas first, with hedging and failover.
+
+A prompt of one segment takes one request. A longer one takes two rounds, each in parallel: `PEEK`
+finds the prefix, and `RETAIN` leases and refreshes exactly that prefix on its replicas.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Self
+from typing import Final
 
 from kvorum.client.bulk import asking
-from kvorum.client.caller import namespace_ref, request_context
-from kvorum.client.consistency import Consistency
+from kvorum.client.bulk.located import Located
 from kvorum.client.hits import make_hit
-from kvorum.client.prefix import Known, LookupAnswer, PrefixMerge, Seen, Span
+from kvorum.client.lookup_budget import LookupBudget, default_budget_s
+from kvorum.client.prefix import LookupAnswer, PrefixMerge, Seen, Span
+from kvorum.client.question import Question
 from kvorum.client.reading import Lines
 from kvorum.client.reasons import miss_of, reason_of
 from kvorum.client.results import Hit, MissReason, NodeLease
@@ -22,72 +28,39 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.view import Segment, View
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.core.keys import Chain
+from kvorum.core.keys import Chain, slot_of
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 
-
-class Question(NamedTuple):
-    """What one lookup asks of every node.
-
-    Attributes:
-        view: what is known of the cluster.
-        keys: keys of the blocks, from the first on.
-        lease_ms: for how long to lease the blocks that are present, in milliseconds.
-        consistency: how fresh the answer must be, on the strong tier.
-    """
-
-    view: View
-    keys: tuple[bytes, ...]
-    lease_ms: int
-    consistency: Consistency = Consistency.LINEARIZABLE
-
-    @classmethod
-    def of(
-        cls,
-        view: View,
-        chain: Chain,
-        lease_s: float,
-        consistency: Consistency = Consistency.LINEARIZABLE,
-    ) -> Self:
-        """Return the question about a prompt's blocks, as many as one lookup may name."""
-        keys = chain.keys
-        if len(keys) > view.segment_blocks:
-            size = view.segment_blocks
-            keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
-        return tuple.__new__(cls, (view, keys, round(lease_s * 1000), consistency))
-
-    def message(self) -> cache_pb2.LookupRequest:
-        """Return it as it travels over gRPC."""
-        view = self.view
-        return cache_pb2.LookupRequest(
-            context=request_context(view.map_digest),
-            namespace=namespace_ref(view.namespace, view.fingerprint_digest),
-            keys=self.keys,
-            lease_ms=self.lease_ms,
-            describe=True,
-            consistency=self.consistency.number,
-        )
+KEY_S: Final = 20e-6
+"""Allowance for each key of a request before its response counts as slow."""
+QUIET_S: Final = 0.05
+"""Seconds that delivering a request without a response may take, plus two round trips."""
 
 
 @dataclass(slots=True)
-class _Round:
-    """One lookup under way.
+class LookupState:
+    """One lookup in progress.
 
     Attributes:
-        merge: what is known so far.
-        members: the nodes that may be asked, by name.
-        asked: when each node was asked, in seconds of the clock.
-        pending: the calls that run.
-        leases: promises so far, each with the time at which it was asked for.
-        transports: how the answers came.
-        answers: answers of each node so far when a hedge beside it was due and not paid for.
-        is_over: whether nobody else is to be asked.
-        staleness_s: seconds that the oldest answer may be old.
+        question: the lookup of the whole prompt.
+        spans: its segments with their replicas.
+        members: these replicas by name.
+        merge: the prefix confirmed so far.
+        asked: when each node was sent its request, in seconds of the monotonic clock.
+        pending: the requests in flight.
+        leases: granted leases, each with the time of its request.
+        transports: the transports of the responses.
+        answers: response count of each pending node when a hedge was due but had no budget.
+        is_over: whether no further replica is to be tried.
+        staleness_s: the greatest staleness of a response.
     """
 
-    merge: PrefixMerge
+    question: Question
+    spans: list[Span]
     members: dict[str, Member]
+    merge: PrefixMerge = field(init=False)
     asked: dict[str, float] = field(default_factory=dict)
     pending: dict[asyncio.Task[LookupAnswer | KvorumError], str] = field(default_factory=dict)
     leases: list[tuple[float, NodeLease]] = field(default_factory=list)
@@ -95,6 +68,67 @@ class _Round:
     answers: dict[str, int] = field(default_factory=dict)
     is_over: bool = False
     staleness_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.merge = PrefixMerge(self.spans)
+
+    def request(self, node: str) -> tuple[Member, Question]:
+        """Return a node and its part of the lookup."""
+        return self.members[node], self.question.for_node(node, self.spans)
+
+    def add(self, node: str, asked: float, answer: LookupAnswer) -> None:
+        """Merge the response to `request`."""
+        self.asked[node] = asked
+        self.merge.answer_own(node, answer.blocks)
+        self.transports[answer.transport] = None
+        self.staleness_s = max(self.staleness_s, answer.staleness_s)
+        if answer.lease is not None:
+            self.leases.append((asked, answer.lease))
+
+    def retain_requests(self) -> list[tuple[Member, Question]]:
+        """Return the second round: lease the prefix where it was found, refresh other replicas."""
+        if self.question.mode is not LookupMode.PEEK:
+            return []
+        keys, holders = self.question.keys[: len(self.merge.found)], self._holders()
+        leased = self.question._replace(keys=keys, mode=LookupMode.RETAIN)
+        quiet = leased._replace(lease_ms=0, quiet=True)
+        requests = [
+            (
+                member,
+                (leased if node in holders and leased.lease_ms else quiet).for_node(
+                    node, self.spans
+                ),
+            )
+            for node, member in self.members.items()
+        ]
+        return sorted((one for one in requests if one[1].keys), key=lambda one: one[1].quiet)
+
+    def add_leases(self, asked: float, answers: Mapping[str, LookupAnswer]) -> None:
+        """Record the leases of the second round, if together they cover the whole prefix."""
+        holders = self._holders()
+        leases = {
+            node: answer.lease
+            for node, answer in answers.items()
+            if answer.lease is not None and answer.present >= holders[node]
+        }
+        if not any(map(leases.keys().isdisjoint, {found.nodes for found in self.merge.found})):
+            self.leases += [(asked, lease) for lease in leases.values()]
+
+    def hit(self, chain: Chain, located: Located | None = None) -> Hit:
+        """Return the result."""
+        view, merge = self.question.view, self.merge
+        hit = make_hit(view, chain, merge, self.leases, tuple(self.transports), located)
+        if not view.strong:
+            return hit
+        return replace(
+            hit,
+            consistency=self.question.consistency.value,
+            staleness_s=self.staleness_s,
+            zones=tuple(found.seen.zones for found in merge.found[: len(hit.blocks)]),
+        )
+
+    def _holders(self) -> Counter[str]:
+        return Counter([node for _, nodes in self.merge.found for node in nodes])
 
 
 class Lookup:
@@ -122,56 +156,97 @@ class Lookup:
         self.failover_s = failover_s
         self._stats = stats
 
+    def budget(self, view: View, chain: Chain, budget_s: float | None) -> LookupBudget:
+        """Start the budget of a lookup; `budget_s` is None for the default."""
+        if budget_s is not None:
+            return LookupBudget(time.monotonic() + budget_s)
+        round_trip_s = 0.0
+        for key in chain.keys[:: view.segment_blocks]:
+            for member in view.replicas_of(slot_of(key)):
+                round_trip_s = max(round_trip_s, self._health.of(member.name).round_trip_s)
+        end = time.monotonic() + limits.LOOKUP_BUDGET_S_CAP
+        return LookupBudget(end, default_budget_s(chain.tokens, round_trip_s))
+
     async def run(
         self,
         question: Question,
         chain: Chain,
-        end: float,
-        known: Sequence[Known] = (),
+        budget: LookupBudget,
+        begun: LookupState | None = None,
         tried: Collection[str] = (),
     ) -> Hit:
-        """Return the longest prefix that could be found in time; never raises.
+        """Return the longest prefix that was confirmed within the budget; never raises.
 
         Args:
-            question: what the nodes are asked.
+            question: the lookup.
             chain: keys of the prompt; at least one block.
-            end: when to answer at the latest, in seconds of the monotonic clock.
-            known: what some nodes have answered already.
-            tried: nodes that were asked in vain just before: the others are asked first.
+            budget: the time left.
+            begun: the responses that the caller's thread has received already.
+            tried: nodes that just failed or were late: other replicas go first.
         """
-        spans, members = self.spans(question.view, chain, tried)
-        state = _Round(PrefixMerge(spans), members)
-        for node in members:
+        state = begun or LookupState(question, *self.spans(question.view, chain, tried))
+        merge, end = state.merge, budget.end
+        for node in state.members:
             if not self._health.allows(node):
-                state.merge.fail(node, MissReason.NODE_DOWN)
-        for node, asked, answer in known:
-            state.asked[node] = asked
-            self._take(state, node, answer)
-        first = [node for node in state.merge.first() if node not in state.asked]
+                merge.fail(node, MissReason.NODE_DOWN)
         async with asyncio.TaskGroup() as group:
-            if not known and not tried:
+            if begun is None and not tried:
                 self._budgets.earn()
-            self._ask(group, state, first if time.monotonic() < end else (), question, end)
-            self._ask_suspects(group, state, question, end)
-            if known and not first:
-                self._fail_over(group, state, question, end)
-            await self._collect(group, state, question, end)
+            if budget.left_s() > 0:
+                self._ask(
+                    group, state, [one for one in merge.first() if one not in state.asked], end
+                )
+                if begun is not None:
+                    self._fail_over(group, state, end)
+                self._ask_suspects(group, state, end)
+            await self._collect(group, state, budget)
             for task in state.pending:
                 task.cancel()
         self._note_pending(state)
-        for node in {*state.pending.values(), *(set(tried) - state.asked.keys())}:
-            state.merge.fail(node, MissReason.TIMEOUT)
+        unasked = merge.wanted(state.asked) if budget.left_s() <= 0 else ()
+        for node in {*state.pending.values(), *(set(tried) - state.asked.keys()), *unasked}:
+            merge.fail(node, MissReason.TIMEOUT)
         if not state.asked:
-            await asyncio.sleep(0)  # who tries again at once must not keep probes from running
-        hit = make_hit(question.view, chain, state.merge, state.leases, tuple(state.transports))
-        if not question.view.strong:
-            return hit
-        return replace(
-            hit,
-            consistency=question.consistency.value,
-            staleness_s=state.staleness_s,
-            zones=tuple(found.seen.zones for found in state.merge.found[: len(hit.blocks)]),
-        )
+            await asyncio.sleep(0)  # a caller that retries at once must not starve the probes
+        if requests := self.deliverable(state.retain_requests()):
+            asked = time.monotonic()
+            state.add_leases(asked, await self.broadcast(requests, end))
+        return state.hit(chain)
+
+    def announcements(self, view: View, chain: Chain) -> list[tuple[Member, Question]]:
+        """Return the requests that precede a store: they give each replica its segments' order."""
+        if view.strong or len(chain.keys) <= view.segment_blocks:
+            return []
+        question = Question.of(view, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
+        state = LookupState(question, *self.spans(view, chain))
+        return self.deliverable(map(state.request, state.members))
+
+    def deliverable(
+        self, requests: Iterable[tuple[Member, Question]]
+    ) -> list[tuple[Member, Question]]:
+        """Return the requests whose node is neither down nor being probed."""
+        health = self._health
+        return [
+            (member, question)
+            for member, question in requests
+            if health.allows(member.name) and not health.doubted(member.name)
+        ]
+
+    async def broadcast(
+        self, requests: Sequence[tuple[Member, Question]], end: float
+    ) -> dict[str, LookupAnswer]:
+        """Send `RETAIN` or `ANNOUNCE` requests; return the responses that arrive by `end`."""
+        now, tasks = time.monotonic(), {}
+        async with asyncio.TaskGroup() as group:
+            for member, question in requests:
+                wait_s = QUIET_S if question.quiet else self._plane.stall_s
+                wait_s += 2 * self._health.of(member.name).round_trip_s
+                tasks[member.name] = group.create_task(self._call(member, question, now + wait_s))
+            _, pending = await asyncio.wait(tasks.values(), timeout=max(end - now, 0))
+            for task in pending:
+                task.cancel()
+        results = {node: task.result() for node, task in tasks.items() if task not in pending}
+        return {node: one for node, one in results.items() if isinstance(one, LookupAnswer)}
 
     def spans(
         self, view: View, chain: Chain, tried: Collection[str] = ()
@@ -201,32 +276,21 @@ class Lookup:
         return tuple(sorted(names, key=lambda name: (self._health.doubted(name), name in tried)))
 
     def _ask(
-        self,
-        group: asyncio.TaskGroup,
-        state: _Round,
-        nodes: Iterable[str],
-        question: Question,
-        end: float,
+        self, group: asyncio.TaskGroup, state: LookupState, nodes: Iterable[str], end: float
     ) -> None:
         for node in nodes:
             now = time.monotonic()
             state.asked[node] = now
-            call = self._call(state.members[node], question, end)
+            call = self._call(*state.request(node), end)
             state.pending[group.create_task(call)] = node
 
-    def _ask_suspects(
-        self,
-        group: asyncio.TaskGroup,
-        state: _Round,
-        question: Question,
-        end: float,
-    ) -> None:
+    def _ask_suspects(self, group: asyncio.TaskGroup, state: LookupState, end: float) -> None:
         """Ask another replica at once beside a node that was late or failed just before."""
         for node in list(state.pending.values()):
             more = state.merge.wanted(state.asked)[:1]
             if more and self._health.of(node).breaker.suspect and self._hedges.spend():
                 self._stats.hedges += 1
-                self._ask(group, state, more, question, end)
+                self._ask(group, state, more, end)
 
     async def _call(
         self, member: Member, question: Question, end: float
@@ -243,7 +307,10 @@ class Lookup:
                 )
         except KvorumError as error:
             return error
-        self._health.of(member.name).lookups.add(time.monotonic() - started)
+        if question.mode <= LookupMode.PEEK:
+            node, elapsed_s = self._health.of(member.name), time.monotonic() - started
+            node.lookups.add(elapsed_s)
+            node.observe(elapsed_s)
         return answer
 
     async def _call_bulk(
@@ -266,62 +333,55 @@ class Lookup:
             raise
         if told is None:
             return None
-        self._health.of(member.name).breaker.success()
+        if not question.quiet:
+            self._health.of(member.name).breaker.success()
         return told.answer(member)
 
     async def _collect(
-        self,
-        group: asyncio.TaskGroup,
-        state: _Round,
-        question: Question,
-        end: float,
+        self, group: asyncio.TaskGroup, state: LookupState, budget: LookupBudget
     ) -> None:
         """Take answers until nothing that may still come could lengthen the prefix."""
-        merge = state.merge
+        merge, end = state.merge, budget.end
         while hopes := merge.hopes(state.pending.values()):
             now = time.monotonic()
-            if now >= end:
+            if budget.left_s() <= 0:
                 return
             hedge_at = self._hedge_at(state, hopes)
+            wait_s = max(min(budget.slice_s(), hedge_at - now), 0)
             done, _ = await asyncio.wait(
-                state.pending,
-                timeout=max(min(end, hedge_at) - now, 0),
-                return_when=asyncio.FIRST_COMPLETED,
+                state.pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
             )
+            budget.wait_s -= min(wait_s, time.monotonic() - now) if done else wait_s
             for task in done:
                 self._take(state, state.pending.pop(task), task.result())
-            if self._fail_over(group, state, question, end):
+            if self._fail_over(group, state, end):
                 continue
-            if not done and now < end and time.monotonic() >= hedge_at:
-                self._hedge(group, state, question, end)
+            if not done and time.monotonic() >= hedge_at:
+                self._hedge(group, state, end)
 
-    def _fail_over(
-        self, group: asyncio.TaskGroup, state: _Round, question: Question, end: float
-    ) -> bool:
+    def _fail_over(self, group: asyncio.TaskGroup, state: LookupState, end: float) -> bool:
         """Ask the other replicas of the first missing block if one has not helped."""
         merge = state.merge
         if state.is_over or not merge.short() or not (more := merge.wanted(state.asked)):
             return False
         self._stats.failovers += len(more)
-        self._ask(group, state, more, question, end)
+        self._ask(group, state, more, end)
         return True
 
-    def _hedge_at(self, state: _Round, hopes: Sequence[str]) -> float:
+    def _hedge_at(self, state: LookupState, hopes: Sequence[str]) -> float:
         """Return when the node asked last has become slow; never if nobody else is to be asked."""
         if state.is_over or not state.merge.wanted(state.asked):
             return float("inf")
         last = max(hopes, key=lambda node: state.asked[node])
         if state.answers:
             return state.asked[last] + self.failover_s
-        return state.asked[last] + self._health.of(last).lookups.hedge_delay_s
+        return self._slow_at(state, last)
 
-    def _hedge(
-        self,
-        group: asyncio.TaskGroup,
-        state: _Round,
-        question: Question,
-        end: float,
-    ) -> None:
+    def _slow_at(self, state: LookupState, node: str) -> float:
+        keys = max(len(state.question.keys) - state.question.view.segment_blocks, 0)
+        return state.asked[node] + self._health.of(node).lookups.hedge_delay_s + KEY_S * keys
+
+    def _hedge(self, group: asyncio.TaskGroup, state: LookupState, end: float) -> None:
         """Ask a further replica: as a hedge if the budget has one, else of a node that is silent.
 
         One that answers others is only slow. If all are, to ask them twice makes them slower.
@@ -339,24 +399,20 @@ class Lookup:
             state.answers = answers
             return
         state.answers = {}
-        self._ask(group, state, state.merge.wanted(state.asked)[:1], question, end)
+        self._ask(group, state, state.merge.wanted(state.asked)[:1], end)
 
-    def _take(self, state: _Round, node: str, answer: LookupAnswer | KvorumError) -> None:
+    def _take(self, state: LookupState, node: str, answer: LookupAnswer | KvorumError) -> None:
         if isinstance(answer, KvorumError):
             state.merge.fail(node, reason_of(answer))
             state.is_over |= not self._retries.allows(answer)
             return
-        state.merge.answer(node, answer.blocks)
-        state.transports[answer.transport] = None
-        state.staleness_s = max(state.staleness_s, answer.staleness_s)
-        if answer.lease is not None:
-            state.leases.append((state.asked[node], answer.lease))
+        state.add(node, state.asked[node], answer)
 
-    def _note_pending(self, state: _Round) -> None:
+    def _note_pending(self, state: LookupState) -> None:
         """A node that did not answer in the time in which it usually does was late."""
         now = time.monotonic()
         for node in state.pending.values():
-            if now - state.asked[node] >= self._health.of(node).lookups.hedge_delay_s:
+            if now >= self._slow_at(state, node):
                 self._health.late(node)
 
 
@@ -368,7 +424,9 @@ def _answer(member: Member, answer: cache_pb2.LookupResponse) -> LookupAnswer:
         lease = NodeLease(member.name, told.expires_unix_ms, told.duration_ms, told.incarnation)
     seen = [_seen(block, member.shard) for block in answer.blocks]
     staleness_s = answer.answerer.staleness_ms / 1000
-    return LookupAnswer(seen, lease, Transport.GRPC.value, staleness_s)
+    return LookupAnswer(
+        seen, lease, Transport.GRPC.value, staleness_s, present=answer.present_blocks
+    )
 
 
 def _seen(block: cache_pb2.BlockState, shard: int) -> Seen | None:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import time
 from collections.abc import Collection, Iterable, Sequence
+from typing import Final
 
 from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.caller import Caller
@@ -22,9 +24,11 @@ from kvorum.client.health import Health
 from kvorum.client.history.recording import Recording
 from kvorum.client.keeper import MISPLACED, Keeper, is_elsewhere
 from kvorum.client.keeping import BlockName, Keeping, names_of
-from kvorum.client.lookup import Lookup, Question
+from kvorum.client.lookup import Lookup
+from kvorum.client.lookup_budget import TimeoutWarning, default_budget_s
 from kvorum.client.nodes import NodeStatus, Topology
 from kvorum.client.pool import Pool
+from kvorum.client.question import Question
 from kvorum.client.reading import GetCall, Lines
 from kvorum.client.reasons import reason_of
 from kvorum.client.results import (
@@ -43,7 +47,7 @@ from kvorum.client.settling import Settling
 from kvorum.client.sources import Source
 from kvorum.client.stats import ClientStats
 from kvorum.client.status import node_statuses
-from kvorum.client.store import Store
+from kvorum.client.store import NO_CAPACITY, Store
 from kvorum.client.tensors import Array
 from kvorum.client.view import View, to_topology
 from kvorum.client.writing import PutCall
@@ -51,6 +55,9 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras
+
+_LOG: Final = logging.getLogger(__name__)
+_WARN_INTERVAL_S: Final = 10.0
 
 
 class Operations:
@@ -100,6 +107,8 @@ class Operations:
         self.lookup_budgets, self.fetch_budgets = open_budgets(settings)
         self.lookups = Lookup(self.lines, self.lookup_budgets, settings.hedge_max_s, self.stats)
         self._store = Store(self.lines, self.fetch_budgets.retries, settings, self.stats)
+        self._timeouts = TimeoutWarning()
+        self._warn_at = 0.0
         self._keeping = Keeping(self.caller)
         self.coder = Coder(
             target.fingerprint,
@@ -150,13 +159,15 @@ class Operations:
         self.stats.count_lookup(hit, call.tokens.size, call.blocks)
         if hit.reason is not None:
             self._keeper.missed(hit.reason)
+            if hit.reason is MissReason.TIMEOUT:
+                self._timeouts.record(call.budget_s)
         return hit
 
     async def _lookup(self, call: LookupCall) -> Hit:
         start = time.monotonic()
         try:
             tried = self._take(call.trouble)
-            view = await self._keeper.get(call.budget_s)
+            view = await self._keeper.get(call.budget_s or default_budget_s(call.tokens.size, 0.0))
         except KvorumError as error:
             return Hit(0, reason=reason_of(error))
         waited_s = time.monotonic() - start
@@ -165,15 +176,17 @@ class Operations:
         chain = call.chain
         if chain is None or chain.root != view.root:
             chain = view.chain(call.tokens, call.extras)
-            call.known.clear()
-        budget_s = call.budget(self._settings.strong_budget_s if view.strong else 0.0)
-        end = time.monotonic() + budget_s - waited_s if call.end is None else call.end
+            call.state = None
+        budget_s = call.budget_s
+        if view.strong and call.is_patient:
+            budget_s = max(budget_s or 0.0, self._settings.strong_budget_s)
+        budget = call.budget or self.lookups.budget(view, chain, budget_s and budget_s - waited_s)
         question = Question.of(view, chain, call.lease_s, call.consistency)
-        hit = await self.lookups.run(question, chain, end, call.known, tried)
+        hit = await self.lookups.run(question, chain, budget, call.state, tried)
         turn = 0
-        while is_elsewhere(view, hit.reason) and (new := await self._moved(view, end, turn)):
+        while is_elsewhere(view, hit.reason) and (new := await self._moved(view, budget.end, turn)):
             view, turn = new, turn + 1
-            hit = await self.lookups.run(question._replace(view=view), chain, end)
+            hit = await self.lookups.run(question._replace(view=view), chain, budget)
         return hit
 
     async def fetch(self, call: FetchCall) -> Fetched:
@@ -252,10 +265,23 @@ class Operations:
     def stored(self, call: StoreCall, blocks: Sequence[StoredBlock]) -> StoreResult:
         """Count a store, and return what it came to."""
         self.stats.count_store(blocks)
+        self._log_refused(blocks)
         view, first = self.view, next(iter(blocks), None)
         if view is not None and first is not None and first.index == 0 and not first.error:
             self.filters.stored(view, call.tokens, call.extras)
         return self.recording.stored(call, StoreResult(tuple(blocks)))
+
+    def _log_refused(self, blocks: Sequence[StoredBlock]) -> None:
+        """Log a store that dropped blocks: as a warning at most once in 10 s, else as info."""
+        refused = [block for block in blocks if block.error is not None]
+        if not refused:
+            return
+        level, now = logging.INFO, time.monotonic()
+        if now >= self._warn_at:
+            level, self._warn_at = logging.WARNING, now + _WARN_INTERVAL_S
+        first = refused[0]
+        message = "store incomplete: refused=%d blocks=%d first_refused=%d: %s"
+        _LOG.log(level, message, len(refused), len(blocks), first.index, first.error)
 
     async def _store_all(self, call: StoreCall) -> list[StoredBlock]:
         try:
@@ -278,6 +304,8 @@ class Operations:
 
     async def _put(self, view: View, call: StoreCall, indices: Sequence[int]) -> list[StoredBlock]:
         put, chain = self.put_call(view, call), view.chain(call.tokens, call.extras)
+        if indices and (requests := self.lookups.announcements(view, chain)):
+            await self.lookups.broadcast(requests, (time.monotonic() + call.end) / 2)
         if view.codec is CodecPolicy.RAW:
             return await self._store.run(put, chain, call.source, indices, call.end)
         stored: list[StoredBlock] = []
@@ -292,6 +320,11 @@ class Operations:
             start = time.monotonic()
             stored += await self._store.run(put, chain, source, some, call.end)
             self.note_sent(call, source, some, start)
+            if isinstance(full := stored[-1].error, NO_CAPACITY):
+                stored += [
+                    StoredBlock(at, StoreOutcome.REFUSED, full) for at in indices[len(stored) :]
+                ]
+                break
         return stored
 
     def encoded(self, view: View, call: StoreCall, indices: Sequence[int]) -> Source:

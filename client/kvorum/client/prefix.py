@@ -49,11 +49,12 @@ class LookupAnswer(NamedTuple):
     """What one node says about a prompt.
 
     Attributes:
-        blocks: one entry for each block, None where the node is not responsible.
+        blocks: one entry for each key of the request, None where the node is not responsible.
         lease: its promise for the blocks that are present; None without one.
         transport: how the answer came; see `kvorum.client.settings.Transport`.
         staleness_s: seconds that it may be old.
         located: where all blocks lie, if the node shares its memory and has them all.
+        present: after `RETAIN`, the number of blocks that were retained.
     """
 
     blocks: Sequence[Seen | None]
@@ -61,14 +62,7 @@ class LookupAnswer(NamedTuple):
     transport: str
     staleness_s: float = 0.0
     located: Located | None = None
-
-
-class Known(NamedTuple):
-    """What a node answered: its name, when it was asked on the monotonic clock, and the answer."""
-
-    node: str
-    asked: float
-    answer: LookupAnswer
+    present: int = 0
 
 
 class Found(NamedTuple):
@@ -114,6 +108,21 @@ class PrefixMerge:
         """Take a node's answer: one entry for each block, None where it is not responsible."""
         self._answers[node] = blocks
         self._advance()
+
+    def answer_own(self, node: str, blocks: Sequence[Seen | None]) -> None:
+        """Take a node's answer about only those spans that it is a replica of."""
+        spread: list[Seen | None] = []
+        at = 0
+        for span in self._spans:
+            size = span.end - span.begin
+            if node not in span.replicas:
+                spread += [None] * size
+                continue
+            spread += blocks[at : at + size]
+            at += size
+            if at > len(blocks):
+                break
+        self.answer(node, spread)
 
     def fail(self, node: str, reason: MissReason) -> None:
         """Take note that a node gave no answer."""
@@ -173,7 +182,6 @@ class PrefixMerge:
     def _extend(self, span: Span) -> None:
         """Append the blocks of a span up to the first that no node holds."""
         order = [node for node in span.replicas if node in self._answers]
-        order += [node for node in self._answers if node not in span.replicas]
         answers = [(node, self._answers[node]) for node in order]
         for index in range(len(self.found), span.end):
             best: Seen | None = None
@@ -187,4 +195,4 @@ class PrefixMerge:
                     nodes.append(node)
             if best is None:
                 return
-            self.found.append(Found(best, tuple(nodes)))
+            self.found.append(tuple.__new__(Found, (best, tuple(nodes))))

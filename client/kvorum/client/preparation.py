@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Final
 
 from kvorum.client import arguments
 from kvorum.client.calls import FetchCall, LookupCall, StoreCall, ViewCall
@@ -10,13 +11,15 @@ from kvorum.client.coded import coded_destination
 from kvorum.client.consistency import Consistency, check_consistency
 from kvorum.client.destinations import open_destination
 from kvorum.client.results import Hit
-from kvorum.client.settings import ClientSettings
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
 from kvorum.client.sources import open_source
 from kvorum.client.tensors import Into, Kv
 from kvorum.core import limits
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
+
+_GIB: Final = 1 << 30
 
 
 class Preparation:
@@ -48,7 +51,10 @@ class Preparation:
     ) -> LookupCall:
         """Return a lookup whose arguments are in order; see `lookup`."""
         is_patient = budget_s is None
-        budget_s = arguments.check_seconds(budget_s, self._settings.lookup_budget_s, "budget_s")
+        if budget_s is None:
+            budget_s = self._settings.lookup_budget_s
+        else:
+            budget_s = arguments.check_seconds(budget_s, 0.0, "budget_s")
         lease_s = arguments.check_lease(lease_s)
         array = token_array(tokens)
         return LookupCall(
@@ -70,10 +76,10 @@ class Preparation:
     ) -> FetchCall:
         """Return a fetch whose arguments are in order; see `fetch`."""
         hit = arguments.check_hit(hit, self._namespace, self._digest)
-        limit_s = self._settings.fetch_deadline_s
+        sizes = [block.size_bytes for block in hit.blocks]
+        limit_s = self._fetch_deadline_s(sum(sizes))
         end = time.monotonic() + arguments.check_seconds(deadline_s, limit_s, "deadline_s")
         layers = arguments.check_layers(layers, self._fingerprint)
-        sizes = [block.size_bytes for block in hit.blocks]
         destination = open_destination(into, self._fingerprint, sizes, layers)
         destination = coded_destination(destination, self._fingerprint, layers)
         call = FetchCall(hit, destination, layers, end)
@@ -95,9 +101,11 @@ class Preparation:
         array = token_array(tokens)
         blocks = array.size // self._fingerprint.block_tokens
         first_block = arguments.check_first_block(first_block, blocks)
-        limit_s = self._settings.store_deadline_s
-        end = time.monotonic() + arguments.check_seconds(deadline_s, limit_s, "deadline_s")
         source = open_source(kv, self._fingerprint, blocks - first_block)
+        limit_s = self._settings.store_deadline_s
+        if limit_s == DEFAULT_SETTINGS.store_deadline_s and blocks - first_block > 1:
+            limit_s *= max(1, sum(source.frame_sizes(0)) * (blocks - first_block) / _GIB)
+        end = time.monotonic() + arguments.check_seconds(deadline_s, limit_s, "deadline_s")
         writer = arguments.require_writer(self._writer, self._fingerprint)
         return StoreCall(
             array,
@@ -117,5 +125,10 @@ class Preparation:
         hit = arguments.check_hit(hit, self._namespace, self._digest)
         layers = arguments.check_layers(layers, self._fingerprint)
         lease_s = arguments.check_lease(lease_s) or limits.LEASE_S_DEFAULT
-        end = time.monotonic() + self._settings.fetch_deadline_s
+        end = time.monotonic() + self._fetch_deadline_s(sum([one.size_bytes for one in hit.blocks]))
         return ViewCall(hit, layers, lease_s, verify=bool(verify), end=end)
+
+    def _fetch_deadline_s(self, size_bytes: int) -> float:
+        limit_s = self._settings.fetch_deadline_s
+        is_default = limit_s == DEFAULT_SETTINGS.fetch_deadline_s
+        return limit_s * max(1, size_bytes / _GIB) if is_default else limit_s

@@ -21,6 +21,8 @@ from kvorum.v1 import cluster_pb2
 
 _TICK_S: Final = 0.02
 """Seconds at least between two looks at the nodes."""
+_STALLED_S: Final = 0.1
+"""A timeout that is delivered this many seconds late shows that the client was not running."""
 _UNKNOWN_S: Final = 0.25
 """Seconds between two looks while a node is in doubt that is no member, or no member is known."""
 
@@ -76,14 +78,7 @@ class Prober:
     async def _probe(self, member: Member) -> None:
         health = self._caller.health
         try:
-            answer = await self._caller.anonymous(
-                member.name,
-                self._caller.link(member).cluster.GetTopology,
-                cluster_pb2.GetTopologyRequest(context=request_context(b"")),
-                self._timeout_s,
-                wait_for_ready=True,
-            )
-            health.answered(member.name, answer.answerer)
+            health.answered(member.name, (await self._request(member)).answerer)
         except KvorumError as error:
             health.probed(member.name, time.monotonic(), answered=False)
             self._missed(member)
@@ -92,6 +87,25 @@ class Prober:
                 await self._caller.pool.drop(member.address)
         else:
             health.probed(member.name, time.monotonic(), answered=True)
+
+    async def _request(self, member: Member) -> cluster_pb2.GetTopologyResponse:
+        """Send a probe; repeat it if it timed out while this process was stalled."""
+        while True:
+            started = time.monotonic()
+            try:
+                response = await self._caller.anonymous(
+                    member.name,
+                    self._caller.link(member).cluster.GetTopology,
+                    cluster_pb2.GetTopologyRequest(context=request_context(b"")),
+                    self._timeout_s,
+                    wait_for_ready=True,
+                )
+            except DeadlineError:
+                if time.monotonic() - started < self._timeout_s + _STALLED_S:
+                    raise
+            else:
+                self._caller.health.of(member.name).observe(time.monotonic() - started)
+                return response
 
 
 def _wake(loop: asyncio.AbstractEventLoop, woken: asyncio.Event) -> None:

@@ -48,10 +48,11 @@ class ClientSettings:
     """How long the client waits, when it asks a second node, and when it stops asking one.
 
     Attributes:
-        lookup_budget_s: seconds that a lookup may wait for the cluster.
+        lookup_budget_s: seconds that a lookup may wait for the cluster. None for a budget that
+            grows with the prompt and the measured round trip, up to 1 s; see docs/lookups.md.
         strong_budget_s: the same on the strong tier, where a lookup asks a majority.
-        fetch_deadline_s: seconds that a fetch may take.
-        store_deadline_s: seconds that a store may take.
+        fetch_deadline_s: seconds that a fetch may take. The default applies per GiB above 1 GiB.
+        store_deadline_s: seconds that a store may take. The default applies per GiB above 1 GiB.
         call_deadline_s: seconds that any other call may take.
         connect_wait_s: seconds that entering a `with` block waits for the first connection
             attempt; 0 not to wait.
@@ -102,7 +103,7 @@ class ClientSettings:
         InvalidArgumentError: a value is out of its range, or two contradict each other.
     """
 
-    lookup_budget_s: float = limits.LOOKUP_BUDGET_S_DEFAULT
+    lookup_budget_s: float | None = None
     strong_budget_s: float = 3.0
     fetch_deadline_s: float = 10.0
     store_deadline_s: float = 30.0
@@ -171,7 +172,8 @@ class ClientSettings:
                 limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
             )
         for field in fields(self):
-            if field.name in ("transport", "calibration", "offload", "history"):
+            is_unset = field.name == "lookup_budget_s" and self.lookup_budget_s is None
+            if is_unset or field.name in ("transport", "calibration", "offload", "history"):
                 continue
             if field.name in _COUNTS:
                 self._check_count(field.name, *_COUNTS[field.name])

@@ -3,6 +3,9 @@
 The blocks of a segment go to one replica, in order, in batches. What that replica cannot take is
 offered to the next one, until the deadline. On the eventual tier, a node that fell silent is asked
 again and again while no other takes the blocks: it may only be busy.
+
+A large prompt is sent in windows, in prompt order, so a store that runs out of time or capacity
+leaves a usable prefix.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import Final
 
 from kvorum.client.bulk.staged import storing_at
@@ -24,6 +28,7 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.writing import PutCall, put
 from kvorum.core import limits
 from kvorum.core.errors import (
+    ArenaFullError,
     DeadlineError,
     InternalError,
     KvorumError,
@@ -31,6 +36,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
     OutcomeUnknownError,
+    QuotaError,
     UnavailableError,
 )
 from kvorum.core.keys import Chain
@@ -39,7 +45,11 @@ from kvorum.v1 import cache_pb2
 from kvorum.v1.bulk import REFUSED, PutResult
 from kvorum.v1.frames import Frame
 
+NO_CAPACITY: Final = (ArenaFullError, QuotaError)
+"""Errors after which the rest of a prompt is not sent: no lookup could reach it."""
+
 _GROUPS_MAX: Final = 4
+_WINDOW_BYTES: Final = 16 << 20
 _BUSY_S: Final = 0.03
 _STAY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
 """Seconds before each time that parts are offered again to the node at which ranks meet."""
@@ -67,7 +77,7 @@ class _Block:
 
 @dataclass(slots=True)
 class _Group:
-    """Blocks with the same replicas.
+    """Blocks of one window with the same replicas.
 
     Attributes:
         replicas: where they may go, in this order.
@@ -75,6 +85,7 @@ class _Group:
         stand_ins: where else they may go, if none of the replicas can be reached.
         silent: nodes that said nothing when they were offered the blocks, by name.
         refusals: all other offers, which are bounded in number.
+        window: number of the window.
     """
 
     replicas: tuple[Member, ...]
@@ -82,10 +93,21 @@ class _Group:
     stand_ins: tuple[Member, ...] = ()
     silent: dict[str, Member] = field(default_factory=dict)
     refusals: int = 0
+    window: int = 0
 
     def open(self) -> list[_Block]:
         """Return the blocks whose result is open."""
         return [block for block in self.blocks if block.result is None]
+
+    def waits_for(self, other: _Group) -> bool:
+        """Return whether `other` must finish first: it is far ahead, or ahead on the same node."""
+        ahead = self.window - other.window
+        return ahead >= _GROUPS_MAX or (ahead > 0 and self.replicas[0] == other.replicas[0])
+
+    def capacity_error(self) -> KvorumError | None:
+        """Return the error of a finished group whose last block did not fit."""
+        error = _result(self.blocks[-1]).error
+        return error if isinstance(error, NO_CAPACITY) else None
 
     def error(self) -> KvorumError | None:
         """Return why the first open block that was offered was not taken."""
@@ -139,25 +161,39 @@ class Store:
             indices: positions in the chain of the blocks to store, in order.
             end: when to stop, in seconds of the monotonic clock.
         """
-        groups: dict[tuple[Member, ...], _Group] = {}
-        by_slot: dict[int, _Group] = {}
-        for index in indices:
-            slot = chain.slot(index)
-            if slot not in by_slot:
-                replicas = call.view.store_order(slot)
-                if replicas not in groups:
-                    stand_ins = () if call.view.strong else call.view.stand_ins(slot)
-                    groups[replicas] = _Group(replicas, stand_ins=stand_ins)
-                by_slot[slot] = groups[replicas]
-            size = sum(source.frame_sizes(index - call.first_block))
-            by_slot[slot].blocks.append(_Block(index, size))
-        places = asyncio.Semaphore(_GROUPS_MAX)
+        job, places = _Job(call, chain, source, end), asyncio.Semaphore(_GROUPS_MAX)
+        groups = self._groups(job, indices)
+        running: dict[asyncio.Task[None], _Group] = {}
+        full: KvorumError | None = None
         async with asyncio.TaskGroup() as tasks:
-            for group in groups.values():
-                job = _Job(call, chain, source, end)
-                tasks.create_task(self._store_group(group, job, places))
-        blocks = [block for group in groups.values() for block in group.blocks]
+            for group in groups:
+                for task in [task for task, other in running.items() if group.waits_for(other)]:
+                    await asyncio.wait((task,))
+                    full = full or running.pop(task).capacity_error()
+                if full is None:
+                    running[tasks.create_task(self._store_group(group, job, places))] = group
+                    continue
+                for block in group.blocks:
+                    block.error = full
+        blocks = [block for group in groups for block in group.blocks]
         return [_result(block) for block in sorted(blocks, key=lambda block: block.index)]
+
+    def _groups(self, job: _Job, indices: Sequence[int]) -> list[_Group]:
+        """Group blocks by replicas, in windows of whole segments of at least `_WINDOW_BYTES`."""
+        view, groups = job.call.view, dict[tuple[int, tuple[Member, ...]], _Group]()
+        window = window_bytes = 0
+        for slot, segment in groupby(indices, job.chain.slot):
+            replicas = view.store_order(slot)
+            if (window, replicas) not in groups:
+                stand_ins = () if view.strong else view.stand_ins(slot)
+                groups[window, replicas] = _Group(replicas, stand_ins=stand_ins, window=window)
+            for index in segment:
+                size = sum(job.source.frame_sizes(index - job.call.first_block))
+                groups[window, replicas].blocks.append(_Block(index, size))
+                window_bytes += size
+            if window_bytes >= _WINDOW_BYTES:
+                window, window_bytes = window + 1, 0
+        return list(groups.values())
 
     async def _store_group(self, group: _Group, job: _Job, places: asyncio.Semaphore) -> None:
         """Offer the blocks of a group to one replica after the other, as often as is allowed."""

@@ -70,7 +70,9 @@ async def test_segments_on_several_shards_are_asked_in_parallel(connect: Connect
         hit = await case.find(client)
         assert hit.tokens == len(case.tokens)
         shards = {cluster.map.shard_of(block.slot) for block in hit.blocks}
-        assert cluster.calls("Lookup") == len(shards)
+        assert {node for block in hit.blocks for node in block.nodes} == {
+            f"n-a-{shard}" for shard in shards
+        }
         assert cluster.calls("Get") == 0
         assert case.is_prefix(await client.fetch(hit), len(case.data))
 

@@ -13,7 +13,9 @@ from typing import Any, cast
 import numpy as np
 
 from kvorum.client.health import Health
-from kvorum.client.lookup import Lookup, Question
+from kvorum.client.lookup import Lookup
+from kvorum.client.lookup_budget import LookupBudget
+from kvorum.client.question import Question
 from kvorum.client.reading import Lines
 from kvorum.client.results import MissReason
 from kvorum.client.retries import open_budgets
@@ -79,7 +81,9 @@ async def test_one_lookup_after_the_other_lets_others_run_where_no_node_may_be_a
 
     beside = asyncio.create_task(other())
     for _ in range(20):
-        hit = await lookup.run(Question.of(seen, KEYS, 0.0), KEYS, time.monotonic() + 5.0)
+        hit = await lookup.run(
+            Question.of(seen, KEYS, 0.0), KEYS, LookupBudget(time.monotonic() + 5.0)
+        )
         assert (hit.tokens, hit.reason) == (0, MissReason.NODE_DOWN)
     beside.cancel()
     with contextlib.suppress(asyncio.CancelledError):

@@ -98,10 +98,12 @@ def test_nodes_that_failed_are_not_asked_again() -> None:
     assert state.wanted(set()) == ["b", "c"]
 
 
-def test_a_node_that_is_no_replica_counts_if_it_has_the_block() -> None:
-    state = merge((1, "ab"), (1, "c"))
-    state.answer("c", seen("11"))
-    assert state.complete
+def test_a_node_answers_for_its_own_spans_only() -> None:
+    state = merge((2, "a"), (2, "b"), (2, "a"))
+    state.answer_own("a", seen("111."))
+    assert len(state.found) == 2
+    state.answer_own("b", seen("11"))
+    assert "".join(found.nodes[0] for found in state.found) == "aabba"
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,10 @@ is the matter. Only what the node itself answers, and an answer that is late, ar
 
 from __future__ import annotations
 
+import contextlib
+import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvorum.client.bulk.channel import Channel
 from kvorum.client.bulk.located import Located
@@ -17,6 +19,7 @@ from kvorum.client.bulk.putting import Offer, put, put_once
 from kvorum.client.bulk.shared import SharedMemory
 from kvorum.client.bulk.threads import Grip
 from kvorum.client.prefix import LookupAnswer, Seen
+from kvorum.client.question import Question
 from kvorum.client.reasons import miss_of
 from kvorum.client.results import NodeLease
 from kvorum.client.sources import Source
@@ -27,9 +30,6 @@ from kvorum.core.keys import Chain
 from kvorum.placement import Member
 from kvorum.v1.bulk import Found, PutResult
 
-if TYPE_CHECKING:
-    from kvorum.client.lookup import Question
-
 T = TypeVar("T")
 
 _ANSWER_STALLS: Final = 2
@@ -37,6 +37,7 @@ _ITEM_BYTES: Final = 256
 _FIRST_BYTES: Final = 1 << 20
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
+_NO_RESPONSE: Final = Found(0, 0, 0, [])
 _NEW: Final = tuple.__new__  # without a check of a length that is sure
 
 
@@ -105,12 +106,16 @@ class Told(NamedTuple):
         """Return it as answers add up."""
         shard = member.shard
         seen = [
-            Seen(miss_of(miss) if miss else None, group, size, parts) if at == shard else None
+            _NEW(Seen, (miss_of(miss) if miss else None, group, size, parts, ()))
+            if at == shard
+            else None
             for miss, at, parts, size, group in self.found.states
         ]
         shared, places = self.shared, self.found.places
         located = Located(shared, places, len(seen)) if places and shared is not None else None
-        return LookupAnswer(seen, self.lease(member), self.transport, located=located)
+        return LookupAnswer(
+            seen, self.lease(member), self.transport, located=located, present=self.found.present
+        )
 
     def lease(self, member: Member) -> NodeLease | None:
         """Return the promise that came with it."""
@@ -146,15 +151,19 @@ def lookup(  # whom, what, until when, and what to do meanwhile
     channel = None if pool is None else pool.acquire(end, plane.stall_s)
     if pool is None or channel is None:
         return None
-    view, keys, lease_ms, _ = question
+    view = question.view
     try:  # as `exchange`, without a call more: this is the way of every lookup
         handle = channel.handles.get((view.namespace, view.fingerprint_digest))
         if handle is None:
             patience = Patience(end, plane.stall_s)
             handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
-        channel.ask_lookup(handle, keys, lease_ms, end)
+        count = channel.send_lookup(handle, question, end)
         meanwhile()
-        found = channel.found(len(keys), Patience(end, plane.stall_s), wait_s)
+        found = (
+            _NO_RESPONSE
+            if count is None
+            else channel.found(count, Patience(end, plane.stall_s), wait_s)
+        )
         if found is None:
             raise channel.late(wait_s)  # noqa: TRY301  # the same way out as any other
         return _NEW(Told, (found, channel.incarnation, channel.way, channel.shared))
@@ -167,6 +176,76 @@ def lookup(  # whom, what, until when, and what to do meanwhile
         raise
     finally:
         pool.give_back(channel)
+
+
+def lookup_all(
+    plane: BulkPlane, requests: Sequence[tuple[Member, Question]], end: float, wait_s: float
+) -> dict[str, Told | KvorumError]:
+    """Send all requests, then receive the responses, so that the nodes work in parallel.
+
+    Args:
+        plane: the channels.
+        requests: one for each node.
+        end: the deadline, in seconds of the monotonic clock.
+        wait_s: seconds to wait for the responses after the last request, and for a blocked send.
+
+    Returns:
+        Response or error by node. A node is absent if the request has to be repeated over gRPC.
+    """
+    results: dict[str, Told | KvorumError] = {}
+    sent: list[tuple[Member, Channel, int]] = []
+
+    def send(member: Member, question: Question, channel: Channel, until: float) -> None:
+        view = question.view
+        handle = channel.handle(view.namespace, view.fingerprint_digest, Patience(until, wait_s))
+        count = channel.send_lookup(handle, question, until)
+        if count is None:
+            results[member.name] = Told(_NO_RESPONSE, channel.incarnation, channel.way)
+        else:
+            sent.append((member, channel, count))
+
+    def receive(member: Member, channel: Channel, count: int, until: float) -> None:
+        found = channel.found(count, Patience(end, plane.stall_s), until - time.monotonic())
+        if found is None:
+            raise channel.late(wait_s)
+        results[member.name] = Told(found, channel.incarnation, channel.way, channel.shared)
+
+    with contextlib.ExitStack() as stack:
+        for member, question in requests:
+            until = min(end, time.monotonic() + wait_s)
+            if (channel := plane.acquire(member, until)) is not None:
+                stack.enter_context(_borrowed(plane, member, channel))
+                with _errors_to(results, plane, member, channel):
+                    send(member, question, channel, until)
+            if time.monotonic() >= until:
+                break  # at most one blocked node delays the caller
+        until = min(end, time.monotonic() + wait_s)
+        for member, channel, count in sent:
+            with _errors_to(results, plane, member, channel):
+                receive(member, channel, count, until)
+    return results
+
+
+@contextlib.contextmanager
+def _borrowed(plane: BulkPlane, member: Member, channel: Channel) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        channel.close()  # a response may be unread
+        raise
+    finally:
+        plane.give_back(member, channel)
+
+
+@contextlib.contextmanager
+def _errors_to(
+    results: dict[str, Told | KvorumError], plane: BulkPlane, member: Member, channel: Channel
+) -> Iterator[None]:
+    try:
+        yield
+    except KvorumError as error:
+        if is_answer(plane, member, channel, error):
+            results[member.name] = error
 
 
 class Storing:

@@ -13,7 +13,9 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.requests import Requests
 from kvorum.client.bulk.shared import SharedMemory, Stage
 from kvorum.client.bulk.stream import Stream
+from kvorum.client.question import Question
 from kvorum.client.settings import Transport
+from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -21,9 +23,13 @@ from kvorum.core.errors import (
     InternalError,
     KvorumError,
 )
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.v1.bulk import (
     DESCRIBE,
     LOCATE,
+    MODE,
+    MODE_SHIFT,
+    QUIET,
     TRAILER,
     Found,
     Header,
@@ -65,6 +71,7 @@ class Channel(Requests):
         endpoint: where it is connected to.
         welcome: what the connection may do; set once the session was shown.
         takes_trailers: whether checksums may follow the bytes of a store.
+        has_modes: whether the node supports lookup modes.
         shared: the node's shared memory, if it came with the connection.
         stage: the connection's staging area, once opened.
         handles: numbers of the namespaces that it has opened, by name and fingerprint.
@@ -82,7 +89,7 @@ class Channel(Requests):
         super().__init__(stream, with_descriptors=endpoint.is_unix, epoch=epoch)
         self.endpoint = endpoint
         self._is_unix, self._way = endpoint.is_unix, endpoint.transport.value
-        self.takes_trailers = False
+        self.takes_trailers = self.has_modes = False
         self.shared: SharedMemory | None = None
         self.stage: Stage | None = None
         self._map_digest = map_digest
@@ -165,12 +172,44 @@ class Channel(Requests):
             lease_ms: milliseconds for which to lease them.
             end: when the caller's time is over, in seconds of the monotonic clock.
         """
-        flags, shared = DESCRIBE, self.shared
-        if shared is not None:
-            shared.unread += 1
-            flags = _LOCATED if shared.unread <= UNREAD_MAX else DESCRIBE
-        body = pack_lookup(keys, lease_ms)
+        flags, body = self._describe_flags(), pack_lookup(keys, lease_ms)
         self.stream.send_short(self.frame(_LOOKUP, flags, handle, len(keys), body, end))
+
+    def send_lookup(self, handle: int, question: Question, end: float) -> int | None:
+        """Send a lookup of any mode.
+
+        A node without modes serves it as a plain lookup, and gets no quiet request.
+
+        Returns:
+            The number of blocks that the response describes; None if no response follows.
+        """
+        keys, mode = question.keys, question.mode
+        if not mode or not self.has_modes:
+            if question.quiet:
+                return None
+            self.ask_lookup(handle, keys, question.lease_ms, end)
+            return len(keys)
+        is_peek = mode is LookupMode.PEEK
+        flags = self._describe_flags() if is_peek else QUIET if question.quiet else 0
+        body = pack_lookup(keys + question.successors, question.lease_ms)
+        self.send(
+            Opcode.LOOKUP,
+            body,
+            Patience(end, limits.CALL_S_MAX),
+            handle=handle,
+            count=len(keys),
+            flags=flags | mode << MODE_SHIFT,
+        )
+        if question.quiet:
+            return None
+        return len(keys) if is_peek else 0
+
+    def _describe_flags(self) -> int:
+        shared = self.shared
+        if shared is None:
+            return DESCRIBE
+        shared.unread += 1
+        return _LOCATED if shared.unread <= UNREAD_MAX else DESCRIBE
 
     def found(self, count: int, patience: Patience, wait_s: float) -> Found | None:
         """Return which of so many blocks are present; None if no answer came within `wait_s`.
@@ -248,6 +287,7 @@ class Channel(Requests):
             self.check(header, body, request, Opcode.AUTH)
             self.welcome = self.parsed(lambda _, data: parse_welcome(data), header, body)
             self.takes_trailers = bool(header.flags & TRAILER)
+            self.has_modes = bool(header.flags & MODE)
             if self.welcome.node != self.node:
                 self.refuse(
                     IncarnationError(f"{self.welcome.node} answers where {self.node} was asked")

@@ -234,6 +234,7 @@ class BulkPlane:
             request,
             self._settings.probe_timeout_s,
         )
+        self._caller.health.of(member.name).observe(time.monotonic() - asked_at)
         ways = choose(answer, member, self._transport, self._tls, loopback_only=self._loopback_only)
         if len(answer.session) != limits.SESSION_TOKEN_BYTES or not ways:
             self._absent(pool)

@@ -1,0 +1,109 @@
+"""Lookups, stores and eviction of prompts of many segments, on two shards in three zones."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import Client, MissReason
+from kvorum.core.errors import ArenaFullError
+from tests.integration.support.prompts import PATIENCE_S, PATIENT
+from tests.integration.support.settling import eventually
+from tests.integration.support.values import OPAQUE
+
+FINGERPRINT = replace(OPAQUE, block_tokens=512)
+SEGMENT = 4
+ARENA_BYTES = 16 << 20
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(LocalSettings(shards=2, memory_bytes=ARENA_BYTES)) as started:
+        yield started
+
+
+def open_client(cluster, **settings):
+    client = Client(
+        cluster.endpoints,
+        namespace="long",
+        fingerprint=FINGERPRINT,
+        zone="a",
+        settings=replace(PATIENT, **settings),
+    )
+    client.connect(PATIENCE_S)
+    return client
+
+
+def draw(segments, seed):
+    return np.random.default_rng(list(seed.encode())).integers(50_000, size=segments * 2048)
+
+
+def held_and_reachable(client, prompts):
+    held = sum(bool(block.zones) for tokens in prompts for block in client.stat(tokens))
+    hits = [client.lookup(tokens, budget_s=PATIENCE_S, lease_s=0) for tokens in prompts]
+    return held, sum(len(hit.blocks) for hit in hits)
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
+def test_a_prompt_of_128k_tokens_is_found_with_the_default_budget(cluster, transport):
+    tokens, blocks = draw(64, transport), [b"block %d" % at for at in range(64 * SEGMENT)]
+    with open_client(cluster, transport=transport) as client:
+        assert client.store(tokens, blocks).stored == len(blocks)
+        hit = eventually(
+            lambda: client.lookup(tokens, lease_s=0),
+            "a whole hit",
+            holds=lambda hit: not hit.reason,
+        )
+        assert [bytes(block) for block in client.fetch(hit).blocks] == blocks
+        assert client.stats.breaker_opens == 0
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpc"])
+def test_only_the_usable_prefix_is_leased(cluster, transport):
+    tokens = draw(8, "gap " + transport)
+    with open_client(cluster, transport=transport) as client:
+        assert client.store(tokens[: 3 * 2048], [b"x"] * 3 * SEGMENT)
+        assert client.store(tokens, [b"x"] * 4 * SEGMENT, first_block=4 * SEGMENT)
+        hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=60)
+        assert (hit.tokens, hit.reason) == (3 * 2048, MissReason.NEVER_STORED)
+        assert hit.leases
+        leased = [block.lease_s > 0 for block in client.stat(tokens)]
+        assert leased == [True] * 3 * SEGMENT + [False] * 5 * SEGMENT
+
+
+def test_a_budget_that_ends_in_the_client_is_a_timeout_and_warns_once(cluster, caplog):
+    with open_client(cluster) as client, caplog.at_level(logging.WARNING, "kvorum"):
+        reasons = {client.lookup(draw(8, "late"), budget_s=1e-6).reason for _ in range(10)}
+        assert reasons == {MissReason.TIMEOUT}
+        assert client.stats.breaker_opens == 0
+    assert ["lookup_budget_s" in record.message for record in caplog.records] == [True]
+
+
+def test_full_arenas_hold_reachable_blocks(cluster):
+    """Stores documents of 16k tokens that are twice the capacity."""
+    prompts, blocks = [draw(8, f"doc {at}") for at in range(24)], [bytes(128 << 10)] * 8 * SEGMENT
+    with open_client(cluster) as client:
+        for tokens in prompts:
+            client.store(tokens, blocks)
+        held, _ = eventually(
+            lambda: held_and_reachable(client, prompts),
+            "tails are pruned",
+            holds=lambda counts: counts[1] >= 0.95 * counts[0],
+        )
+    assert 4 * len(blocks) < held < len(prompts) * len(blocks)
+
+
+@pytest.mark.slow
+def test_a_prompt_larger_than_the_arena_keeps_its_beginning(caplog):
+    tokens, blocks = draw(16, "large"), [bytes([at]) * (1 << 20) for at in range(16 * SEGMENT)]
+    with (
+        LocalCluster(LocalSettings(zones=1, memory_bytes=ARENA_BYTES)) as single,
+        open_client(single) as client,
+    ):
+        result = client.store(tokens, blocks)
+        fetched = client.fetch(client.lookup(tokens, budget_s=PATIENCE_S))
+    assert [bytes(block) for block in fetched.blocks] == blocks[:16]
+    assert {type(block.error) for block in result.blocks[16:]} == {ArenaFullError}
+    assert "store incomplete: refused=48 blocks=64 first_refused=16" in caplog.text
