@@ -1,13 +1,15 @@
 """Judges the eviction policies on a trace: `python -m bench.eviction --trace FILE`.
 
 Each policy plays the trace at several shares of its working set, beside the offline optimum, which
-knows what comes. With `--warm FILE` another trace is played first, to fill cache and memory. See
+knows what comes. With `--warm FILE` another trace is played first, to fill cache and memory. With
+`--shards N` the trace is replayed through real placement and engines in three zones. See
 docs/eviction.md for what the figures mean.
 """
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain
@@ -15,8 +17,10 @@ from pathlib import Path
 
 import click
 
+from bench.cluster_replay import replay
 from bench.prefix_tree import Trace, coarsen, join, load, working_set
 from bench.simulation import Score, optimum, simulate
+from kvorum.core.errors import KvorumError
 from kvorum.node.engine.facts import DEFAULT_EVICTION
 from kvorum.node.engine.policies.registry import FORMER, POLICIES
 
@@ -44,14 +48,33 @@ class Row:
     us_per_request: float
 
 
+@dataclass(frozen=True)
+class ClusterRow(Row):
+    """One policy at one size, in a cluster."""
+
+    shards: int
+    reachable_ratio: float
+
+
 def measure(
-    trace: Trace, warm: int, names: Sequence[str], fractions: Sequence[float] = FRACTIONS
+    trace: Trace,
+    warm: int,
+    names: Sequence[str],
+    fractions: Sequence[float] = FRACTIONS,
+    shards: int = 0,
 ) -> Iterator[Row]:
     """Yield a row for each policy and size; the first `warm` requests do not count."""
     blocks = working_set(trace.part(warm, len(trace)))
     for fraction in fractions:
         capacity = max(1, int(blocks * fraction))
         for name in names:
+            if shards and name != OPTIMUM:
+                started = time.process_time()
+                hits, reachable = replay(trace, capacity, name, shards, warm)
+                cost_us = round((time.process_time() - started) / max(len(trace), 1) * 1e6, 2)
+                values = (trace.name, ROW_NAMES[name], fraction, capacity, round(hits, 6), cost_us)
+                yield ClusterRow(*values, shards, round(reachable, 4))
+                continue
             score = _play(trace, capacity, name, warm)
             yield Row(
                 trace.name,
@@ -73,6 +96,8 @@ def table(rows: Sequence[Row]) -> str:
     """Return rows as text: hit ratios, the share of the gap from LRU to the optimum, and cost."""
     ratios = {(row.policy, row.capacity_fraction): row.token_hit_ratio for row in rows}
     lines = [f"{'policy':<12}{'size':>6}{'blocks':>10}{'hits':>9}{'of gap':>9}{'us/req':>9}"]
+    if any(isinstance(row, ClusterRow) for row in rows):
+        lines[0] += f"{'reachable':>11}"
     for row in rows:
         least = ratios.get((BASELINE, row.capacity_fraction), 0.0)
         gap = ratios.get((OPTIMUM, row.capacity_fraction), least) - least
@@ -81,6 +106,8 @@ def table(rows: Sequence[Row]) -> str:
             f"{row.policy:<12}{row.capacity_fraction:>6.0%}{row.capacity_blocks:>10}"
             f"{row.token_hit_ratio:>9.4f}{share}{row.us_per_request:>9.1f}"
         )
+        if isinstance(row, ClusterRow):
+            lines[-1] += f"{row.reachable_ratio:>11.1%}"
     return "\n".join(lines)
 
 
@@ -123,14 +150,26 @@ def plot(rows: Sequence[Row], path: Path) -> None:
     type=click.Choice([OPTIMUM, *dict.fromkeys(chain(*ROW_NAMES.items()))]),
 )
 @click.option("--coarsen", "factor", type=click.IntRange(1), default=1, help="Blocks in a block.")
+@click.option(
+    "--shards", type=click.IntRange(1, 64), help="Replay through a cluster of three zones."
+)
+@click.option(
+    "--size",
+    "sizes",
+    multiple=True,
+    type=click.FloatRange(0, 100, min_open=True),
+    help="Capacity in percent of the working set; repeatable.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.option("--plot", "plot_path", type=click.Path(path_type=Path), help="Draw an SVG or PNG.")
-def main(
+def main(  # noqa: PLR0913  # one argument for each flag
     trace_path: Path,
     warm_path: Path | None,
     chosen: tuple[str, ...],
     factor: int,
     *,
+    shards: int | None,
+    sizes: tuple[float, ...],
     as_json: bool,
     plot_path: Path | None,
 ) -> None:
@@ -144,7 +183,11 @@ def main(
     if factor > 1:
         trace = coarsen(trace, factor)
     names = [name for name in (OPTIMUM, *ROW_NAMES) if {name, ROW_NAMES.get(name)} & set(chosen)]
-    rows = list(measure(trace, warm, names or (OPTIMUM, *ROW_NAMES)))
+    fractions = [size / 100 for size in sizes] or FRACTIONS
+    try:
+        rows = list(measure(trace, warm, names or (OPTIMUM, *ROW_NAMES), fractions, shards or 0))
+    except KvorumError as error:
+        raise click.ClickException(str(error)) from error
     if plot_path is not None:
         plot(rows, plot_path)
     print(json.dumps({"rows": [asdict(row) for row in rows]}) if as_json else table(rows))

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import numpy as np
+import pytest
 from click.testing import CliRunner
 
 from bench.eviction import FRACTIONS, main
@@ -56,3 +57,22 @@ def test_a_policy_is_chosen_by_the_name_of_rows_or_of_settings(tmp_path: Path) -
     trace = str(written(tmp_path / "chat.npz", 1))
     for name, row in (("learned", "default"), ("radix-lru", "radix_lru"), ("lru_k", "lru_k")):
         assert {one["policy"] for one in rows_of("--trace", trace, "--policy", name)} == {row}
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_full_arenas_of_a_cluster_hold_only_reachable_blocks(tmp_path, shards):
+    """Random requests for 16k-token documents that are twice the capacity."""
+    documents, blocks, requests = 24, 16, 120
+    numbers = np.arange(documents * blocks)
+    np.savez(
+        tmp_path / "documents.npz",
+        meta=np.frombuffer(json.dumps({"block_size": 1024}).encode(), np.uint8),
+        node_parent_delta=np.where(numbers % blocks, 1, numbers + 1),
+        leaf=np.random.default_rng(1).integers(documents, size=requests) * blocks + blocks - 1,
+        ts_ms=np.arange(requests) * 1_000,
+        input_len=np.full(requests, blocks * 1024),
+    )
+    trace = f"--trace={tmp_path / 'documents.npz'}"
+    (row,) = rows_of(trace, "--policy=default", "--size=50", f"--shards={shards}")
+    assert row["reachable_ratio"] >= 0.95
+    assert 0.35 < row["token_hit_ratio"] < 0.8
