@@ -9,7 +9,8 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # Test processes. More than there are cores, because tests of clusters spend much time waiting.
 JOBS   ?= 3
-PYTEST := $(BIN)/pytest -n $(JOBS) --dist loadfile
+# Files run in directory order, so that tests that share a cluster run together.
+PYTEST := $(BIN)/pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
 
 .PHONY: help demo test test-smoke test-all sim chaos fix check proto proto-check lock bench clean
 
@@ -40,8 +41,9 @@ chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an ho
 	@$(BIN)/python -m tests.chaos $(ARGS)
 
 fix: $(VENV)/dev.stamp ## Format, and fix what a tool can fix
-	@$(BIN)/ruff check --fix --quiet .
+	@$(BIN)/ruff check --fix-only --quiet .
 	@$(BIN)/ruff format --quiet .
+	@$(BIN)/ruff check --quiet .
 
 check: $(VENV)/dev.stamp proto-check ## Everything that CI checks besides the tests
 	$(BIN)/ruff check .

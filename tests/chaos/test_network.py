@@ -8,9 +8,13 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.chaos.network import CLIENTS, Network
 from tests.chaos.shim import Shim, compile_shim
 from tests.chaos.test_chaos import needs_root
+
+pytestmark = pytest.mark.slow
 
 _SEND = """
 import socket, sys

@@ -11,9 +11,13 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 from kvorum.node.engine.events import ReplicaBlock
 from tests.integration.cold_writer import size_of
 from tests.unit.node.tiers.blocks import MIB, block, empty_like, open_shop, read_one
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 CALLS_MAX = 40

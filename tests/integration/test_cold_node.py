@@ -14,6 +14,8 @@ from kvorum.v1 import common_pb2
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
 
+pytestmark = pytest.mark.slow
+
 SIZE = 200_000
 
 
@@ -140,7 +142,6 @@ async def test_a_node_that_is_killed_while_it_writes_serves_only_whole_blocks(
     await kill_often(tmp_path, rounds=2, seed=random.randrange(1 << 30))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_a_node_survives_many_kills(tmp_path: Path) -> None:
     await kill_often(tmp_path, rounds=6, seed=20_261_201)

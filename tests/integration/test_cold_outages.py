@@ -30,6 +30,8 @@ from tests.unit.node.stand import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.shelves import EAGER, SIZE, Shelves
 
+pytestmark = pytest.mark.slow
+
 BOUNDS = RemoteSettings(call_s_max=1.0, backoff_s=0.01, breaker_s=0.2)
 BLOCKS = 30
 

@@ -15,7 +15,12 @@ from kvorum.node.tiers.stores.local import LocalStore
 from tests.integration.cold_servers import redis_cluster, refused_port, s3_bucket
 from tests.unit.node.tiers.blocks import MIB, SPACE, block
 
-KINDS = ["segments", "memory", "file", "s3", "redis"]
+KINDS = [
+    "segments",
+    "memory",
+    "file",
+    *(pytest.param(kind, marks=[pytest.mark.slow, pytest.mark.smoke]) for kind in ("s3", "redis")),
+]
 
 
 @pytest.fixture(params=KINDS)

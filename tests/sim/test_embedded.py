@@ -8,16 +8,20 @@ from tests.sim.sweep import described
 THREE, FIVE = Choice(), Choice(voters=5)
 
 
-@pytest.mark.parametrize("seed", range(3, 13))
+@pytest.mark.parametrize(
+    "seed", [3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 13))]
+)
 def test_three_voters_hold(seed: int) -> None:
     check(seed, THREE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_five_voters_hold(seed: int) -> None:
     check(seed, FIVE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_shards_own_machine_holds(seed: int) -> None:
     check(seed, Choice(is_shard=True))
@@ -31,5 +35,6 @@ def check(seed: int, choice: Choice) -> None:
     assert sum(report.faults.values()) > 3
 
 
+@pytest.mark.slow
 def test_a_voter_is_readmitted_though_its_new_disk_was_full_at_first() -> None:
     assert not simulate(30_048, Choice(is_shard=True)).violations

@@ -4,6 +4,8 @@ import pytest
 
 from tests.sim.engines import Choice, simulate
 
+pytestmark = pytest.mark.slow
+
 STOCK = Choice(is_stock=True)
 
 

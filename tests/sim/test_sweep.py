@@ -5,10 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.sim.engines import Choice
 from tests.sim.oracle import Violation
 from tests.sim.run import Report
 from tests.sim.sweep import Totals, described, total
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 

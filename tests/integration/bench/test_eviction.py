@@ -11,6 +11,8 @@ from click.testing import CliRunner
 
 from bench.eviction import FRACTIONS, main
 
+pytestmark = pytest.mark.slow
+
 BLOCK_TOKENS = 4
 CHAINS = 50
 

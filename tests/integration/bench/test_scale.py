@@ -10,6 +10,8 @@ from bench.scale.costs import Cost, Costs, Measured
 from bench.scale.model import check, moved, row
 from bench.scale.zone import outage
 
+pytestmark = pytest.mark.slow
+
 COSTS = Costs(
     lookup=Cost(0.0002, 0.0002),
     fetch=Cost(0.0008, 0.0006),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -34,9 +35,10 @@ class Connect(Protocol):
 
 
 @pytest.fixture
-def seed() -> int:
+def seed(request: pytest.FixtureRequest) -> int:
     """What everything random in a test is drawn from; `KVORUM_SEED` selects another."""
-    value = int(os.environ.get("KVORUM_SEED") or 1)
+    # Tests share nodes and search their memory for drawn bytes, so each needs its own seed.
+    value = int(os.environ.get("KVORUM_SEED") or zlib.crc32(request.node.name.encode()) >> 1)
     print(f"repeat with KVORUM_SEED={value}")  # noqa: T201  # shown when the test fails
     return value
 
@@ -47,7 +49,7 @@ def name() -> str:
     return f"test-{secrets.token_hex(8)}"
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="package", autouse=True)
 def no_process_left() -> Iterator[None]:
     """Fail if a process that a test started outlives all tests.
 
@@ -62,21 +64,21 @@ def no_process_left() -> Iterator[None]:
     assert not left, f"left behind: {left}"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
     """Three zones of one node, which no test may hurt."""
     with LocalCluster(LocalSettings(zones=3, memory_bytes=128 * MIB)) as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def single() -> Iterator[LocalCluster]:
     """A cluster of one node, which no test may hurt."""
     with LocalCluster(LocalSettings(zones=1, memory_bytes=128 * MIB)) as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def wire(single: LocalCluster) -> Iterator[Wire]:
     """The one node of `single`, call by call."""
     with Wire(single.endpoints[0]) as opened:
@@ -100,8 +102,8 @@ def scope(wire: Wire, name: str, seed: int) -> Iterator[Scope]:
     assert wire.status().answerer.incarnation == before.answerer.incarnation
 
 
-@pytest.fixture(scope="session")
-def proxied_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
+@pytest.fixture(scope="package")
+def shared_proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
     """Three zones of one node behind fault proxies."""
     directory: Path = tmp_path_factory.mktemp("proxied")
     with proxied_cluster(directory, zones=3, memory_bytes=64 * MIB) as running:
@@ -109,13 +111,13 @@ def proxied_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxie
 
 
 @pytest.fixture
-def proxied(proxied_session: ProxiedCluster) -> Iterator[ProxiedCluster]:
+def proxied(shared_proxied: ProxiedCluster) -> Iterator[ProxiedCluster]:
     """The cluster behind proxies, whole at the start and made whole at the end."""
     try:
-        yield proxied_session
+        yield shared_proxied
     finally:
-        proxied_session.heal()
-        for process in proxied_session.processes.values():
+        shared_proxied.heal()
+        for process in shared_proxied.processes.values():
             process.resume()
 
 

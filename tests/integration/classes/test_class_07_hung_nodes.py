@@ -20,6 +20,8 @@ from tests.integration.support.proxy import BlackHole
 from tests.integration.support.settling import eventually
 from tests.integration.support.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 HUNG = "kvorum-b-0"
 PROMPTS = 24
 DEADLINE_S = 3.0

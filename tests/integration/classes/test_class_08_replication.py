@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import cluster_pb2
@@ -11,6 +13,8 @@ from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load,
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 from tests.integration.support.wire import Wire
+
+pytestmark = pytest.mark.slow
 
 
 def zones_of(client: Client, prompt: Prompt) -> list[tuple[str, ...]]:

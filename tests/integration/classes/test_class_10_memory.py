@@ -20,6 +20,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 from tests.integration.support.wire import Block, Scope, Wire, put_messages, request_context
 
+pytestmark = pytest.mark.slow
+
 ARENA = 32 * MIB
 OVERHEAD = 150 * MIB
 PART_MAX = ARENA // 4
@@ -191,7 +193,6 @@ def test_the_largest_part_can_be_stored(small: LocalCluster, name: str, seed: in
         assert bytes(wire.get_blocks(scope, [block])[0].data) == payload
 
 
-@pytest.mark.slow
 def test_a_hung_peer_costs_no_memory(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:

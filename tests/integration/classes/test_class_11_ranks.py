@@ -15,7 +15,7 @@ from kvorum.v1 import common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import pid_of
 from tests.integration.support.memory import flip_in_arena
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import PATIENCE_S, PATIENT
 from tests.integration.support.values import (
     OPAQUE,
     TENSORS,
@@ -93,7 +93,15 @@ def test_ranks_in_different_zones_meet(
     """
     zones = ["a", "b", None, "c"][:size]
     clients = [
-        connect(cluster.endpoints, name, fingerprint(size), part=part, writer="engine-1", zone=zone)
+        connect(
+            cluster.endpoints,
+            name,
+            fingerprint(size),
+            part=part,
+            writer="engine-1",
+            zone=zone,
+            settings=PATIENT,
+        )
         for part, zone in enumerate(zones)
     ]
     for number in range(6):

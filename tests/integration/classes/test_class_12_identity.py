@@ -25,6 +25,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS, draw_tokens
 from tests.integration.support.wire import CALL_S, Scope, Wire, put_messages, request_context, typed
 
+pytestmark = pytest.mark.slow
+
 STALE = common_pb2.MISS_REASON_STALE_EPOCH
 
 

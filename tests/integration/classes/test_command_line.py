@@ -22,6 +22,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import draw_bytes, draw_tokens
 from tests.integration.support.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 CALL_S = 60.0
 FILE_BYTES = 6 * MIB
 NOT_FOUND = 3
@@ -61,7 +63,6 @@ def staged(endpoints: tuple[str, ...]) -> int:
     return total
 
 
-@pytest.mark.slow
 def test_a_put_that_is_killed_leaves_the_old_file(
     proxied: ProxiedCluster, name: str, seed: int, tmp_path: Path
 ) -> None:

@@ -18,6 +18,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 from tests.integration.support.wire import Block, Wire
 
+pytestmark = pytest.mark.slow
+
 SEGMENT_BLOCKS = 2_048 // TENSORS.block_tokens
 BLOCKS = 5 * SEGMENT_BLOCKS + 3
 

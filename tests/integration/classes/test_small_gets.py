@@ -7,6 +7,8 @@ import statistics
 import timeit
 from collections.abc import Callable
 
+import pytest
+
 from kvorum.cli import LocalCluster
 from kvorum.v1 import cache_pb2
 from tests.integration.classes.conftest import Connect
@@ -14,6 +16,8 @@ from tests.integration.support.prompts import Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes
 from tests.integration.support.wire import Block, Wire
+
+pytestmark = pytest.mark.slow
 
 GETS = 100
 STALL_S = 0.038

@@ -14,6 +14,8 @@ import pytest
 from kvorum.cli.exits import ExitCode
 from tests.integration.cli.commands import environment
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

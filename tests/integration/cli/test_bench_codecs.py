@@ -11,6 +11,8 @@ import pytest
 from bench import codecs
 from kvorum.core.codecs.floats import to_bfloat16
 
+pytestmark = pytest.mark.slow
+
 
 def test_rows_have_the_columns_that_scripts_read(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

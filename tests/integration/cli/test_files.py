@@ -56,6 +56,7 @@ def test_a_file_larger_than_a_block_may_be(kvorum: Kvorum, tmp_path: Path) -> No
     assert (tmp_path / "out").read_bytes() == content
 
 
+@pytest.mark.slow
 def test_pipes_work_both_ways(cluster: LocalCluster) -> None:
     stored = call("put", "-", "--name", "piped", endpoints=cluster.endpoints, stdin=b"\x00\xff")
     assert stored.code == 0, stored
@@ -74,6 +75,7 @@ def test_the_name_is_that_of_the_file_unless_told(kvorum: Kvorum, tmp_path: Path
     assert kvorum("put", str(tmp_path / "plain.txt"), "--json").value["name"] == "plain.txt"
 
 
+@pytest.mark.slow
 def test_a_file_that_does_not_fit_is_not_said_to_be_stored(
     here: Kvorum, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -223,6 +225,7 @@ def test_no_cluster_is_unavailable(here: Kvorum, tmp_path: Path, args: list[str]
     assert [path.name for path in tmp_path.iterdir()] == ["in"]
 
 
+@pytest.mark.slow
 def test_a_lost_zone_is_not_noticed(
     here: Kvorum, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

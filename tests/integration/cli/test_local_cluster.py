@@ -23,6 +23,8 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import ClusterFile
 from tests.integration.cli.commands import MIB, SMALL, environment, gone, nodes_of
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 
 

@@ -17,6 +17,8 @@ from kvorum.client import Client, NamespacePolicy
 from tests.integration.cli.commands import SMALL, Called, call, command, environment
 from tests.integration.support.values import OPAQUE
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 60.0
 PROMPT = list(range(OPAQUE.block_tokens))
 

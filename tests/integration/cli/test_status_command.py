@@ -7,9 +7,12 @@ import signal
 import subprocess
 
 import psutil
+import pytest
 
 from kvorum.cli import LocalCluster
 from tests.integration.cli.commands import MIB, SMALL, Kvorum, call, command, environment
+
+pytestmark = pytest.mark.slow
 
 
 def test_json_has_every_part(cluster: LocalCluster, kvorum: Kvorum) -> None:

@@ -48,6 +48,7 @@ def line_of(process: subprocess.Popen[bytes]) -> bytes:
     return process.stdout.readline()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_it_serves_until_it_is_asked_to_stop(
     up: Up, tmp_path: Path, number: signal.Signals
@@ -73,6 +74,7 @@ def test_it_serves_until_it_is_asked_to_stop(
     assert len(list((tmp_path / "logs").glob("*.log"))) == 3
 
 
+@pytest.mark.slow
 def test_people_are_told_what_to_try(up: Up) -> None:
     process = up(*SMALL, "--zones", "1")
     lines = [line_of(process).decode()]
@@ -89,6 +91,7 @@ def test_people_are_told_what_to_try(up: Up) -> None:
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_second_ctrl_c_does_not_wait_for_the_drain(up: Up) -> None:
     process = up(*SMALL, "--json", "--drain", "600")
     members = json.loads(line_of(process))["members"]
@@ -103,6 +106,7 @@ def test_a_second_ctrl_c_does_not_wait_for_the_drain(up: Up) -> None:
     assert all(gone(member["pid"]) for member in members)
 
 
+@pytest.mark.slow
 def test_ctrl_c_during_the_start_leaves_nothing(up: Up, tmp_path: Path) -> None:
     process = up(*SMALL, "--json", "--log-dir", str(tmp_path))
     while not nodes_of(tmp_path / "cluster.toml"):
@@ -113,6 +117,7 @@ def test_ctrl_c_during_the_start_leaves_nothing(up: Up, tmp_path: Path) -> None:
     assert nodes_of(tmp_path / "cluster.toml") == []
 
 
+@pytest.mark.slow
 def test_lost_nodes_are_told_and_the_last_ends_it(up: Up) -> None:
     process = up(*SMALL, "--zones", "2", "--json")
     members = json.loads(line_of(process))["members"]
@@ -126,6 +131,7 @@ def test_lost_nodes_are_told_and_the_last_ends_it(up: Up) -> None:
     assert json.loads(out)["error"]["code"] == "UNAVAILABLE"
 
 
+@pytest.mark.slow
 def test_two_clusters_do_not_share_a_port(up: Up) -> None:
     (port,) = free_ports(1)
     flags = ("--memory", "16MiB", "--zones", "1", "--port", str(port), "--json")
@@ -153,6 +159,7 @@ def test_bad_flags_are_refused(here: Kvorum, flags: list[str], code: str, field:
     assert refused.value["error"]["field"] == field
 
 
+@pytest.mark.slow
 def test_what_a_node_does_not_accept_is_bad_input() -> None:
     refused = call("up", "--json", "--port", "0", "--memory", "4KiB")
     assert refused.code == 2, refused

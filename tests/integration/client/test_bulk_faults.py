@@ -25,6 +25,8 @@ from tests.integration.support.proxy import BlackHole, Direction, FaultProxy, Fl
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, marked
 
+pytestmark = pytest.mark.slow
+
 VICTIM = "kvorum-a-0"
 SIZE = 2 * MIB
 BLOCKS = 6

@@ -23,6 +23,8 @@ from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv,
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
+pytestmark = pytest.mark.slow
+
 NEAREST = "kvorum-a-0"
 CALLS = 12
 LONG_S = 2 * PATIENCE_S

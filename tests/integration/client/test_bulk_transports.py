@@ -147,6 +147,7 @@ async def test_many_calls_at_once_on_one_event_loop(nodes: LocalCluster, way: st
         assert way in client.stats.fetched_bytes_by_transport
 
 
+@pytest.mark.slow
 def test_a_forgotten_session_is_opened_anew(nodes: LocalCluster) -> None:
     prompt = Prompt.draw(BLOCKS, 90)
     with open_client(nodes, "shm") as client:

@@ -21,6 +21,8 @@ from tests.integration.support.prompts import Prompt
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
+pytestmark = pytest.mark.slow
+
 AGE_S = 4.0
 
 

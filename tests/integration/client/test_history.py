@@ -22,6 +22,8 @@ from tests.integration.support.prompts import PATIENCE_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
+pytestmark = pytest.mark.slow
+
 BLOCKS = 4
 
 

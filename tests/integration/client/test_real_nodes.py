@@ -20,6 +20,8 @@ from tests.integration.support.prompts import PATIENCE_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = ClientSettings(
     lookup_budget_s=0.25, fetch_deadline_s=3.0, store_deadline_s=6.0, stall_s=0.5
 )

@@ -27,6 +27,8 @@ from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.values import TENSORS, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 BLOCKS, BAD = 6, 3
 
 

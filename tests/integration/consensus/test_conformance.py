@@ -23,7 +23,10 @@ from kvorum.core.errors import (
 from tests.integration.consensus.groups import NAMES, EmbeddedGroup, EtcdGroup, Group, until
 
 
-@pytest.fixture(params=[EmbeddedGroup, EtcdGroup], ids=["embedded", "etcd"])
+@pytest.fixture(
+    params=[EmbeddedGroup, pytest.param(EtcdGroup, marks=pytest.mark.slow)],
+    ids=["embedded", "etcd"],
+)
 async def group(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Group]:
     group: Group = request.param(tmp_path)
     async with AsyncExitStack() as stack:

@@ -20,6 +20,8 @@ from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.consensus.groups import EtcdGroup, until
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"  # noqa: S105 - of this test
 
 

@@ -13,6 +13,8 @@ from kvorum.node.wirecoding import CodedPart
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, eventually, holds
 
+pytestmark = pytest.mark.slow
+
 TEXT = b"".join(b"%d bottles of beer on the wall, " % number for number in range(20_000))
 PARTS = [part(TEXT), part(TEXT[:70_000]), part(TEXT[:99])]
 

@@ -19,6 +19,8 @@ from kvorum.node.groups import control, hosting
 from kvorum.v1 import cluster_pb2, common_pb2, group_pb2, group_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, running
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 
 

@@ -28,6 +28,8 @@ from tests.integration.node.test_repair import reads
 from tests.integration.node.test_replication import NAMES, eventually, holds
 from tests.unit.node.stand import SPACE
 
+pytestmark = pytest.mark.slow
+
 PROMPT = np.arange(4 * OPAQUE.block_tokens, dtype=np.uint32)
 BLOCKS = [secrets.token_bytes(9_000) for _ in range(4)]
 

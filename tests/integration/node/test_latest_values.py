@@ -15,6 +15,8 @@ from kvorum.placement import ClusterFile
 from tests.integration.node.rig import OPAQUE, local_file, running, with_namespace
 from tests.integration.node.test_replication import NAMES, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def values_at(node: Node, zone: str) -> AsyncIterator[AsyncNamedValues]:

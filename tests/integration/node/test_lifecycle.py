@@ -39,6 +39,8 @@ from tests.integration.node.rig import (
     with_namespace,
 )
 
+pytestmark = pytest.mark.slow
+
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 

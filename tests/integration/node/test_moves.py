@@ -49,6 +49,8 @@ from tests.integration.node.rig import (
     with_namespace,
 )
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 300.0
 STRONG = NamespacePolicy(tier=Tier.STRONG)
 SPACE = NamespaceId("default", "ns")

@@ -117,6 +117,7 @@ async def test_a_quota_is_a_typed_refusal(caller: Caller) -> None:
     assert second.error.retryable
 
 
+@pytest.mark.slow
 async def test_namespaces_of_the_cluster_file_exist_from_the_start() -> None:
     file = local_file()
     spec = NamespaceSpec("default", "born", OPAQUE, 1, ttl_ms=5)
@@ -125,6 +126,7 @@ async def test_namespaces_of_the_cluster_file_exist_from_the_start() -> None:
         assert (found.revision, found.policy.ttl_ms) == (1, 5)
 
 
+@pytest.mark.slow
 async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when the call returns, every member that is up knows; the salt is the same."""
     monkeypatch.setattr(control, "SETTLE_S", CALL_S)
@@ -142,6 +144,7 @@ async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) ->
             await caller.channel.close()
 
 
+@pytest.mark.slow
 async def test_of_two_changes_at_once_one_succeeds() -> None:
     """Goal: of changes that name one revision, one takes effect; the others say so."""
     async with running(local_file(3), NAMES) as nodes:
@@ -163,6 +166,7 @@ async def test_of_two_changes_at_once_one_succeeds() -> None:
             await caller.channel.close()
 
 
+@pytest.mark.slow
 async def test_a_member_that_was_away_catches_up() -> None:
     """Goal: what was made, changed and deleted without a member is there soon after it came.
 
@@ -188,6 +192,7 @@ async def test_a_member_that_was_away_catches_up() -> None:
                 await get(other, "gone")
 
 
+@pytest.mark.slow
 async def test_without_a_majority_of_zones_nothing_changes() -> None:
     """Goal: a definite refusal, inside the deadline, that may be tried again; then a success.
 
@@ -217,6 +222,7 @@ async def test_without_a_majority_of_zones_nothing_changes() -> None:
                     await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_a_node_that_has_heard_nothing_yet_does_not_say_what_there_is_not() -> None:
     """Goal: a client comes back later, or asks elsewhere, instead of giving the namespace up."""
     file = local_file(3)

@@ -19,6 +19,8 @@ from kvorum.node.clock import Clock
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import CALL_S, MIB, Caller, config, local_file, part, running
 
+pytestmark = pytest.mark.slow
+
 MEMORY = 64 * MIB
 
 

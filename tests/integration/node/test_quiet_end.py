@@ -7,9 +7,13 @@ import contextlib
 import random
 from pathlib import Path
 
+import pytest
+
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient
 from tests.integration.support.values import OPAQUE
+
+pytestmark = pytest.mark.slow
 
 BLOCK_BYTES = 8 << 20
 BLOCKS = 8

@@ -14,6 +14,8 @@ from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, callers, eventually, holds
 
+pytestmark = pytest.mark.slow
+
 DATA = random.Random(3).randbytes(MIB)
 
 

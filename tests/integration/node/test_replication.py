@@ -110,6 +110,7 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
             assert 0 < shown["largest_free_bytes"] <= state.arena_bytes - state.used_bytes
 
 
+@pytest.mark.slow
 async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
     """Goal: with two of three replicas each block is on exactly the two that the map names."""
     file = local_file(3)
@@ -130,6 +131,7 @@ async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
             assert [not g.miss for g in got] == [name in home for home in homes]
 
 
+@pytest.mark.slow
 async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
     """Goal: what was stored and deleted without a member is there soon after it came back.
 
@@ -179,6 +181,7 @@ async def known(caller: Caller) -> bool:
     return bool((await caller.status()).namespaces)
 
 
+@pytest.mark.slow
 async def test_a_pipe_that_overflows_lets_the_oldest_go_and_counts_it() -> None:
     """Method: the only peer never starts; its pipe holds 2 MiB, and 4 MiB are stored."""
     settings = {"pipe_bytes_max": 2 * MIB, "window": MIB}
@@ -195,6 +198,7 @@ async def test_a_pipe_that_overflows_lets_the_oldest_go_and_counts_it() -> None:
         assert state.counters["replication_lost_entries"] == 2
 
 
+@pytest.mark.slow
 async def test_a_drain_passes_on_what_the_peers_lack() -> None:
     """Goal: after a drain of the only member that took stores, the other has them all."""
     file = local_file(2)
@@ -215,6 +219,7 @@ async def test_a_drain_passes_on_what_the_peers_lack() -> None:
         await eventually(seen_draining)
 
 
+@pytest.mark.slow
 async def test_members_of_another_map_refuse_one_another() -> None:
     """Goal: two members whose files differ never exchange a block.
 
@@ -248,6 +253,7 @@ def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
     )
 
 
+@pytest.mark.slow
 async def test_what_a_member_must_say() -> None:
     """Goal: a hello needs the map, a known name and a life that is not over."""
     file = local_file(2)
@@ -312,6 +318,7 @@ async def open_pipe(
         call.cancel()
 
 
+@pytest.mark.slow
 async def test_a_peer_that_breaks_off_in_mid_block_leaves_nothing() -> None:
     """Method: speak as a member, send half a block, and hang up."""
     file = with_namespace(local_file(2), 2)
@@ -358,6 +365,7 @@ async def test_a_peer_that_breaks_off_in_mid_block_leaves_nothing() -> None:
         assert (await tenant.status()).answerer.staleness_ms == 0
 
 
+@pytest.mark.slow
 async def test_what_was_under_way_when_a_peer_died_is_sent_to_its_next_life(
     tmp_path: Path,
 ) -> None:
@@ -380,6 +388,7 @@ async def test_what_was_under_way_when_a_peer_died_is_sent_to_its_next_life(
                 await eventually(partial(holds, other, [one]))
 
 
+@pytest.mark.slow
 async def test_a_pipe_is_fenced_by_incarnations() -> None:
     """Goal: a sender of an earlier life, and one that means an earlier life of the receiver."""
     file = local_file(2)

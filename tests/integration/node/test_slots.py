@@ -29,6 +29,8 @@ from kvorum.placement import SlotMap
 from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running, with_namespace
 from tests.integration.support.values import draw_tokens
 
+pytestmark = pytest.mark.slow
+
 STRONG = NamespacePolicy(tier=Tier.STRONG)
 
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import pytest
 
 from kvorum.client import AsyncClient, NamespacePolicy
 from kvorum.core.keys import slot_of
@@ -23,6 +24,8 @@ from tests.integration.node.rig import (
     with_namespace,
 )
 from tests.integration.node.test_replication import NAMES, eventually, holds
+
+pytestmark = pytest.mark.slow
 
 SETTINGS: dict[str, Any] = {"repair_s": 0.1, "heal_after_s": 1.0, "heartbeat_s": 0.1}
 

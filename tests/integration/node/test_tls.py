@@ -60,6 +60,7 @@ async def test_a_client_with_a_certificate_is_served(authority: Authority) -> No
         assert bytes((await caller.get_parts([one]))[0].data) == one.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["nobody", "of another authority", "without TLS"])
 async def test_everyone_else_is_refused(authority: Authority, who: str) -> None:
     issuer = trustme.CA() if who == "of another authority" else None
@@ -74,6 +75,7 @@ async def test_everyone_else_is_refused(authority: Authority, who: str) -> None:
             await welcome.create()
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_know_the_authority_refuses_the_node(
     authority: Authority,
 ) -> None:
@@ -86,6 +88,7 @@ async def test_a_client_that_does_not_know_the_authority_refuses_the_node(
             await caller.create()
 
 
+@pytest.mark.slow
 async def test_members_speak_tls_with_one_another(authority: Authority) -> None:
     """Goal: a block that one member took arrives at the other, over mutual TLS."""
     credentials = authority.credentials(authority.ca)

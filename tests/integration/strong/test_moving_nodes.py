@@ -24,6 +24,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S: Final = 300.0
 SIZE: Final = 100_000
 BLOCKS_MAX: Final = 12

@@ -21,6 +21,8 @@ from tests.integration.strong.test_real_nodes import (
     stored,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def etcd(tmp_path: Path) -> Iterator[EtcdServer]:

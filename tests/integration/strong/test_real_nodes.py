@@ -19,6 +19,8 @@ from kvorum.client.history.reading import read_histories
 from kvorum.core.errors import KvorumError
 from tests.integration.support.values import OPAQUE
 
+pytestmark = pytest.mark.slow
+
 POLICY: Final = NamespacePolicy(tier="strong")
 PATIENCE_S: Final = 60.0
 TOKENS: Final = OPAQUE.block_tokens

@@ -83,6 +83,7 @@ def test_a_batch_can_be_cancelled_until_its_slots_have_another_owner() -> None:
     assert all(MoveStep.CANCEL not in NEXT[step] for step in SWITCHED)
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(1, 20), st.sets(st.integers(0, 25), min_size=1, max_size=20))
 def test_batches_are_the_plan_cut_up(before: int, shards: set[int]) -> None:

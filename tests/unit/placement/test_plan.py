@@ -66,6 +66,7 @@ def test_a_plan_is_as_short_as_can_be_and_ends_balanced(
         assert abs(counts.get(shard, 0) - exact) < 1
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(problems())
 def test_a_plan_is_deterministic_and_then_there_is_nothing_left_to_do(
@@ -77,6 +78,7 @@ def test_a_plan_is_deterministic_and_then_there_is_nothing_left_to_do(
     assert plan(apply(slots, moves), shards, weights) == ()
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(1, 12), st.integers(1, 6))
 def test_adding_and_removing_shards_returns_balanced_and_moves_only_what_it_must(

@@ -161,6 +161,7 @@ def state(machine: Machine) -> list[bytes]:
     return list(machine.snapshot())
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(MACHINES, st.integers(0, 2**32), st.integers(1, 150), st.data())
 def test_replicas_agree_whatever_snapshots_are_taken_and_restored(
@@ -192,6 +193,7 @@ def test_replicas_agree_whatever_snapshots_are_taken_and_restored(
     assert disturbed.digest() == plain.digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ControlMachine, ShardMachine])
 def test_most_of_these_logs_take_effect(kind: type[Machine]) -> None:
     """What the test above is worth: its logs change things, but for an unlucky one."""
@@ -203,6 +205,7 @@ def test_most_of_these_logs_take_effect(kind: type[Machine]) -> None:
     assert telling >= 17
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(MACHINES, st.integers(0, 2**32), st.data())
 def test_a_damaged_snapshot_is_refused_and_nothing_of_it_installed(

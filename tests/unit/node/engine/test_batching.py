@@ -90,6 +90,7 @@ def _plain(answer: object) -> object:
     return answer if isinstance(answer, WriteReply) else type(answer)
 
 
+@pytest.mark.slow
 @given(BATCHES)
 def test_many_at_once_end_as_one_by_one(
     batches: list[tuple[list[str], Condition, int, bool]],

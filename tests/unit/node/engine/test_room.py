@@ -47,6 +47,7 @@ def test_a_large_part_among_small_ones_evicts_a_run_and_not_the_arena() -> None:
     check_invariants(engine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1024, 16 * 1024])
 @pytest.mark.parametrize("policy", ["learned", "prefix-lru"])
 def test_an_arena_that_is_nearly_all_pinned_goes_on_within_its_bounds(
