@@ -45,6 +45,7 @@ def heard(network: Network, source: str, target: str, wait_s: float) -> str:
         return receiver.stdout.readline().strip()
 
 
+@pytest.mark.smoke
 @needs_root
 def test_a_cut_drops_what_goes_one_way_until_it_is_healed() -> None:
     with Network(("a", "b")) as network:

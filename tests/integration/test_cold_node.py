@@ -38,6 +38,7 @@ async def reaches(caller: Caller, name: str, want: int) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.smoke
 async def test_a_killed_node_has_its_cold_blocks_again(tmp_path: Path) -> None:
     file, parts = local_file(), blocks(100)
     cold = tmp_path / "cold"

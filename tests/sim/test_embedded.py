@@ -15,6 +15,7 @@ def test_three_voters_hold(seed: int) -> None:
     check(seed, THREE)
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_five_voters_hold(seed: int) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from contextlib import ExitStack
 
+import pytest
+
 from kvorum.cli import LocalCluster
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
@@ -18,6 +20,7 @@ NEVER_STORED = common_pb2.MISS_REASON_NEVER_STORED
 HASH_SEEDS = ("0", "1", "random", "random", "4294967295", "random")
 
 
+@pytest.mark.slow
 def test_fresh_processes_name_the_same_blocks(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

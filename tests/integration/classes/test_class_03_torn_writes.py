@@ -141,6 +141,7 @@ def test_a_cancelled_store_does_not_hinder_the_next(wire: Wire, name: str, seed:
     assert bytes(wire.get_blocks(scope, [other])[0].data) == other.payload
 
 
+@pytest.mark.slow
 def test_the_next_store_of_a_prompt_succeeds_on_every_zone(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

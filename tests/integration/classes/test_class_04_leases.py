@@ -81,6 +81,7 @@ def test_leased_blocks_stay_under_pressure(
     assert (gone.tokens, gone.reason) == (0, MissReason.EVICTED)
 
 
+@pytest.mark.slow
 def test_a_lease_ends(small: LocalCluster, connect: Connect, name: str, seed: int) -> None:
     """Goal: a lease is no pin. Method: wait for its end, store five times the arena, fetch."""
     client = connect(small.endpoints, name, OPAQUE)
@@ -94,6 +95,7 @@ def test_a_lease_ends(small: LocalCluster, connect: Connect, name: str, seed: in
     assert gone.blocks == []
 
 
+@pytest.mark.slow
 def test_touch_renews_a_lease(small: LocalCluster, connect: Connect, name: str, seed: int) -> None:
     """Goal: a slow worker can keep its blocks. Method: touch a hit without a lease, then press."""
     client = connect(small.endpoints, name, OPAQUE)
@@ -135,6 +137,7 @@ def test_the_lease_is_seen_and_bounded(
     assert all(0 < stat.lease_s <= 30 for stat in client.stat(tokens))
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_a_typed_miss_and_a_restarted_one_is_stale(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

@@ -7,6 +7,8 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from kvorum.cli import LocalCluster
 from kvorum.client import NamespacePolicy, StoreOutcome
 from kvorum.v1 import cache_pb2, common_pb2
@@ -91,6 +93,7 @@ def test_a_reader_that_means_a_replaced_group_gets_no_bytes(
     assert bytes(present.data) == bytes(any_group.data) == second.payload
 
 
+@pytest.mark.slow
 def test_a_reader_never_sees_a_mix(wire: Wire, name: str, seed: int) -> None:
     """Goal: an overwrite is atomic. Method: readers read a block of three frames all the while.
 
@@ -125,6 +128,7 @@ def test_a_reader_never_sees_a_mix(wire: Wire, name: str, seed: int) -> None:
     assert read(wire, scope, versions[0]) == versions[-1].payload
 
 
+@pytest.mark.slow
 def test_a_writer_killed_in_mid_overwrite_leaves_the_old_value(
     wire: Wire, name: str, seed: int
 ) -> None:
@@ -154,6 +158,7 @@ def test_a_writer_killed_in_mid_overwrite_leaves_the_old_value(
     assert [read(wire, scope, block) for block in old] == [b.payload for b in new]
 
 
+@pytest.mark.slow
 def test_two_honest_workers_race(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

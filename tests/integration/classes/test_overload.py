@@ -15,6 +15,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, generator
 from tests.integration.support.wire import Block, Scope, Wire, put_messages, request_context, typed
 
+pytestmark = pytest.mark.slow
+
 PUTS = 3
 GETS = 3
 SIZE = 100_000

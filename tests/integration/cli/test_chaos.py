@@ -13,6 +13,7 @@ from tests.integration.cli.commands import Kvorum, nodes_of
 CHECKED = {"faults", "prompts_read", "operations_checked", "keys_audited"}
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> None:

@@ -147,6 +147,7 @@ def test_no_acknowledged_command_is_lost_to_a_kill(group: Group, victims: str) -
             time.sleep(0.05)
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 def test_a_deposed_leader_acknowledges_nothing_that_only_it_has(group: Group) -> None:
     """The stock library says that all forty are done: pieces of a snapshot commit its tail."""

@@ -69,6 +69,7 @@ async def blocks_at(nodes: list[Node]) -> list[int]:
     return [(await node._driver.status()).blocks for node in nodes]
 
 
+@pytest.mark.smoke
 async def test_a_running_client_stores_where_the_control_group_says(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -70,6 +70,7 @@ def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
         }  # fmt: skip
 
 
+@pytest.mark.smoke
 def test_a_leader_that_is_gone_is_no_hindrance(cluster: LocalCluster) -> None:
     with client_of(cluster, call_deadline_s=10.0) as client:
         stored(client, 1, block(1))
