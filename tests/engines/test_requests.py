@@ -118,3 +118,9 @@ def test_prompt_larger_than_the_queue_keeps_its_beginning(serve, caplog):
     generator = serve(make_model(), store_bytes_max=4 * BLOCK_BYTES + 1)
     assert [reused(generator, make_prompt(165)) for _ in range(4)] == [0, 64, 128, 160]
     assert "store dropped: blocks=6" in caplog.text
+
+
+@pytest.mark.parametrize(("is_decoder", "expected"), [(True, 32), (False, 0)])
+def test_bidirectional_attention_bypasses(serve, is_decoder, expected):
+    generator = serve(make_model(kind="bert", is_decoder=is_decoder))
+    assert [reused(generator), reused(generator)] == [0, expected]

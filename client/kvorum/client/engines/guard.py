@@ -56,6 +56,10 @@ class ModelGuard:
         snapshot = Snapshot(model)
         self._config = config_fields(model)
         self._attributes = snapshot.attributes
+        # BERT-style models. Their layers tell; some decoders have the field in their config too.
+        self._is_encoder = {
+            value for name, value in snapshot.attributes.items() if name.endswith(".is_decoder")
+        } == {False}
         self._checksums = checksums(snapshot.tensors)
         self._versions: dict[str, Hashable] = {}
         self._deviations = deviations(model, snapshot, fingerprint)
@@ -103,7 +107,7 @@ class ModelGuard:
         ):
             raise UncacheableError("autocast changes the model's precision")
         bidirectional = getattr(config, "use_bidirectional_attention", None) in (True, "all")
-        if bidirectional or getattr(config, "is_causal", None) is False:
+        if bidirectional or self._is_encoder or getattr(config, "is_causal", None) is False:
             raise UncacheableError("the model's attention is not causal")
         shared = vars(torch.nn.modules.module)
         hooks = [*shared["_global_forward_hooks"].values()]
