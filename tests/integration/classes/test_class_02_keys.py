@@ -97,6 +97,9 @@ def test_a_node_computes_the_keys_that_clients_do(wire: Wire, name: str, seed: i
         answer = wire.cache.Lookup(request, timeout=CALL_S)
     assert answer.present_blocks == 3
     assert [block.miss for block in answer.blocks] == [0, 0, 0, *[NEVER_STORED] * 2]
+    assert [state.block.key for state in answer.blocks[:3]] == [b.key for b in blocks]
+    for state in answer.blocks:
+        state.ClearField("block")  # only a lookup by tokens returns the keys
     assert list(answer.blocks[:3]) == list(wire.lookup(scope, [b.key for b in blocks]).blocks)
 
 

@@ -61,7 +61,11 @@ def connect(
         "namespace": name or f"codecs-{next(_names)}",
     }
     client = Client(nodes.endpoints, zone="a", settings=settings, **(chosen | options))
-    client.connect(timeout_s=20)
+    try:
+        client.connect(timeout_s=20)
+    except BaseException:
+        client.close()
+        raise
     return client
 
 

@@ -90,6 +90,8 @@ async def test_a_lookup_by_tokens_and_one_by_keys_find_the_same(caller: Caller) 
     )
     by_tokens = await caller.call(caller.cache.Lookup, request)
     assert by_keys.present_blocks == by_tokens.present_blocks == 2
+    for state in by_tokens.blocks:
+        state.ClearField("block")  # only a lookup by tokens returns the keys
     assert list(by_keys.blocks) == list(by_tokens.blocks)
     assert [b.miss for b in by_keys.blocks] == [0, 0, common_pb2.MISS_REASON_NEVER_STORED]
     assert [b.size_bytes for b in by_keys.blocks] == [2 * layer, 2 * layer, 0]
