@@ -46,13 +46,11 @@ def make_hit(
     keys = chain.keys
     blocks = tuple(
         [
-            LocatedBlock(
-                index, keys[index], slots[index], seen.group, seen.size_bytes, seen.parts, nodes
-            )
-            for index, (seen, nodes) in enumerate(merge.found[:usable])
+            _NEW(LocatedBlock, (index, keys[index], slots[index], group, size_bytes, parts, nodes))
+            for index, ((_, group, size_bytes, parts, _), nodes) in enumerate(merge.found[:usable])
         ]
     )
-    holders = {node for block in blocks for node in block.nodes}
+    holders = {node for nodes in {block.nodes for block in blocks} for node in nodes}
     kept = [(asked, lease) for asked, lease in leases if lease.node in holders]
     return Hit(
         len(blocks) * chain.block_tokens,

@@ -128,7 +128,11 @@ class LookupState:
         )
 
     def _holders(self) -> Counter[str]:
-        return Counter([node for _, nodes in self.merge.found for node in nodes])
+        """Return the number of blocks of the prefix that each node reported."""
+        blocks = Counter[str]()
+        for nodes, count in Counter([found.nodes for found in self.merge.found]).items():
+            blocks.update(dict.fromkeys(nodes, count))
+        return blocks
 
 
 class Lookup:

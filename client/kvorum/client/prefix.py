@@ -183,6 +183,13 @@ class PrefixMerge:
         """Append the blocks of a span up to the first that no node holds."""
         order = [node for node in span.replicas if node in self._answers]
         answers = [(node, self._answers[node]) for node in order]
+        rest = [blocks[len(self.found) : span.end] for _, blocks in answers]
+        if rest and rest.count(rest[0]) == len(rest):  # the replicas agree
+            holders = tuple(order)
+            for seen in rest[0]:
+                if seen is None or seen.miss is not None:
+                    return
+                self.found.append(tuple.__new__(Found, (seen, holders)))
         for index in range(len(self.found), span.end):
             best: Seen | None = None
             nodes: list[str] = []
@@ -195,4 +202,4 @@ class PrefixMerge:
                     nodes.append(node)
             if best is None:
                 return
-            self.found.append(tuple.__new__(Found, (best, tuple(nodes))))
+            self.found.append(Found(best, tuple(nodes)))

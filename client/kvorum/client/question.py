@@ -26,6 +26,7 @@ class Question(NamedTuple):
         mode: side effects on the node.
         successors: the first key after each segment, for `RETAIN` and `ANNOUNCE`.
         quiet: whether the client needs no response.
+        is_partial: whether segments are left out, so that places in shared memory are of no use.
     """
 
     view: View
@@ -35,6 +36,7 @@ class Question(NamedTuple):
     mode: LookupMode = LookupMode.USE
     successors: tuple[bytes, ...] = ()
     quiet: bool = False
+    is_partial: bool = False
 
     @classmethod
     def of(
@@ -62,6 +64,7 @@ class Question(NamedTuple):
                 successors += self.keys[span.end : span.end + 1]
         return self._replace(
             keys=tuple(keys),
+            is_partial=len(keys) < len(self.keys),
             lease_ms=0 if self.mode is LookupMode.PEEK else self.lease_ms,
             successors=tuple(successors) if self.mode > LookupMode.PEEK else (),
         )

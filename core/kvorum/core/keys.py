@@ -95,7 +95,10 @@ class Chain:
 
     def slots(self) -> list[int]:
         """Return the slot of every block, in order."""
-        return [self.slot(index) for index in range(len(self.keys))]
+        size, slots = self.blocks_per_segment, list[int]()
+        for key in self.keys[::size]:
+            slots += [slot_of(key)] * size
+        return slots[: len(self.keys)]
 
 
 def blocks_per_segment(block_tokens: int) -> int:

@@ -190,7 +190,10 @@ class Channel(Requests):
             self.ask_lookup(handle, keys, question.lease_ms, end)
             return len(keys)
         is_peek = mode is LookupMode.PEEK
-        flags = self._describe_flags() if is_peek else QUIET if question.quiet else 0
+        if is_peek:
+            flags = DESCRIBE if question.is_partial else self._describe_flags()
+        else:
+            flags = QUIET if question.quiet else 0
         body = pack_lookup(keys + question.successors, question.lease_ms)
         self.send(
             Opcode.LOOKUP,
