@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"w\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"r\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\rJ\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\x95\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x12\n\ncheck_keys\x18\x04 \x03(\x0c\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xb2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"x\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\xd4\x03\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"w\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"r\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\rJ\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\xad\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12*\n\x07\x65victed\x18\x04 \x03(\x0b\x32\x19.kvorum.v1.EvictedSegment\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"5\n\x0e\x45victedSegment\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x16\n\x0esuccessor_keys\x18\x02 \x03(\x0c\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xb2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"x\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\xd4\x03\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,8 +34,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_AUDITRESPONSE_DELETEDENTRY']._loaded_options = None
   _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_options = b'8\001'
-  _globals['_WIRECODEC']._serialized_start=2370
-  _globals['_WIRECODEC']._serialized_end=2455
+  _globals['_WIRECODEC']._serialized_start=2449
+  _globals['_WIRECODEC']._serialized_end=2534
   _globals['_HELLOREQUEST']._serialized_start=66
   _globals['_HELLOREQUEST']._serialized_end=185
   _globals['_HELLORESPONSE']._serialized_start=187
@@ -45,37 +45,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESENDRESPONSE']._serialized_start=474
   _globals['_RESENDRESPONSE']._serialized_end=543
   _globals['_PRUNEREQUEST']._serialized_start=546
-  _globals['_PRUNEREQUEST']._serialized_end=695
-  _globals['_PRUNERESPONSE']._serialized_start=697
-  _globals['_PRUNERESPONSE']._serialized_end=731
-  _globals['_REPLICATEREQUEST']._serialized_start=734
-  _globals['_REPLICATEREQUEST']._serialized_end=896
-  _globals['_REPLICATEOPEN']._serialized_start=898
-  _globals['_REPLICATEOPEN']._serialized_end=994
-  _globals['_REPLICATEENTRY']._serialized_start=997
-  _globals['_REPLICATEENTRY']._serialized_end=1303
-  _globals['_REPLICATEPART']._serialized_start=1306
-  _globals['_REPLICATEPART']._serialized_end=1441
-  _globals['_REPLICATECHUNK']._serialized_start=1443
-  _globals['_REPLICATECHUNK']._serialized_end=1523
-  _globals['_REPLICATERESPONSE']._serialized_start=1525
-  _globals['_REPLICATERESPONSE']._serialized_end=1645
-  _globals['_DIGESTREQUEST']._serialized_start=1647
-  _globals['_DIGESTREQUEST']._serialized_end=1741
-  _globals['_DIGESTRESPONSE']._serialized_start=1743
-  _globals['_DIGESTRESPONSE']._serialized_end=1807
-  _globals['_OUTLINEREQUEST']._serialized_start=1810
-  _globals['_OUTLINEREQUEST']._serialized_end=1952
-  _globals['_OUTLINERESPONSE']._serialized_start=1954
-  _globals['_OUTLINERESPONSE']._serialized_end=1987
-  _globals['_AUDITREQUEST']._serialized_start=1990
-  _globals['_AUDITREQUEST']._serialized_end=2122
-  _globals['_AUDITCLAIM']._serialized_start=2124
-  _globals['_AUDITCLAIM']._serialized_end=2212
-  _globals['_AUDITRESPONSE']._serialized_start=2215
-  _globals['_AUDITRESPONSE']._serialized_end=2368
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2322
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2368
-  _globals['_REPLICATIONSERVICE']._serialized_start=2458
-  _globals['_REPLICATIONSERVICE']._serialized_end=2926
+  _globals['_PRUNEREQUEST']._serialized_end=719
+  _globals['_EVICTEDSEGMENT']._serialized_start=721
+  _globals['_EVICTEDSEGMENT']._serialized_end=774
+  _globals['_PRUNERESPONSE']._serialized_start=776
+  _globals['_PRUNERESPONSE']._serialized_end=810
+  _globals['_REPLICATEREQUEST']._serialized_start=813
+  _globals['_REPLICATEREQUEST']._serialized_end=975
+  _globals['_REPLICATEOPEN']._serialized_start=977
+  _globals['_REPLICATEOPEN']._serialized_end=1073
+  _globals['_REPLICATEENTRY']._serialized_start=1076
+  _globals['_REPLICATEENTRY']._serialized_end=1382
+  _globals['_REPLICATEPART']._serialized_start=1385
+  _globals['_REPLICATEPART']._serialized_end=1520
+  _globals['_REPLICATECHUNK']._serialized_start=1522
+  _globals['_REPLICATECHUNK']._serialized_end=1602
+  _globals['_REPLICATERESPONSE']._serialized_start=1604
+  _globals['_REPLICATERESPONSE']._serialized_end=1724
+  _globals['_DIGESTREQUEST']._serialized_start=1726
+  _globals['_DIGESTREQUEST']._serialized_end=1820
+  _globals['_DIGESTRESPONSE']._serialized_start=1822
+  _globals['_DIGESTRESPONSE']._serialized_end=1886
+  _globals['_OUTLINEREQUEST']._serialized_start=1889
+  _globals['_OUTLINEREQUEST']._serialized_end=2031
+  _globals['_OUTLINERESPONSE']._serialized_start=2033
+  _globals['_OUTLINERESPONSE']._serialized_end=2066
+  _globals['_AUDITREQUEST']._serialized_start=2069
+  _globals['_AUDITREQUEST']._serialized_end=2201
+  _globals['_AUDITCLAIM']._serialized_start=2203
+  _globals['_AUDITCLAIM']._serialized_end=2291
+  _globals['_AUDITRESPONSE']._serialized_start=2294
+  _globals['_AUDITRESPONSE']._serialized_end=2447
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2401
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2447
+  _globals['_REPLICATIONSERVICE']._serialized_start=2537
+  _globals['_REPLICATIONSERVICE']._serialized_end=3005
 # @@protoc_insertion_point(module_scope)

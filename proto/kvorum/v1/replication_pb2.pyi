@@ -203,7 +203,7 @@ class PruneRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
-    CHECK_KEYS_FIELD_NUMBER: _builtins.int
+    EVICTED_FIELD_NUMBER: _builtins.int
     EVICT_KEYS_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
@@ -211,14 +211,14 @@ class PruneRequest(_message.Message):
     namespace: _builtins.str
     """Name of the namespace."""
     age_ms: _builtins.int
-    """Milliseconds since the prefix was evicted. Blocks that were used since then stay."""
+    """Blocks that were used within this many milliseconds stay: a store may be restoring the prefix."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
 
     @_builtins.property
-    def check_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys of blocks that the caller evicted; at most 1,024."""
+    def evicted(self) -> _containers.RepeatedCompositeFieldContainer[Global___EvictedSegment]:
+        """Segments that the caller evicted; at most 128."""
 
     @_builtins.property
     def evict_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -230,17 +230,45 @@ class PruneRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         tenant: _builtins.str = ...,
         namespace: _builtins.str = ...,
-        check_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        evicted: _abc.Iterable[Global___EvictedSegment] | None = ...,
         evict_keys: _abc.Iterable[_builtins.bytes] | None = ...,
         age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "check_keys", b"check_keys", "context", b"context", "evict_keys", b"evict_keys", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "context", b"context", "evict_keys", b"evict_keys", "evicted", b"evicted", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PruneRequest: _TypeAlias = PruneRequest  # noqa: Y015
+
+@_typing.final
+class EvictedSegment(_message.Message):
+    """A segment whose last block was evicted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_KEYS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Key of that block."""
+    @_builtins.property
+    def successor_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """First keys of the segments that continue it; at most 8. A node with a copy records them."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        successor_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "successor_keys", b"successor_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictedSegment: _TypeAlias = EvictedSegment  # noqa: Y015
 
 @_typing.final
 class PruneResponse(_message.Message):
@@ -251,7 +279,7 @@ class PruneResponse(_message.Message):
     HELD_KEYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def held_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Those of `check_keys` that this node holds."""
+        """Keys of `evicted` that this node holds."""
 
     def __init__(
         self,

@@ -348,8 +348,8 @@ class Delete(Event["tuple[int, ...]"]):
 class Prune(Event[None]):
     """Evict the segments that start at `keys`, and later ones: their prefix is gone.
 
-    Blocks stay if they are leased, pinned, or were used in the last `age_ms`, that is, after the
-    prefix was evicted.
+    Blocks stay if they are leased, pinned, or were used in the last `age_ms`: a store may be
+    restoring the prefix.
     """
 
     namespace: NamespaceId

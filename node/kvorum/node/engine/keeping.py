@@ -87,12 +87,12 @@ class Keeping:
         """
         namespace, rows = self._namespaces.get(event.namespace), self._rows
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
-        evicted_ms = self._clock.now_ms - event.age_ms
+        cutoff_ms = self._clock.now_ms - event.age_ms
         pending = [row for row in map(namespace.rows.get, event.keys) if row is not None]
         unreachable: set[int] = set()
         while pending and len(unreachable) < self._evictions_max:
             row = pending.pop()
-            if row not in unreachable and rows.used_ms[row] <= evicted_ms:
+            if row not in unreachable and rows.used_ms[row] <= cutoff_ms:
                 unreachable.add(row)
                 pending += rows.children(row)
                 pending += self._retention.links.heads.get(row, ())

@@ -132,8 +132,6 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     ) -> replication_pb2.PruneResponse:
         """Report copies of evicted blocks, and evict segments whose prefix is gone."""
         self._desk.gatekeeper.peer(request.context, context)
-        check_count(request.check_keys, limits.BATCH_ITEMS_MAX, "check_keys", low=0)
-        check_count(request.evict_keys, limits.BATCH_ITEMS_MAX, "evict_keys", low=0)
         return await handle_prune(self._desk.driver, request)
 
     async def Replicate(  # type: ignore[override]  # frames, not messages
