@@ -121,7 +121,7 @@ def plot(rows: Sequence[Row], path: Path) -> None:
         from matplotlib.figure import Figure  # noqa: PLC0415  # optional, heavy
     except ImportError as error:
         raise click.ClickException(
-            "--plot needs matplotlib: pip install 'kvorum[bench]'"
+            "--plot needs matplotlib; run `pip install '.[bench]'` in the Kvorum checkout"
         ) from error
     figure = Figure(figsize=(7, 4.5), layout="constrained")
     axes = figure.add_subplot()

@@ -280,3 +280,8 @@ def shown(value: object) -> str:
     if value is None or isinstance(value, int | float | str):
         return repr(value)
     return f"a {type(value).__name__}"
+
+
+def install_hint(extra: str) -> str:
+    """Return how to install an optional dependency group; Kvorum is not on PyPI."""
+    return f"run `pip install '.[{extra}]'` in the Kvorum checkout"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from types import ModuleType
 from typing import Final
 
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import UnavailableError, install_hint
 from kvorum.offload.items import PENDING_ITEMS_MAX, ItemEngine
 from kvorum.offload.protocol import Algorithm, Capabilities
 from kvorum.offload.software import fill, malformed
@@ -72,5 +72,7 @@ def _load() -> tuple[ModuleType, str]:
         import isal  # noqa: PLC0415  # an extra
         from isal import igzip_lib  # noqa: PLC0415  # likewise
     except ImportError as error:
-        raise UnavailableError(f"the extra isal is not installed: {error}") from error
+        raise UnavailableError(
+            f"the extra isal is not installed: {error}; {install_hint('isal')}"
+        ) from error
     return igzip_lib, isal.__version__

@@ -10,6 +10,7 @@ from typing import Final
 from kvorum.cli.bench.cells import SHAPES, Op, block_label
 from kvorum.cli.bench.results import Row
 from kvorum.cli.exits import FileError, UsageError
+from kvorum.core.errors import install_hint
 
 ENDINGS: Final = (".png", ".svg")
 _WIDTH: Final = 0.85
@@ -25,7 +26,7 @@ def check_path(path: Path) -> None:
         raise UsageError(f"{path.name} is no picture", field="--plot", limit=", ".join(ENDINGS))
     if importlib.util.find_spec("matplotlib") is None:
         raise UsageError(
-            "pictures need matplotlib, which is not installed: pip install matplotlib",
+            f"pictures need matplotlib; {install_hint('bench')}",
             field="--plot",
         )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, install_hint
 
 if TYPE_CHECKING:
     from kvorum.consensus.consensus import StateMachine
@@ -26,6 +26,8 @@ async def start(settings: EtcdSettings, machine: StateMachine) -> EtcdConsensus:
         from kvorum.consensus.etcd.consensus import EtcdConsensus  # noqa: PLC0415
     except ImportError as error:
         raise InvalidArgumentError(
-            f"{error.name} is not installed", field="consensus", limit="the extra etcd"
+            f"{error.name} is not installed; {install_hint('etcd')}",
+            field="consensus",
+            limit="the extra etcd",
         ) from error
     return EtcdConsensus(settings, machine)

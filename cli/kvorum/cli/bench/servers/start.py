@@ -22,6 +22,7 @@ from kvorum.cli.bench.servers.server import (
 from kvorum.cli.local_cluster import LocalCluster
 from kvorum.cli.local_settings import LocalSettings
 from kvorum.cli.ports import LOOPBACK, free_ports
+from kvorum.core.errors import install_hint
 
 _MEMORY_BYTES: Final = 1_024 * MIB
 
@@ -35,7 +36,7 @@ def _program(name: str, package: str) -> str:
 
 def _module(name: str, extra: str) -> None:
     if importlib.util.find_spec(name) is None:
-        raise SkippedError(f"{name} is not installed (the extra {extra})")
+        raise SkippedError(f"{name} is not installed ({install_hint(extra)})")
 
 
 @contextlib.contextmanager
@@ -97,7 +98,7 @@ def memcached(scratch: Path) -> Iterator[Server]:
 def mooncake(scratch: Path) -> Iterator[Server]:
     """Start a Mooncake master, and a process that provides memory over TCP."""
     _module("mooncake", "mooncake")
-    master = _program("mooncake_master", "the extra mooncake")
+    master = _program("mooncake_master", install_hint("mooncake"))
     port, metrics_port = free_ports(2)
     command = [master, f"--rpc_address={LOOPBACK}", f"--rpc_port={port}"]
     command += [f"--metrics_host={LOOPBACK}", f"--metrics_port={metrics_port}"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, install_hint
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores.base import ColdStore
 
@@ -32,7 +32,9 @@ def open_store(url: str, settings: RemoteSettings) -> ColdStore:
     except ImportError as error:
         extra = "redis" if scheme in _REDIS else "object-store"
         raise InvalidArgumentError(
-            f"{error.name} is not installed", field="cold_store", limit=f"the extra {extra}"
+            f"{error.name} is not installed; {install_hint(extra)}",
+            field="cold_store",
+            limit=f"the extra {extra}",
         ) from error
     raise InvalidArgumentError(
         "no store has such a URL",
