@@ -68,6 +68,8 @@ class NodeConfig:
         bulk_port: port of the bulk plane, on the host of `listen`; 0 draws one.
         unix_dir: folder of the bulk plane's Unix socket, for clients on this machine; empty for a
             private temporary one.
+        share_arena_across_tenants: whether clients on this machine may map the arena although
+            there are several tenants. Faster, but each can then read the blocks of all tenants.
         staging_max: memory, besides the arena, in which clients on this machine prepare stores;
             0 keeps them from it.
         poll_s: for how long the bulk plane looks for the next request before it sleeps, where that
@@ -123,6 +125,7 @@ class NodeConfig:
     bulk: bool = True
     bulk_port: int = 0
     unix_dir: str = ""
+    share_arena_across_tenants: bool = False
     staging_max: int = 64 * _MIB
     poll_s: float = SPAN_S_DEFAULT
     cold_dir: str = ""
@@ -238,7 +241,7 @@ class NodeConfig:
             )
 
     def _check_flags(self) -> None:
-        for name in ("bulk", "rejoin"):
+        for name in ("bulk", "rejoin", "share_arena_across_tenants"):
             value = getattr(self, name)
             if not isinstance(value, bool):
                 raise InvalidArgumentError(

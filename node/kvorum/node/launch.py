@@ -22,7 +22,7 @@ from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.lifecycle import Identity
 from kvorum.node.port.client import ENDED, RemoteDriver
 from kvorum.node.port.messages import Boot
-from kvorum.placement import ClusterFile, SlotMap, split_address
+from kvorum.placement import DEFAULT_TENANT, ClusterFile, SlotMap, split_address
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -141,7 +141,8 @@ def data_settings(
         tls_cert=config.tls_cert,
         tls_key=config.tls_key,
         tls_ca=config.tls_ca,
-        tcp_copies=len(cluster.tenants) > 1,
+        tenants=tuple(tenant.name for tenant in cluster.tenants) or (DEFAULT_TENANT,),
+        share_arena_across_tenants=config.share_arena_across_tenants,
         poll_s=config.poll_s,
         state_dir=str(config.state_folder),
         cold_dir=config.cold_dir,

@@ -26,7 +26,7 @@ class Channel(Protocol):
     """One connection.
 
     Attributes:
-        shares: whether it can pass file descriptors.
+        shares: whether the peer may be given descriptors of shared memory.
         lends: whether bytes may still lie in the arena when they have arrived; see `loans`.
     """
 
@@ -84,12 +84,12 @@ class PlainChannel:
     Args:
         connection: the socket.
         arena: where bytes to be sent lie.
-        copies: whether `send` is to be used nevertheless, so that the peer never sees what the
-            memory holds later.
+        copies: whether the peer gets only copies of its own bytes: no shared memory, and no
+            `sendfile`, by which a slow reader can see what the arena holds later.
     """
 
     def __init__(self, connection: socket.socket, arena: Arena, *, copies: bool = False) -> None:
-        self.shares = connection.family == socket.AF_UNIX
+        self.shares = connection.family == socket.AF_UNIX and not copies
         self.lends = not self.shares and not copies
         self._socket = connection
         self._fd = connection.fileno()

@@ -57,7 +57,7 @@ class Desk:
     Args:
         plane: what connections share.
         may_begin: whether a request may be served at once; else it has to be made a job.
-        shares: whether the connection can pass descriptors: it is a Unix socket.
+        shares: whether the client may be given descriptors of shared memory.
 
     Attributes:
         session: who calls; None until AUTH.
@@ -383,5 +383,5 @@ def _no_sharing(verb: str) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"{verb} came over a connection without shared memory",
         field="header.opcode",
-        limit="a Unix socket",
+        limit="a Unix socket of a node that shares its arena",
     )

@@ -270,14 +270,26 @@ class BulkServer:
         channel: Channel
         if self._context is not None and not is_unix:
             channel = TlsChannel(connection, self._arena, self._context)
+        elif is_unix:
+            copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
+            channel = PlainChannel(connection, self._arena, copies=copies)
         else:
-            copies = not is_unix and (self._settings.tcp_copies or _is_near(connection))
+            copies = self._is_multi_tenant() or _is_near(connection)
             channel = PlainChannel(connection, self._arena, copies=copies)
         plane.counters.accepted += 1
         plane.counters.connections += 1
         self._connections.add(Connection(plane, channel, self._closed))
         if self._sweep is None:
             self._sweep = plane.loop.call_later(SWEEP_S, self._look)
+
+    def _is_multi_tenant(self) -> bool:
+        """Return whether the arena can hold blocks of more than one tenant.
+
+        A tenant that was removed from the cluster file counts: its namespaces remain, and its
+        blocks can return from a cold tier.
+        """
+        owners = {record.id.tenant for record in self._driver.engine.namespaces()}
+        return len(owners.union(self._settings.tenants)) > 1
 
     def _turn_away(self, plane: Plane, connection: socket.socket, limit: int) -> None:
         error = OverloadedError(

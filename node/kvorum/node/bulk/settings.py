@@ -24,8 +24,8 @@ class BulkSettings:
         tls_cert: path of the certificate chain, PEM; with `tls_key` and `tls_ca` or not at all.
         tls_key: path of its private key.
         tls_ca: path of the authority whose certificates clients must show.
-        tcp_copies: whether TCP is given copies rather than references to the arena, by which a slow
-            reader on this machine could see what the memory holds later: other tenants' bytes.
+        tenants: names of the cluster's tenants.
+        share_arena_across_tenants: whether local clients may map an arena of several tenants.
         connections_max: connections at one time.
         requests_max: requests under way at one time on one connection.
         handles_max: namespaces that one connection may open.
@@ -49,7 +49,8 @@ class BulkSettings:
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""
-    tcp_copies: bool = False
+    tenants: tuple[str, ...] = ()
+    share_arena_across_tenants: bool = False
     connections_max: int = 1_024
     requests_max: int = 32
     handles_max: int = 64

@@ -30,7 +30,8 @@ class DataSettings:
         tls_cert: path of the certificate chain; empty for no TLS.
         tls_key: path of its private key.
         tls_ca: path of the authority whose certificates clients must show.
-        tcp_copies: whether TCP is given copies of blocks: some clients must not see others' bytes.
+        tenants: names of the cluster's tenants.
+        share_arena_across_tenants: whether local clients may map an arena of several tenants.
         poll_s: for how long the bulk plane looks for the next request before it sleeps.
         state_dir: folder of what must outlive the node.
         cold_dir: folder of the cold tier; empty for none.
@@ -62,7 +63,8 @@ class DataSettings:
     tls_cert: str
     tls_key: str
     tls_ca: str
-    tcp_copies: bool
+    tenants: tuple[str, ...]
+    share_arena_across_tenants: bool
     poll_s: float
     state_dir: str
     cold_dir: str

@@ -99,7 +99,7 @@ async def test_a_reader_that_takes_nothing_is_cut_off_whatever_it_says_meanwhile
 
 async def test_a_late_reader_sees_nothing_of_what_came_later_where_tcp_has_copies() -> None:
     """Goal: once the node has let go of memory, what it holds next gets to no earlier reader."""
-    async with running(tcp_copies=True) as rig:
+    async with running(tenants=("one", "other")) as rig:
         client = await rig.client()
         one = item(DATA[: 256 << 10])
         await rig.call(client.put, one, payload=DATA[: 256 << 10])
@@ -276,3 +276,9 @@ async def test_answers_that_nobody_takes_stop_the_input() -> None:
         assert isinstance(status["frames_in"], int)
         assert status["frames_in"] * 6_000 < status["bytes_out"] + 3 * MIB
         await rig.until(lambda: rig.server.status()["cut_off"] == 1)
+
+
+async def test_no_arena_is_shared_while_a_removed_tenant_has_namespaces():
+    async with running(tenants=("successor",)) as rig:
+        client = await rig.client("unix", opened=False)
+        assert (await rig.call(client.open)).arena_bytes == 0

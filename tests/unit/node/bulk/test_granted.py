@@ -40,7 +40,7 @@ def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None
 
 async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
     """Method: views of four connections hold what one tenant may; then another tenant stores."""
-    async with running(granted_bytes_max=800 * KIB) as rig:
+    async with running(granted_bytes_max=800 * KIB, share_arena_across_tenants=True) as rig:
         session_ms = rig.stand.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(OTHER).digest(), "other", session_ms)
         record = NamespaceRecord(NamespaceId("other", "ns"), OPAQUE, Policy(1), 1)

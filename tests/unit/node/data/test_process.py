@@ -44,7 +44,7 @@ def process_of(folder: Path, state: Path | None = None, *, has_peers: bool = Tru
         capacity_bytes=4 * MIB, part_bytes_max=MIB, index_bytes_max=0,
         pinned_bytes_max=0, eviction="learned", bulk=False,
         bulk_host="127.0.0.1", bulk_port=0, unix_dir="", staging_bytes_max=MIB, tls_cert="",
-        tls_key="", tls_ca="", tcp_copies=False, poll_s=0.0,
+        tls_key="", tls_ca="", tenants=(), share_arena_across_tenants=False, poll_s=0.0,
         state_dir=str(state or folder / "state"), cold_dir=str(folder),
         cold_bytes_max=64 * MIB, restore_after_s=0.0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,

@@ -1,0 +1,135 @@
+"""Entering a client, several tenants on one host, proxy variables and reduced Python builds."""
+
+import ctypes
+import os
+import select
+import socket
+import ssl
+from dataclasses import replace
+
+import pytest
+import trustme
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
+from kvorum.client.bulk import endpoints
+from kvorum.node.arena import Arena
+from kvorum.node.bulk.channel import server_context
+from tests.integration.support.values import OPAQUE
+
+SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)
+OPTIONS = {"namespace": "n", "fingerprint": OPAQUE}
+TOKENS = {"alpha": "alpha-token-0123456789", "beta": "beta-token-0123456789"}
+
+
+def store_and_view(client):
+    """Return whether the block came back in shared memory."""
+    client.connect(30)
+    assert client.store(range(16), [b"block"])
+    with client.view(client.lookup(range(16), budget_s=30)) as view:
+        assert bytes(view.blocks[0]) == b"block"
+        return view.shared
+
+
+@pytest.fixture
+def tls(tmp_path):
+    """Write `ca`, `cert` and `key`; the CA bundle has a non-ASCII comment."""
+    authority = trustme.CA()
+    issued = authority.issue_cert("127.0.0.1", "kvorum-a-0")
+    files = {
+        "ca": "# Zürich\n".encode() + authority.cert_pem.bytes(),
+        "cert": issued.cert_chain_pems[0].bytes(),
+        "key": issued.private_key_pem.bytes(),
+    }
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    return Tls(**files)
+
+
+async def test_entering_waits_for_the_connection(cluster):
+    settings = ClientSettings(connect_wait_s=60)
+    async with AsyncClient(cluster.endpoints, settings=settings, **OPTIONS) as client:
+        assert client.operations.view is not None
+
+
+@pytest.mark.parametrize("silent", [False, True])
+def test_entering_does_not_raise_for_a_dead_cluster(silent):
+    with socket.socket() as dead:
+        dead.bind(("127.0.0.1", 0))
+        if silent:
+            dead.listen()
+        with Client(f"127.0.0.1:{dead.getsockname()[1]}", **OPTIONS) as client:
+            assert not client.lookup(range(16))
+
+
+@pytest.mark.parametrize(
+    ("tenants", "flags", "shared"),
+    [
+        (TOKENS, {}, False),
+        pytest.param(TOKENS, {"share-arena-across-tenants": "true"}, True, marks=pytest.mark.slow),
+        pytest.param({"alpha": TOKENS["alpha"]}, {}, True, marks=pytest.mark.slow),
+    ],
+)
+def test_an_arena_of_several_tenants_is_shared_only_by_opt_in(tenants, flags, shared):
+    with (
+        LocalCluster(replace(SMALL, tenants=tenants, node_flags=flags)) as cluster,
+        Client(cluster.endpoints, token=TOKENS["alpha"], **OPTIONS) as client,
+    ):
+        assert store_and_view(client) == shared
+
+
+@pytest.mark.slow
+def test_strong_stores_work_without_shared_memory():
+    policy = NamespacePolicy(tier=Tier.STRONG)
+    with (
+        LocalCluster(replace(SMALL, zones=3, tenants=TOKENS)) as cluster,
+        Client(cluster.endpoints, token=TOKENS["alpha"], policy=policy, **OPTIONS) as client,
+    ):
+        assert not store_and_view(client)
+
+
+@pytest.mark.slow
+def test_proxy_variables_are_ignored(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        for name in "https_proxy", "http_proxy", "grpc_proxy":
+            monkeypatch.setenv(name, f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        monkeypatch.setenv("no_grpc_proxy", "")
+        with (
+            LocalCluster(replace(SMALL, zones=3)) as cluster,
+            Client(cluster.endpoints, **OPTIONS) as client,
+        ):
+            store_and_view(client)
+        assert not select.select([proxy], [], [], 0)[0]
+
+
+def test_an_arena_is_sealed_without_os_memfd_create(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    arena = Arena(4096)
+    assert arena.seal()
+    assert not os.get_inheritable(arena.file)
+    with pytest.raises(PermissionError):
+        os.write(arena.file, b"x")
+    arena.close()
+
+
+def test_tls_needs_no_memory_file_strict_ca_or_openssl_3(monkeypatch, tmp_path, tls):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())
+    monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", raising=False)
+    context = endpoints.tls_context(tls)
+    assert context.check_hostname
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+    server_context(tmp_path / "cert", tmp_path / "key", tmp_path / "ca")
+
+
+@pytest.mark.slow
+def test_a_failed_bulk_handshake_is_logged_once(monkeypatch, tmp_path, tls, caplog):
+    monkeypatch.setattr(endpoints, "tls_context", lambda _: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    flags = {f"tls-{name}": str(tmp_path / name) for name in ("ca", "cert", "key")}
+    settings = ClientSettings(transport="tcp")
+    with (
+        LocalCluster(replace(SMALL, node_flags=flags)) as cluster,
+        Client(cluster.endpoints, tls=tls, settings=settings, **OPTIONS) as client,
+    ):
+        store_and_view(client)
+    assert caplog.text.count("certificate verify failed") == 1
