@@ -1,5 +1,6 @@
 """The library that inference workers use: look a prompt up, fetch its KV, store what is new."""
 
+from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
 from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
 from kvorum.client.client import AsyncClient
 from kvorum.client.consistency import Consistency

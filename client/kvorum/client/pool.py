@@ -11,6 +11,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
+from kvorum.client.forks import Forks, check_grpc_usable, small_poller_stack
 from kvorum.client.security import Tls
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
@@ -71,7 +72,8 @@ class Link:
 
     def __init__(self, address: str, tls: Tls | None, payload_channels: int) -> None:
         self.address = address
-        self._channels = [_open(address, tls) for _ in range(1 + payload_channels)]
+        with small_poller_stack():
+            self._channels = [_open(address, tls) for _ in range(1 + payload_channels)]
         control, *payload = self._channels
         self.bulk = bulk_pb2_grpc.BulkServiceStub(control)
         self.cache = cache_pb2_grpc.CacheServiceStub(control)
@@ -139,6 +141,7 @@ class Pool:
     """
 
     def __init__(self, tls: Tls | None, channels_per_node: int) -> None:
+        check_grpc_usable()
         self.tls = tls
         self._channels_per_node = channels_per_node
         self._links: dict[str, Link] = {}
@@ -152,6 +155,7 @@ class Pool:
         """
         if self._closed:
             raise _closed()
+        check_grpc_usable()
         link = self._links.get(address)
         if link is None:
             link = self._links[address] = Link(address, self.tls, self._channels_per_node)
@@ -186,6 +190,8 @@ class Pool:
     async def close(self) -> None:
         """Close every link."""
         self._closed = True
+        if Forks.grpc_is_broken:  # the connections are the parent's
+            return
         links, self._links = list(self._links.values()), {}
         async with asyncio.TaskGroup() as group:
             for link in links:

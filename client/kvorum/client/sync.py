@@ -113,10 +113,11 @@ class _Runner:
 class Client:
     """One namespace of a cluster, under one fingerprint; see `AsyncClient` for every argument.
 
-    Any thread may call it, and several at once. It does not survive `fork`: in the child every
-    call raises, and gRPC lets no new client reach the cluster: fork first, or start children by
-    `spawn`. Use it as a context manager or call `close`; a client that is forgotten is closed when
-    it is collected, or when the process ends.
+    Any thread may call it, and several at once. In a forked child every call raises; see
+    `docs/environments.md`.
+
+    Use it as a context manager or call `close`; a client that is forgotten is closed when it is
+    collected, or when the process ends. Entering waits up to `connect_wait_s` for the connection.
     """
 
     def __init__(  # noqa: PLR0913  # all but one are given by name
@@ -317,7 +318,11 @@ class Client:
         self._stop()
 
     def __enter__(self) -> Self:
-        self.run(self.core.__aenter__())
+        try:
+            self.run(self.core.__aenter__())
+        except BaseException:  # interrupted: `__exit__` will not run
+            self.close()
+            raise
         return self
 
     def __exit__(
