@@ -68,8 +68,25 @@ def progression(start: int, step: int, count: int) -> list[int]:
     return [(start + step * i) % 2**32 for i in range(count)]
 
 
+def encode_extras(extras, begin, size):
+    out = b""
+    for tag, name in (b"s", "cache_salt"), (b"a", "adapter"):
+        if begin == 0 and name in extras:
+            value = extras[name].encode()
+            out += tag + struct.pack("<H", len(value)) + value
+    for offset, length, text in sorted(extras.get("media", [])):
+        if begin <= offset < begin + size:
+            digest = text.encode()
+            out += b"m" + struct.pack("<HII", 8 + len(digest), offset, length) + digest
+    return out and b"kvorum.key-extras.v1\x00" + out
+
+
 def vector(
-    name: str, changes: dict[str, Any], tokens: dict[str, int] | list[int], tenant: str = "default"
+    name: str,
+    changes: dict[str, Any],
+    tokens: dict[str, int] | list[int],
+    tenant: str = "default",
+    extras=None,
 ) -> dict[str, Any]:
     fingerprint = PLAIN | changes
     ids = tokens if isinstance(tokens, list) else progression(**tokens)
@@ -81,6 +98,7 @@ def vector(
     links = [root]
     for begin in range(0, len(ids) - size + 1, size):
         block = struct.pack(f"<{size}I", *ids[begin : begin + size])
+        block += encode_extras(extras or {}, begin, size)
         links.append(hashlib.sha3_512(links[-1] + block).digest())
     keys = links[1:]
 
@@ -94,6 +112,7 @@ def vector(
         "tenant": tenant,
         "fingerprint": fingerprint,
         "tokens": tokens,
+        "extras": extras,
         "canonical": canonical(fingerprint).hex(),
         "digest": hashlib.sha3_512(canonical(fingerprint)).hexdigest(),
         "salt": salt.hex(),
@@ -131,6 +150,12 @@ def vectors() -> list[dict[str, Any]]:
         vector("blocks of 1,024", {"block_tokens": 1024}, run(5000)),
         vector("blocks of 1,040: one a segment, the first names the prompt",
                {"block_tokens": 1040}, run(3120)),
+        vector("a cache salt", {}, run(256), extras={"cache_salt": "sécret"}),
+        vector("an adapter", {}, run(256), extras={"adapter": "sécret"}),
+        vector("an image in the second block", {}, run(384), extras={"media": [[128, 200, "cat"]]}),
+        vector("all extras, media out of order and beyond the prompt", {}, run(384), extras={
+            "cache_salt": "s", "adapter": "a",
+            "media": [[300, 4, "d"], [127, 2, "b"], [0, 9, "a"], [256, 1, "c"], [384, 1, "e"]]}),
     ]  # fmt: skip
 
 

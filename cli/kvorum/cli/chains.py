@@ -8,7 +8,7 @@ from kvorum.cli import filechain
 from kvorum.cli.exits import NotFoundError
 from kvorum.cli.filechain import TokenArray
 from kvorum.cli.sizes import format_count
-from kvorum.client import Client, Hit, MissReason, StoreResult
+from kvorum.client import Client, Hit, KeyExtras, MissReason, StoreResult
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -23,21 +23,25 @@ class Chains:
     Args:
         client: connected to a namespace with `filechain.FINGERPRINT`.
         timeout_s: seconds that each call may take.
+        extras: further inputs to the keys.
     """
 
-    def __init__(self, client: Client, timeout_s: float) -> None:
+    def __init__(self, client: Client, timeout_s: float, extras: KeyExtras | None = None) -> None:
         self._client = client
         self._timeout_s = timeout_s
+        self._extras = extras
 
     def store(
         self, tokens: TokenArray, blocks: Sequence[bytes] | Sequence[memoryview], *, overwrite: bool
     ) -> StoreResult:
         """Store every block of `tokens`; the result says what became of each."""
-        return self._client.store(tokens, blocks, overwrite=overwrite, deadline_s=self._timeout_s)
+        return self._client.store(
+            tokens, blocks, extras=self._extras, overwrite=overwrite, deadline_s=self._timeout_s
+        )
 
     def find(self, tokens: TokenArray) -> Hit:
         """Return the prefix of `tokens` that is there, which may be none."""
-        return self._client.lookup(tokens, budget_s=self._timeout_s)
+        return self._client.lookup(tokens, extras=self._extras, budget_s=self._timeout_s)
 
     def lookup(self, tokens: TokenArray, count: int) -> Hit:
         """Return a hit of at least `count` blocks.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +14,7 @@ import click
 from kvorum.cli.exits import UsageError
 from kvorum.cli.filechain import Record, TokenArray
 from kvorum.cli.sources import read_tokens
+from kvorum.client import KeyExtras, MediaHash
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -27,11 +29,13 @@ class Naming:
         namespace: a namespace of files.
         listed: token ids as text; None if not given.
         token_file: path of a file of token ids; None if not given.
+        extras: further inputs to the keys.
     """
 
     namespace: str
     listed: str | None
     token_file: Path | None
+    extras: KeyExtras | None = None
 
     @property
     def by_tokens(self) -> bool:
@@ -46,6 +50,12 @@ class Naming:
         """
         tokens = read_tokens(self.listed, self.token_file)
         if name is not None and tokens is None:
+            if self.extras is not None:
+                raise UsageError(
+                    "--cache-salt, --adapter and --media do not apply to a name",
+                    field=flag,
+                    limit="--tokens or --token-file",
+                )
             return name
         if name is None and tokens is not None:
             return tokens
@@ -55,7 +65,7 @@ class Naming:
 
 
 def file_options(function: FunctionT) -> FunctionT:
-    """Add `--namespace`, `--tokens` and `--token-file`, as one argument `naming`."""
+    """Add `--namespace`, `--tokens`, `--token-file` and key extras, as one argument `naming`."""
 
     @click.option(
         "--namespace",
@@ -71,15 +81,44 @@ def file_options(function: FunctionT) -> FunctionT:
         metavar="FILE",
         help="The same, from a JSON list or a NumPy .npy file.",
     )
+    @click.option("--cache-salt", help="With token ids: only the same salt finds the file.")
+    @click.option("--adapter", help="With token ids: identity of an adapter.")
+    @click.option(
+        "--media",
+        multiple=True,
+        metavar="OFFSET:LENGTH:DIGEST",
+        help="With token ids: hash of an image at these token positions; repeatable.",
+    )
     @functools.wraps(function)
     def wrapped(
-        namespace: str, listed: str | None, token_file: Path | None, **flags: object
+        namespace: str,
+        listed: str | None,
+        token_file: Path | None,
+        cache_salt: str | None,
+        adapter: str | None,
+        media: tuple[str, ...],
+        **flags: object,
     ) -> object:
-        naming = Naming(namespace=namespace, listed=listed, token_file=token_file)
+        extras = KeyExtras(cache_salt, adapter, [_media_hash(text) for text in media])
+        naming = Naming(
+            namespace=namespace,
+            listed=listed,
+            token_file=token_file,
+            extras=None if extras == KeyExtras() else extras,
+        )
         result: object = function(naming=naming, **flags)
         return result
 
     return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
+
+
+def _media_hash(text: str) -> MediaHash:
+    match = re.fullmatch(r"(\d{1,10}):(\d{1,10}):(.+)", text)
+    if match is None:
+        raise UsageError(
+            f"invalid media hash {text!r}", field="--media", limit="OFFSET:LENGTH:DIGEST"
+        )
+    return MediaHash(int(match[1]), int(match[2]), match[3])
 
 
 def describe(key: str | TokenArray, namespace: str, record: Record) -> Mapping[str, Any]:

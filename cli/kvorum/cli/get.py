@@ -45,9 +45,9 @@ def command(
             record = FileStore(client, connection.timeout_s, transfer).get(key, target)
             found = {}
         else:
-            record, tokens_found = TokenStore(client, connection.timeout_s, transfer).get(
-                key, target
-            )
+            record, tokens_found = TokenStore(
+                client, connection.timeout_s, transfer, naming.extras
+            ).get(key, target)
             found = {"tokens_found": tokens_found}
         zones = dict(client.stats.fetched_bytes_by_zone)
     if as_json:

@@ -17,7 +17,7 @@ from kvorum.cli.options import Connection, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.progress import Transfer
 from kvorum.cli.sizes import format_count, format_size
-from kvorum.client import Client, MissReason
+from kvorum.client import Client, KeyExtras, MissReason
 from kvorum.core.errors import NamespaceNotFoundError
 
 
@@ -39,14 +39,16 @@ class Found:
     zones: dict[str, int] = field(default_factory=dict)
     reason: MissReason | None = None
 
-    def look(self, client: Client, tokens: TokenArray, timeout_s: float) -> None:
+    def look(
+        self, client: Client, tokens: TokenArray, timeout_s: float, extras: KeyExtras | None = None
+    ) -> None:
         """Look one chain up and add what was found."""
         self.blocks_total += tokens.size // BLOCK_TOKENS
-        hit = client.lookup(tokens, budget_s=timeout_s, lease_s=0.0)
+        hit = client.lookup(tokens, extras=extras, budget_s=timeout_s, lease_s=0.0)
         self.blocks += len(hit.blocks)
         self.size += sum(block.size_bytes for block in hit.blocks)
         self.reason = self.reason or hit.reason
-        for stat in client.stat(tokens[: hit.tokens]) if hit else ():
+        for stat in client.stat(tokens[: hit.tokens], extras=extras) if hit else ():
             for zone in stat.zones:
                 self.zones[zone] = self.zones.get(zone, 0) + 1
 
@@ -80,7 +82,7 @@ def command(*, name: str | None, naming: Naming, connection: Connection, as_json
                 record_size = _look_name(client, key, connection.timeout_s, found)
             else:
                 filechain.full_blocks(key)
-                found.look(client, key, connection.timeout_s)
+                found.look(client, key, connection.timeout_s, naming.extras)
     except NamespaceNotFoundError:
         found.blocks_total = 1 if isinstance(key, str) else filechain.full_blocks(key)
         found.reason = MissReason.NEVER_STORED

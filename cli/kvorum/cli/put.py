@@ -63,7 +63,9 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
                 key, source, overwrite=overwrite
             )
         else:
-            outcome = TokenStore(client, connection.timeout_s, transfer).put(key, source)
+            outcome = TokenStore(client, connection.timeout_s, transfer, naming.extras).put(
+                key, source
+            )
     value = {
         **describe(key, naming.namespace, outcome.record),
         "blocks": outcome.blocks,

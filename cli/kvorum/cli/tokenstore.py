@@ -18,7 +18,7 @@ from kvorum.cli.exits import ConflictError
 from kvorum.cli.filechain import Record, TokenArray
 from kvorum.cli.progress import Transfer
 from kvorum.cli.stored import Stored
-from kvorum.client import Client
+from kvorum.client import Client, KeyExtras
 from kvorum.core.errors import ChecksumError
 
 
@@ -29,10 +29,13 @@ class TokenStore:
         client: connected to a namespace with `filechain.FINGERPRINT`.
         timeout_s: seconds that each call may take.
         transfer: told how it goes.
+        extras: further inputs to the keys.
     """
 
-    def __init__(self, client: Client, timeout_s: float, transfer: Transfer) -> None:
-        self._chains = Chains(client, timeout_s)
+    def __init__(
+        self, client: Client, timeout_s: float, transfer: Transfer, extras: KeyExtras | None = None
+    ) -> None:
+        self._chains = Chains(client, timeout_s, extras)
         self._transfer = transfer
 
     def put(self, tokens: TokenArray, file: io.BufferedIOBase) -> Stored:

@@ -250,3 +250,17 @@ def await_copies(here: Kvorum, zones: int) -> None:
             return
         time.sleep(0.05)
     raise AssertionError(f"not all blocks are in {zones} zones: {found}")
+
+
+@pytest.mark.slow
+def test_key_extras_separate_equal_token_lists(kvorum, tmp_path):
+    content = write(tmp_path / "in", 500)
+    plain = ["--namespace", "extras", "--tokens", TOKENS]
+    flags = [*plain, "--cache-salt", "s", "--adapter", "a", "--media", "20:4:cat"]
+    assert kvorum("put", str(tmp_path / "in"), *flags).code == 0
+    assert kvorum("get", "-o", str(tmp_path / "out"), *flags).code == 0
+    assert (tmp_path / "out").read_bytes() == content
+    assert kvorum("lookup", *flags[:-1], "20:4:dog", "--json").value["tokens_found"] == 16
+    assert kvorum("lookup", *plain).code == 3
+    assert kvorum("lookup", *plain, "--media", "cat").code == 2
+    assert kvorum("lookup", "name", "--cache-salt", "s").code == 2

@@ -22,6 +22,7 @@ from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.bloom import Bloom
 from kvorum.core.errors import UnavailableError
+from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import chain_from, slot_of
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2, common_pb2
@@ -258,3 +259,14 @@ def test_fewer_than_one_absent_key_in_a_thousand_is_in_a_full_filter() -> None:
     bloom.add(keys[:20_000])
     assert all(key in bloom for key in keys[:20_000])
     assert sum(key in bloom for key in keys[20_000:]) < 20
+
+
+async def test_the_filter_is_checked_for_the_key_with_extras(nodes, clock):
+    extras = KeyExtras("salt")
+    nodes.offer(VIEW.chain(PRESENT, extras).keys[0])
+    filters = await ready(nodes, clock)
+    assert not filters.rules_out(VIEW, PRESENT, extras)
+    assert filters.rules_out(VIEW, ABSENT, extras)
+    filters.stored(VIEW, ABSENT, extras)
+    assert not filters.rules_out(VIEW, ABSENT, extras)
+    assert filters.rules_out(VIEW, ABSENT)

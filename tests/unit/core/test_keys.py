@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import Chain, chain, root_key, slot_of, tenant_salt
 from kvorum.core.tokens import token_array
@@ -223,7 +224,10 @@ def test_keys_equal_those_of_an_independent_reading_of_the_document(vector: dict
     if isinstance(given_as, dict):
         start, step, count = given_as["start"], given_as["step"], given_as["count"]
         given_as = [(start + step * i) % 2**32 for i in range(count)]
-    keys = chain(fingerprint, salt, given_as)
+    if extras := vector["extras"]:
+        media = [MediaHash(*item) for item in extras.get("media", ())]
+        extras = KeyExtras(**extras | {"media": media})
+    keys = chain(fingerprint, salt, given_as, extras)
     assert keys.root.hex() == vector["root"] == root_key(fingerprint, salt).hex()
     assert [key.hex() for key in keys.keys] == vector["keys"]
     assert keys.prompt_id.hex() == vector["prompt_id"]

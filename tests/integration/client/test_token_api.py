@@ -1,0 +1,130 @@
+"""Key extras, and stock gRPC clients that work from token ids, against real nodes."""
+
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import Client, ClientSettings, KeyExtras, MediaHash, NamespacePolicy, Tier
+from kvorum.v1 import cache_pb2, cache_pb2_grpc, namespace_pb2, namespace_pb2_grpc
+from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "nodejs"
+CONTEXT = {"protocol_version": 1}
+
+
+@pytest.fixture(scope="module")
+def single():
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=32 << 20)) as cluster:
+        yield cluster.endpoints
+
+
+@pytest.fixture(scope="module")
+def sharded():
+    with LocalCluster(LocalSettings(shards=2, memory_bytes=64 << 20, drain_s=1)) as cluster:
+        yield cluster.endpoints
+
+
+def connected(endpoints, namespace, fingerprint=OPAQUE, **options):
+    client = Client(endpoints, namespace=namespace, fingerprint=fingerprint, **options)
+    client.connect(30)
+    return client
+
+
+def read(client, tokens, extras=None):
+    return b"".join(client.fetch(client.lookup(tokens, extras=extras, budget_s=30)).blocks)
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpc"])
+def test_every_method_uses_the_extras(single, transport):
+    tokens = range(32)
+    cat, dog = (KeyExtras(media=[MediaHash(20, 4, name)]) for name in ("cat", "dog"))
+    with connected(single, transport, settings=ClientSettings(transport=transport)) as client:
+        client.store(tokens, [b"a", b"b"], extras="one")
+        assert client.pin(tokens) == 0
+        assert client.pin(tokens, extras="one") == client.unpin(tokens, extras="one") == 2
+        client.store(tokens, [b"c", b"d"], extras=cat)
+        found = [read(client, tokens, extras) for extras in ("one", "two", cat, dog, None)]
+        assert found == [b"ab", b"", b"cd", b"c", b"c"]
+        assert client.delete(tokens, extras="one") == 2
+        assert (read(client, tokens, "one"), read(client, tokens, cat)) == (b"", b"cd")
+
+
+def test_a_node_computes_the_same_keys_as_the_client(single):
+    tokens = draw_tokens(5000, 1)
+    with connected(single, "keys") as client, grpc.insecure_channel(single[0]) as channel:
+        request = namespace_pb2.GetNamespaceRequest(context=CONTEXT, name="keys")
+        found = namespace_pb2_grpc.NamespaceServiceStub(channel).GetNamespace(request).namespace
+        assert found.fingerprint_digest == OPAQUE.digest()
+        namespace = {"name": "keys", "fingerprint_digest": found.fingerprint_digest}
+
+        def lookup(**fields):
+            request = cache_pb2.LookupRequest(
+                context=CONTEXT, namespace=namespace, describe=True, **fields
+            )
+            return cache_pb2_grpc.CacheServiceStub(channel).Lookup(request)
+
+        image = {"offset": 40, "length": 9, "digest": b"cat"}
+        message = {"cache_salt": b"s", "adapter": b"a", "media": [image]}
+        for sent, extras in (None, None), (message, KeyExtras("s", "a", [MediaHash(**image)])):
+            response = lookup(token_ids=tokens, extras=sent)
+            assert response.extras_applied == bool(sent)
+            keys = [stat.key for stat in client.stat(tokens, extras=extras)]
+            assert [state.block.key for state in response.blocks] == keys
+        assert not lookup(token_ids=[1]).blocks
+        with pytest.raises(grpc.RpcError, match="precomputed keys"):
+            lookup(keys=keys, extras=message)
+        with pytest.raises(grpc.RpcError, match="cache_salt is empty"):
+            lookup(token_ids=tokens, extras={"cache_salt": b""})
+
+
+@pytest.fixture(scope="module")
+def node_modules(tmp_path_factory):
+    if not (shutil.which("node") and shutil.which("npm")):
+        pytest.skip("needs Node.js and npm")
+    directory = tmp_path_factory.mktemp("nodejs")
+    shutil.copy(EXAMPLE / "package.json", directory)
+    command = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts"]
+    subprocess.run(command, cwd=directory, check=True, timeout=100)
+    return directory / "node_modules"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("nodes", "tier", "blocks", "head_size"),
+    [
+        pytest.param("sharded", Tier.EVENTUAL, 256, 1, marks=pytest.mark.smoke),
+        ("sharded", Tier.EVENTUAL, 1024, 1),
+        ("sharded", Tier.STRONG, 256, 1),
+        ("single", Tier.EVENTUAL, 2, 640),
+    ],
+)
+def test_the_nodejs_example_exchanges_kv_with_python(
+    node_modules, request, nodes, tier, blocks, head_size
+):
+    endpoints, name = request.getfixturevalue(nodes), f"js-{tier.name.lower()}-{blocks}"
+    directory = request.getfixturevalue("tmp_path")
+    tokens = draw_tokens(128 * blocks + 5, 2)
+    data = [draw_bytes(4096 * head_size, index) for index in range(blocks)]
+    (directory / "tokens").write_text(json.dumps(tokens))
+
+    def example(verb, *salt):
+        command = ["node", EXAMPLE / "kv.js", verb, endpoints[0], name, "tokens", "kv", *salt]
+        env = os.environ | {"NODE_PATH": str(node_modules)}
+        subprocess.run(command, cwd=directory, env=env, check=True, timeout=100)
+        return (directory / "kv").read_bytes()
+
+    fingerprint = replace(TENSORS, block_tokens=128, head_size=head_size)
+    with connected(endpoints, name, fingerprint, policy=NamespacePolicy(tier=tier)) as client:
+        assert client.store(tokens, data).stored == blocks
+        assert example("get", "salt") == b""
+        assert example("get") == b"".join(data)
+        example("put", "salt")
+        assert example("get", "salt") == b"".join(data)
+        assert read(client, tokens, "salt") == b"".join(data)
