@@ -103,6 +103,8 @@ class Direct:
                 self._stats.failovers += len(nodes)
             else:
                 self._operations.lookup_budgets.earn()
+            # Merged in this order, so a block is fetched from the client's zone if it is there.
+            nodes.sort(key=lambda node: state.members[node].zone != state.question.view.zone)
             asked = time.monotonic()
             answers = self._exchange(call, budget, [state.request(node) for node in nodes])
             for node, answer in answers.items():

@@ -321,7 +321,7 @@ def _stat(block: BlockName, answer: Answers[_Stat]) -> BlockStat:
         group=nearest.group,
         age_s=nearest.age_ms / 1000,
         idle_s=nearest.idle_ms / 1000,
-        lease_s=nearest.lease_ms / 1000,
+        lease_s=max(stat.lease_ms for _, stat in holders) / 1000,
         pinned=nearest.pinned,
         digest=nearest.digest,
         zones=tuple(nearest.zones) or tuple(member.zone for member, _ in holders),
