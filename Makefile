@@ -10,7 +10,7 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # Test processes. More than there are cores, because tests of clusters spend much time waiting.
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
-PYTEST := $(BIN)/pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
 
 .PHONY: help demo test test-smoke test-all sim chaos fix check proto proto-check lock bench clean
 

@@ -7,7 +7,20 @@ import os
 import signal
 import sys
 
+import pytest
 from hypothesis import HealthCheck, settings
+from xdist.scheduler import LoadFileScheduling
+
+# Path prefixes of tests that run one after the other in one process, even in a parallel run.
+SERIAL_GROUPS = {
+    "share clusters": ("tests/integration/classes/",),
+    "saturate the CPU": (
+        "tests/chaos/",
+        "tests/integration/cli/test_chaos.py",
+        "tests/integration/node/test_moves.py",
+        "tests/integration/strong/test_moving_nodes.py",
+    ),
+}
 
 # Property tests are seeded and have no time limits, so the machine's load cannot fail them.
 settings.register_profile(
@@ -34,6 +47,18 @@ for name in ("CI", "BUILD_NUMBER"):
 # A shell that starts tests in the background has them ignore Ctrl-C, and so all that they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+class GroupScheduler(LoadFileScheduling):
+    """Sends each serial group, and each other file, to one test process."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        groups = (name for name, paths in SERIAL_GROUPS.items() if nodeid.startswith(paths))
+        return next(groups, super()._split_scope(nodeid))
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:
+    return GroupScheduler(config, log)
 
 
 def pytest_collection_finish() -> None:

@@ -22,7 +22,7 @@ OLDEST_PYTHON = PROJECT["requires-python"].removeprefix(">=")
 NEWEST_PYTHON = "3.14"
 EXTRAS = ("etcd", "isal", "object-store", "redis")
 TOOLS = (
-    *("hypothesis", "psutil", "pytest", "pytest-asyncio", "pytest-timeout", "trustme"),
+    *("hypothesis", "psutil", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "trustme"),
     *("flask", "flask-cors", "moto[s3]"),  # a much smaller install than moto[server]
 )
 SELECTION = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.client import Client, NamespacePolicy
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import cluster_pb2
 from tests.integration.classes.conftest import Connect
@@ -91,8 +91,7 @@ def test_an_acknowledgement_names_only_zones_that_hold_the_block(
             "nothing is lacking",
             holds=lambda lags: not any(lags),
         )
-    patient = ClientSettings(hedge_lookup_s=1.0, hedge_fetch_s=1.0, hedge_max_s=5.0)
-    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=patient)
+    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=PATIENT)
     hit = reader.lookup(prompt.tokens, budget_s=PATIENCE_S)
     fetched = reader.fetch(hit, deadline_s=PATIENCE_S)
     assert same_kv(fetched, prompt)

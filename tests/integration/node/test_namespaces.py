@@ -239,6 +239,7 @@ async def test_a_node_that_has_heard_nothing_yet_does_not_say_what_there_is_not(
                 await get(caller, "somewhere")
 
 
+@pytest.mark.slow
 async def test_what_was_stored_before_an_invalidation_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -27,6 +27,8 @@ from tests.integration.strong.test_real_nodes import (
 )
 from tests.integration.support.values import OPAQUE
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster"]
 
 MIB = 1 << 20
@@ -69,7 +71,6 @@ def test_versions_and_conditions(values: NamedValues) -> None:
     assert values.put("conditional", b"four", if_absent=True).version > second.version
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 16 << 10, (16 << 10) + 1, 3 * MIB + 7, 64 * MIB])
 def test_values_of_every_size_come_back_at_every_node(
     values: NamedValues, shared: LocalCluster, size: int
@@ -101,7 +102,6 @@ def test_a_value_ends_when_its_time_is_over(values: NamedValues) -> None:
     assert values.get("immortal") is not None
 
 
-@pytest.mark.slow
 def test_one_of_many_who_compare_and_set_wins_each_round(
     values: NamedValues, shared: LocalCluster
 ) -> None:
@@ -196,7 +196,6 @@ def test_bad_arguments_name_field_and_limit(
     assert caught.value.limit
 
 
-@pytest.mark.slow
 def test_what_was_acknowledged_survives_kills(cluster: LocalCluster) -> None:
     """Goal: nothing acknowledged is lost to one kill, nor to a kill of all; minorities refuse."""
     with ExitStack() as stack:

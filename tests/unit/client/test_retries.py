@@ -75,6 +75,7 @@ def test_only_what_adds_to_a_load_is_paid_for(
     assert budget.allows(error) is poor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompts_s", "life", "found_min"), [(SPARE, Life.STOPPED, 0.95), (OVERLOAD, Life.DEAD, 0.4)]
 )

@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Collection
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from kvorum.node.engine.comparison import BUCKETS
 from kvorum.node.engine.events import (
     AskDigest,
@@ -115,6 +117,7 @@ def stand_between(second: Home, third: Home) -> Returning:
     )
 
 
+@pytest.mark.slow
 def test_what_others_refuse_stays_and_is_offered_less_and_less_often() -> None:
     second, third, engine = Home(MEMBERS[1], REFUSED), Home(MEMBERS[2], set()), Engine()
     returning = stand_between(second, third)

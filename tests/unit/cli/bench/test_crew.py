@@ -12,6 +12,8 @@ from kvorum.cli.bench.cells import KIB, Cell
 from kvorum.cli.bench.crew import Hand, SubjectError, crew
 from kvorum.cli.bench.servers.server import Server
 
+pytestmark = pytest.mark.slow
+
 CELL = Cell(size_bytes=64 * KIB, count=2, quick=True).to_json()
 
 

@@ -26,6 +26,8 @@ from kvorum.consensus.machines.shard_commands import (
     slot_bits,
 )
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 20
 OPERATIONS = 150
 CLIENTS = 4

@@ -32,6 +32,7 @@ ENGINE_AND_KEYS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("eviction", TABLES_BYTES)
 @pytest.mark.parametrize("frames", [1, 64])
 def test_the_index_is_counted_honestly(frames: int, eviction: str) -> None:

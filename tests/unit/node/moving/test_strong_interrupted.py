@@ -30,6 +30,7 @@ async def test_a_move_that_nothing_disturbs_lets_writes_wait_for_a_few_messages_
     assert waited(world) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", Dead)
 async def test_every_interrupted_prefix_is_finished(dead: Dead) -> None:
     points = (await ended({})).point

@@ -100,6 +100,7 @@ async def test_a_large_item_is_cut_and_its_tail_shares_a_frame() -> None:
     assert [f.payload.nbytes for f in reader.frames] == [MIB, MIB, 9]
 
 
+@pytest.mark.slow
 async def test_many_frames_of_one_byte_do_not_swell_the_head() -> None:
     """Goal: the head of a message stays within the message limit, however fine the frames are."""
     made = stand()
