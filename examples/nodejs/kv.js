@@ -62,8 +62,17 @@ async function lookup(members, request) {
 
 // Returns a block's verified bytes, or null if it is missing.
 async function getBlock(nodes, namespace, index) {
-  const node = nodes.find(({ blocks }) => blocks[index].miss === PRESENT);
-  if (!node) return null;
+  // A block can move between the replicas of its shard after the lookup, so try them all.
+  const present = ({ blocks }) => blocks[index].miss === PRESENT;
+  const replicas = nodes.filter(({ blocks, shard }) => blocks[index].shard === shard);
+  for (const node of replicas.sort((a, b) => present(b) - present(a))) {
+    const bytes = await getFrom(node, namespace, index);
+    if (bytes) return bytes;
+  }
+  return null;
+}
+
+async function getFrom(node, namespace, index) {
   const { block, group } = node.blocks[index];
   const request = { context, namespace, lease: node.lease, items: [{ block, group }] };
   const payloads = [];

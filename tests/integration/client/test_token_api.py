@@ -99,10 +99,10 @@ def node_modules(tmp_path_factory):
 @pytest.mark.parametrize(
     ("nodes", "tier", "blocks", "head_size"),
     [
-        pytest.param("sharded", Tier.EVENTUAL, 256, 1, marks=pytest.mark.smoke),
-        ("sharded", Tier.EVENTUAL, 1024, 1),
-        ("sharded", Tier.STRONG, 256, 1),
-        ("single", Tier.EVENTUAL, 2, 640),
+        pytest.param("sharded", Tier.EVENTUAL, 16, 1, marks=pytest.mark.smoke),
+        ("sharded", Tier.EVENTUAL, 128, 1),
+        ("sharded", Tier.STRONG, 32, 1),
+        ("single", Tier.EVENTUAL, 2, 80),
     ],
 )
 def test_the_nodejs_example_exchanges_kv_with_python(
@@ -110,8 +110,8 @@ def test_the_nodejs_example_exchanges_kv_with_python(
 ):
     endpoints, name = request.getfixturevalue(nodes), f"js-{tier.name.lower()}-{blocks}"
     directory = request.getfixturevalue("tmp_path")
-    tokens = draw_tokens(128 * blocks + 5, 2)
-    data = [draw_bytes(4096 * head_size, index) for index in range(blocks)]
+    tokens = draw_tokens(1024 * blocks + 5, 2)
+    data = [draw_bytes(32768 * head_size, index) for index in range(blocks)]
     (directory / "tokens").write_text(json.dumps(tokens))
 
     def example(verb, *salt):
@@ -120,7 +120,7 @@ def test_the_nodejs_example_exchanges_kv_with_python(
         subprocess.run(command, cwd=directory, env=env, check=True, timeout=100)
         return (directory / "kv").read_bytes()
 
-    fingerprint = replace(TENSORS, block_tokens=128, head_size=head_size)
+    fingerprint = replace(TENSORS, block_tokens=1024, head_size=head_size)
     with connected(endpoints, name, fingerprint, policy=NamespacePolicy(tier=tier)) as client:
         assert client.store(tokens, data).stored == blocks
         assert example("get", "salt") == b""
