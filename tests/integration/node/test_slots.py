@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
@@ -86,10 +87,13 @@ async def test_a_running_client_stores_where_the_control_group_says(
     async with (
         running(file, names, repair_s=3_600.0) as nodes,  # else it would put right what it finds
         AsyncClient(endpoints, namespace="ns", fingerprint=OPAQUE) as client,
-        AsyncClient(endpoints, namespace="named", fingerprint=OPAQUE, policy=STRONG) as deaf,
+        AsyncExitStack() as stack,
     ):
         await client.connect(CALL_S)
         monkeypatch.setattr(Watching, "_watch", silence)
+        deaf = await stack.enter_async_context(
+            AsyncClient(endpoints, namespace="named", fingerprint=OPAQUE, policy=STRONG)
+        )
         await deaf.connect(CALL_S)
         values = AsyncNamedValues(deaf)
         asked = client.stats.topology_refreshes
