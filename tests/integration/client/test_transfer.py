@@ -8,7 +8,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.client import ClientSettings
 from kvorum.client.tensors import Array
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.keys import chain
@@ -83,7 +82,7 @@ async def test_what_is_there_already_is_a_success(cluster: LyingCluster, connect
 
 
 async def test_large_stores_travel_in_batches(cluster: LyingCluster, connect: Connect) -> None:
-    settings = ClientSettings(put_batch_bytes=1 << 20, lookup_budget_s=20)
+    settings = replace(PATIENT, put_batch_bytes=1 << 20)
     client, case = await connect(cluster, settings=settings), Case(7)
     case.data = [draw_bytes(400_000, at) for at in range(7)]
     await case.store(client)
