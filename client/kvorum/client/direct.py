@@ -263,6 +263,7 @@ class Direct:
     ) -> FetchOutcome | None:
         """Return what a fetch came to; None if the general way has to bring the rest."""
         outcome, getting = fetching.outcome(), fetching.getting
+        fetching.getting = None  # a reference cycle would keep the destination alive
         if getting is not None and getting.corrupt:
             self._stats.count_corrupt(getting.corrupt, len(getting.spoiled))
         if outcome.reason is None:

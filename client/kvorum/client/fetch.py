@@ -136,6 +136,7 @@ class Fetch:
             self._count(reading)
             if self._is_slow(reading):
                 self._health.late(reading.member.name)
+        self._running.clear()
         kept, reason = plan.prefix()
         return FetchOutcome(
             kept,
@@ -192,13 +193,15 @@ class Fetch:
             self._running[job.group.create_task(reading.run(job.end))] = reading
 
     def _reading(self, job: _Job, node: str, positions: Sequence[int]) -> Reading:
+        owner = object()  # not the reading: a reference cycle would keep the destination alive
+
         def claim(position: int) -> bool:
             with self._lock:
-                return job.plan.claim(position, reading)
+                return job.plan.claim(position, owner)
 
         def done(position: int, outcome: MissReason | bool) -> None:
             with self._lock:
-                job.plan.done(position, reading, outcome)
+                job.plan.done(position, owner, outcome)
                 if outcome is True:
                     self._nodes[position] = node
                 elif outcome is False:
@@ -206,8 +209,7 @@ class Fetch:
 
         blocks = {position: job.blocks[position] for position in positions}
         sink = Sink(job.destination, claim, done)
-        reading = Reading(self._lines, job.members[node], job.call, blocks, sink)
-        return reading
+        return Reading(self._lines, job.members[node], job.call, blocks, sink)
 
     async def _wait(self, job: _Job) -> None:
         """Wait until an answer is over, or something else is to be done."""

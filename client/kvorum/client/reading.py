@@ -101,8 +101,18 @@ class GetCall(NamedTuple):
         items = Blocks(blocks, part, layers or (0, 0))
         handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
         whole = None if all_done is None else Whole(items, all_done)
+        largest = max([block.size_bytes for block in blocks]) // view.fingerprint.parts or 1
         return Request(
-            items, positions, frame_sizes, handle, incarnation, destination, claim, done, whole
+            items,
+            positions,
+            frame_sizes,
+            handle,
+            incarnation,
+            destination,
+            claim,
+            done,
+            whole,
+            largest,
         )
 
     def request(self, blocks: Sequence[LocatedBlock], node: str) -> cache_pb2.GetRequest:
@@ -223,6 +233,7 @@ class Reading:
         finally:
             if self.dropped:
                 self._fail_rest(MissReason.TIMEOUT)
+            self._assembly = None  # a reference cycle would keep the destination alive
         return None
 
     def _fail(self, error: KvorumError) -> KvorumError:

@@ -1,6 +1,8 @@
 """Lookups, stores and eviction of prompts of many segments, on two shards in three zones."""
 
+import gc
 import logging
+import weakref
 from dataclasses import replace
 
 import numpy as np
@@ -79,6 +81,36 @@ def test_a_budget_that_ends_in_the_client_is_a_timeout_and_warns_once(cluster, c
         assert reasons == {MissReason.TIMEOUT}
         assert client.stats.breaker_opens == 0
     assert ["lookup_budget_s" in record.message for record in caplog.records] == [True]
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
+@pytest.mark.parametrize("segments", [1, 8])
+def test_a_fetch_releases_its_destination_without_the_collector(cluster, transport, segments):
+    tokens, into = draw(segments, "gc"), np.empty(segments * SEGMENT, np.uint8)
+    alive = weakref.ref(into)
+    with open_client(cluster, transport=transport) as client:
+        assert client.store(tokens, [b"x"] * len(into))
+        hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=0)
+        gc.disable()
+        try:
+            assert client.fetch(hit, into=into).tokens == len(tokens)
+            del into
+            eventually(lambda: alive() is None, "the destination is freed")
+        finally:
+            gc.enable()
+
+
+def test_a_local_fetch_may_exceed_the_limit_on_open_views():
+    """Blocks of different sizes that fill most of the arena; views may hold a fraction of it."""
+    tokens, blocks = draw(7, "views"), [bytes([at]) * (500_000 + at) for at in range(7 * SEGMENT)]
+    with (
+        LocalCluster(LocalSettings(zones=1, memory_bytes=ARENA_BYTES)) as single,
+        open_client(single) as client,
+    ):
+        assert client.store(tokens, blocks)
+        fetched = client.fetch(client.lookup(tokens, budget_s=PATIENCE_S))
+        assert [bytes(block) for block in fetched.blocks] == blocks
+        assert "OverloadedError" not in client.stats.errors
 
 
 def test_full_arenas_hold_reachable_blocks(cluster):

@@ -43,6 +43,8 @@ _Usual: TypeAlias = tuple[Same, list[memoryview]]
 
 VIEW_MS: Final = 5_000
 """How long the node is asked to keep what is being copied out of shared memory."""
+_VIEW_BYTES_MAX: Final = 16 << 20
+_ARENA_SHARES: Final = 16
 
 
 @dataclass(slots=True)
@@ -107,7 +109,7 @@ class Getting:
         if shared is None:
             self._get()
         else:
-            self._view(shared)
+            self._view_in_batches(shared)
         self.complete = True
         if self.spoiled:
             self._report()
@@ -118,7 +120,7 @@ class Getting:
         Returns the answer's frame, and where it goes, if it is as usual: the only one, with all
         items, which are alike. Any other is left for those to receive who look at every item.
         """
-        items, _, sizes, handle, incarnation, _, _, _, whole = self._request
+        items, _, sizes, handle, incarnation, _, _, _, whole, _ = self._request
         channel, patience, count = self._channel, self._patience, len(items)
         if whole is None:
             body = pack_read(items, incarnation, view_ms)
@@ -150,6 +152,23 @@ class Getting:
                 self._receive_alike(parts, runs)
             else:
                 self._receive(parts.parts() if isinstance(parts, Same) else parts)
+
+    def _view_in_batches(self, shared: SharedMemory) -> None:
+        """Stay below the node's limit on open views: each request releases the previous one."""
+        request = self._request
+        batch_bytes = min(_VIEW_BYTES_MAX, len(shared.arena) // _ARENA_SHARES)
+        step = max(1, batch_bytes // request.item_bytes_max)
+        if len(request.items) <= step:
+            self._view(shared)
+            return
+        items = list(request.items)
+        for begin in range(0, len(items), step):
+            batch = slice(begin, begin + step)
+            self._request = request._replace(
+                items=items[batch], positions=request.positions[batch], whole=None
+            )
+            self._view(shared)
+            self._first_wait_s = self._patience.stall_s
 
     def _view(self, shared: SharedMemory) -> None:
         shared.unread = 0

@@ -25,6 +25,7 @@ class Request(NamedTuple):
         done: is told what became of a position: True, or why it did not come, or False for one
             that was left to another answer.
         whole: what else there is to know if nobody else writes to the destination; None otherwise.
+        item_bytes_max: size of the largest item.
     """
 
     items: Sequence[GetItem]
@@ -36,3 +37,4 @@ class Request(NamedTuple):
     claim: Callable[[int], bool]
     done: Callable[[int, MissReason | bool], None]
     whole: Whole | None = None
+    item_bytes_max: int = 1
