@@ -358,7 +358,7 @@ class Lookup:
             budget.wait_s -= min(wait_s, time.monotonic() - now) if done else wait_s
             for task in done:
                 self._take(state, state.pending.pop(task), task.result())
-            if self._fail_over(group, state, end):
+            if budget.left_s() <= 0 or self._fail_over(group, state, end):
                 continue
             if not done and time.monotonic() >= hedge_at:
                 self._hedge(group, state, end)

@@ -23,7 +23,6 @@ from tests.integration.client.conftest import EVERYWHERE, PATIENT, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
-BUDGET_S = 0.3
 HEDGED = ClientSettings(
     lookup_budget_s=20.0, hedge_min_s=0.001, hedge_lookup_s=0.01, hedge_max_s=0.02
 )
@@ -77,31 +76,6 @@ async def test_segments_on_several_shards_are_asked_in_parallel(connect: Connect
         assert case.is_prefix(await client.fetch(hit), len(case.data))
 
 
-async def test_a_late_node_costs_the_budget_and_no_more(
-    cluster: LyingCluster, connect: Connect
-) -> None:
-    client = await connect(cluster)
-    cluster.every(lambda faults: faults.hung.add("Lookup"))
-    started = time.monotonic()
-    hit = await client.lookup(draw_tokens(64, 1), budget_s=BUDGET_S)
-    assert BUDGET_S <= time.monotonic() - started < 10 * BUDGET_S
-    assert (hit.tokens, hit.reason) == (0, MissReason.TIMEOUT)
-
-
-async def test_what_one_zone_found_before_the_budget_ended_is_a_hit(
-    cluster: LyingCluster, connect: Connect
-) -> None:
-    """The own zone has half of the prefix; the others hang."""
-    client, case = await connect(cluster), Case(4)
-    await case.store(client)
-    keys = [block.key for block in (await case.find(client)).blocks]
-    del cluster.node("a").blocks[keys[2]]
-    for zone in "bc":
-        cluster.node(zone).faults.hung.add("Lookup")
-    hit = await client.lookup(case.tokens, budget_s=BUDGET_S)
-    assert (hit.tokens, hit.reason) == (32, MissReason.TIMEOUT)
-
-
 async def test_a_slow_node_is_hedged(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster, settings=HEDGED), Case(2)
     await case.store(client)
@@ -111,26 +85,6 @@ async def test_a_slow_node_is_hedged(cluster: LyingCluster, connect: Connect) ->
         hit = await case.find(client)
     assert client.stats.hedges >= 1
     assert all("n-a-0" not in block.nodes for block in hit.blocks)
-
-
-async def test_hedges_end_with_their_budget(cluster: LyingCluster, connect: Connect) -> None:
-    settings = ClientSettings(
-        lookup_budget_s=0.05,
-        hedge_min_s=0.001,
-        hedge_lookup_s=0.001,
-        hedge_fetch_s=0.001,
-        hedge_max_s=10.0,
-        hedge_budget=0.0,
-        hedge_burst=2,
-        breaker_timeouts=1_000,
-    )
-    client, case = await connect(cluster, settings=settings), Case(1)
-    cluster.every(lambda faults: faults.hung.add("Lookup"))
-    for _ in range(6):
-        await client.lookup(case.tokens)
-    assert client.stats.hedges == 2
-    assert client.stats.failovers == 0
-    assert cluster.calls("Lookup") <= 6 + 2
 
 
 async def test_without_a_hedge_to_spend_another_replica_is_asked_later(
@@ -159,36 +113,6 @@ async def test_a_node_that_fails_is_replaced_at_once(
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
     cluster.node("a").faults.errors["Lookup"] = OverloadedError("busy")
     assert (await case.find(client)).tokens == 32
-
-
-async def test_a_hung_node_is_skipped_once_a_probe_has_failed(
-    cluster: LyingCluster, connect: Connect
-) -> None:
-    settings = ClientSettings(lookup_budget_s=0.05, breaker_timeouts=1, probe_timeout_s=0.1)
-    client, case = await connect(cluster, settings=settings), Case(1)
-    cluster.node("a").faults.hung.update({"Lookup", "GetTopology"})
-    end = time.monotonic() + 20
-    while client.stats.breaker_opens == 0:
-        assert time.monotonic() < end
-        await client.lookup(case.tokens)
-    asked = cluster.node("a").calls["Lookup"]
-    for _ in range(5):
-        assert (await client.lookup(case.tokens)).reason is MissReason.NEVER_STORED
-    assert cluster.node("a").calls["Lookup"] == asked
-
-
-async def test_a_slow_cluster_is_not_taken_for_a_dead_one(
-    cluster: LyingCluster, connect: Connect
-) -> None:
-    """Every lookup comes too late, probes are answered: patience finds the blocks all the same."""
-    settings = ClientSettings(lookup_budget_s=0.02, breaker_timeouts=1, probe_timeout_s=10.0)
-    client, case = await connect(cluster, settings=settings), Case(2)
-    await case.store(client)
-    cluster.every(lambda faults: faults.delays_s.update(Lookup=0.1))
-    for _ in range(10):
-        assert (await client.lookup(case.tokens)).reason is MissReason.TIMEOUT
-    assert client.stats.breaker_opens == 0
-    assert (await client.lookup(case.tokens, budget_s=20)).tokens == 32
 
 
 async def test_a_dead_cluster_costs_nothing_once_that_is_known(

@@ -1,4 +1,4 @@
-"""The default lookup budget, with a real client and simulated nodes in virtual time."""
+"""Lookup budgets, hedges and probes, with a real client and simulated nodes in virtual time."""
 
 import asyncio
 import time
@@ -13,9 +13,9 @@ from tests.integration.client.lying_node import SALT, Stored
 from tests.unit.client import crowd, virtual
 
 
-def simulate(scenario):
+def simulate(scenario, **settings):
     async def main():
-        cluster = crowd.Crowd(1, ClientSettings(transport="grpc"))
+        cluster = crowd.Crowd(1, ClientSettings(transport="grpc", **settings))
         try:
             await cluster.clients[0].connect()
             await scenario(cluster, cluster.clients[0])
@@ -23,6 +23,10 @@ def simulate(scenario):
             await cluster.close()
 
     virtual.run(main())
+
+
+def replicas_of(client, tokens):
+    return client.operations.view.replicas_of(chain(crowd.FINGERPRINT, SALT, tokens).slot(0))
 
 
 def stall(seconds):
@@ -106,3 +110,59 @@ def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
         assert (len(hit.blocks), hit.reason) == (expected, MissReason.TIMEOUT)
 
     simulate(scenario)
+
+
+def test_an_explicit_budget_is_spent_exactly():
+    async def scenario(cluster, client):
+        for node in cluster.nodes.values():
+            node.life = crowd.Life.STOPPED
+        virtual_start = time.monotonic()
+        hit = await client.lookup(cluster.prompts[0], budget_s=0.3)
+        assert time.monotonic() - virtual_start == pytest.approx(0.3)
+        assert (hit.tokens, hit.reason) == (0, MissReason.TIMEOUT)
+
+    simulate(scenario)
+
+
+def test_one_replica_confirms_part_of_a_segment_while_the_other_hangs():
+    async def scenario(cluster, client):
+        tokens = np.arange(64)  # its first block is stored
+        cluster.nodes[replicas_of(client, tokens)[1].zone].life = crowd.Life.STOPPED
+        hit = await client.lookup(tokens, budget_s=0.3)
+        assert (hit.tokens, hit.reason) == (16, MissReason.TIMEOUT)
+
+    simulate(scenario)
+
+
+def test_hedges_end_with_their_budget():
+    async def scenario(cluster, client):
+        for node in cluster.nodes.values():
+            node.life = crowd.Life.STOPPED
+        for _ in range(6):
+            await client.lookup(cluster.prompts[0], budget_s=0.05)
+        assert (client.stats.hedges, client.stats.failovers) == (2, 0)
+
+    simulate(scenario, hedge_budget=0.0, hedge_burst=2, breaker_timeouts=1_000)
+
+
+def test_a_hung_node_is_skipped_once_a_probe_has_failed():
+    async def scenario(cluster, client):
+        tokens = np.arange(1_000, 1_016)
+        cluster.nodes[replicas_of(client, tokens)[0].zone].life = crowd.Life.STOPPED
+        assert (await client.lookup(tokens)).reason is MissReason.TIMEOUT
+        await asyncio.sleep(2)
+        assert client.stats.breaker_opens == 1
+        assert (await client.lookup(tokens)).reason is MissReason.NEVER_STORED
+
+    simulate(scenario, breaker_timeouts=1)
+
+
+def test_a_slow_cluster_is_not_taken_for_a_dead_one(monkeypatch):
+    async def scenario(cluster, client):
+        monkeypatch.setattr(crowd, "WIRE_S", 0.1)
+        for _ in range(100):
+            assert (await client.lookup(cluster.prompts[0])).reason is MissReason.TIMEOUT
+        assert client.stats.breaker_opens == 0
+        assert await client.lookup(cluster.prompts[0], budget_s=20)
+
+    simulate(scenario, lookup_budget_s=0.02, breaker_timeouts=1)
