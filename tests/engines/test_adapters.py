@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.engines.tiny import make_model, reused
@@ -124,6 +125,7 @@ def test_activated_lora_bypasses(serve):
 @pytest.mark.timeout(300)
 def test_identity_does_not_depend_on_the_process():
     program = """
+from kvorum.client.engines.transformers import fingerprint_of
 from kvorum.client.engines.transformers import ModelGuard, fingerprint_of
 from tests.engines.test_adapters import adapted
 model = adapted()
@@ -140,3 +142,21 @@ print(fingerprint, ModelGuard(model, fingerprint, verify_weights=True).variant(1
         for seed in "12"
     )
     assert first == second
+
+
+def test_a_namespace_with_the_seed_dependent_adapter_identity_still_opens(open_client):
+    class Unsorted(set):
+        def __repr__(self):
+            return "{" + ", ".join(map(repr, sorted(self, reverse=True))) + "}"
+
+    model = adapted()
+    for config in model.peft_config.values():
+        config.target_modules = Unsorted(config.target_modules)
+    fingerprint, tokens = fingerprint_of(model), list(range(3, 140))
+    assert fingerprint.alias() != fingerprint
+    kv = np.ones(
+        (fingerprint.layers, 2, fingerprint.kv_heads, 128, fingerprint.head_size), np.float32
+    )
+    assert open_client(fingerprint.alias(), namespace="seeded").store(tokens, kv)
+    client = open_client(fingerprint, namespace="seeded")
+    assert np.array_equal(client.fetch(client.lookup(tokens)).kv, kv)

@@ -164,15 +164,15 @@ def check_lease(lease_s: float) -> float:
     return lease_s
 
 
-def check_hit(hit: Hit, namespace: str, fingerprint_digest: bytes) -> Hit:
-    """Return the hit if it is one of this client's namespace and fingerprint.
+def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
+    """Return the hit if it is one of this client's namespace and fingerprint digests.
 
     Raises:
         InvalidArgumentError: it is not.
     """
     if not isinstance(hit, Hit):
         raise InvalidArgumentError(f"hit is {shown(hit)}", field="hit", limit="a Hit")
-    if hit.blocks and (hit.namespace, hit.fingerprint_digest) != (namespace, fingerprint_digest):
+    if hit.blocks and (hit.namespace != namespace or hit.fingerprint_digest not in digests):
         raise InvalidArgumentError(
             f"the hit is of the namespace {hit.namespace} or of another fingerprint",
             field="hit",

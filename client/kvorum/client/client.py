@@ -85,7 +85,7 @@ class AsyncClient:
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
         self.fingerprint = arguments.check_fingerprint(fingerprint)
-        self._digest = fingerprint.digest()
+        self._digests = fingerprint.digest(), fingerprint.alias().digest()
         self.preparation = Preparation(
             namespace, fingerprint, settings, arguments.check_writer(writer)
         )
@@ -325,7 +325,7 @@ class AsyncClient:
             InvalidArgumentError: an argument is malformed or out of its range.
         """
         operations = self.use()
-        hit = arguments.check_hit(hit, self.namespace, self._digest)
+        hit = arguments.check_hit(hit, self.namespace, *self._digests)
         return await operations.touch(hit, arguments.check_lease(lease_s))
 
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:

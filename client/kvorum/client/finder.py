@@ -84,14 +84,17 @@ class Finder:
         """
         cluster_map, map_digest = await self.maps.current(known)
         namespace = await self._open_namespace(cluster_map, map_digest)
-        check_namespace(namespace, self._target.fingerprint)
+        fingerprint = self._target.fingerprint
+        if namespace.fingerprint.adapter == fingerprint.alias().adapter:
+            fingerprint = fingerprint.alias()
+        check_namespace(namespace, fingerprint)
         return View(
             map=cluster_map,
             map_digest=map_digest,
             zone=self._target.zone,
             namespace=self._target.namespace,
-            fingerprint=self._target.fingerprint,
-            fingerprint_digest=self._target.fingerprint.digest(),
+            fingerprint=fingerprint,
+            fingerprint_digest=fingerprint.digest(),
             salt=namespace.key_salt,
             replicas=replicas_kept(namespace.policy, cluster_map.zones),
             codec=codec_policy_of(namespace.policy.codec, "policy.codec"),

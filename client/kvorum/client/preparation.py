@@ -37,7 +37,7 @@ class Preparation:
     ) -> None:
         self._namespace = namespace
         self._fingerprint = fingerprint
-        self._digest = fingerprint.digest()
+        self._digests = fingerprint.digest(), fingerprint.alias().digest()
         self._settings = settings
         self._writer = writer
 
@@ -75,7 +75,7 @@ class Preparation:
         layers: tuple[int, int] | None,
     ) -> FetchCall:
         """Return a fetch whose arguments are in order; see `fetch`."""
-        hit = arguments.check_hit(hit, self._namespace, self._digest)
+        hit = arguments.check_hit(hit, self._namespace, *self._digests)
         sizes = [block.size_bytes for block in hit.blocks]
         limit_s = self._fetch_deadline_s(sum(sizes))
         end = time.monotonic() + arguments.check_seconds(deadline_s, limit_s, "deadline_s")
@@ -122,7 +122,7 @@ class Preparation:
         self, hit: Hit, layers: tuple[int, int] | None, lease_s: float, *, verify: bool
     ) -> ViewCall:
         """Return a view whose arguments are in order; see `view`."""
-        hit = arguments.check_hit(hit, self._namespace, self._digest)
+        hit = arguments.check_hit(hit, self._namespace, *self._digests)
         layers = arguments.check_layers(layers, self._fingerprint)
         lease_s = arguments.check_lease(lease_s) or limits.LEASE_S_DEFAULT
         end = time.monotonic() + self._fetch_deadline_s(sum([one.size_bytes for one in hit.blocks]))

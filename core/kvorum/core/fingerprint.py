@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from functools import lru_cache
 from typing import Final, Self
 
@@ -32,6 +32,17 @@ DTYPE_BYTES: Final[Mapping[str, int]] = {
 
 LAYOUTS: Final = ("LKHTD", "opaque")
 """`LKHTD`: [layer, K or V, head, token, head element], C order. `opaque`: bytes of any size."""
+
+
+class AdapterName(str):
+    """A value of `Fingerprint.adapter` for which release 0.1.0 computed another text.
+
+    Attributes:
+        alias: that text. A client also opens a namespace that was created with it.
+    """
+
+    __slots__ = ("alias",)
+    alias: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +139,12 @@ class Fingerprint:
             if name not in names:
                 raise FingerprintError(f"{name} is unknown", field=f"fingerprint.{name}")
         return cls(**dict(values))  # type: ignore[arg-type]  # __post_init__ checks every type
+
+    def alias(self) -> Self:
+        """Return the fingerprint with its adapter's alias; itself if there is none."""
+        if isinstance(self.adapter, AdapterName):
+            return replace(self, adapter=self.adapter.alias)
+        return self
 
     def canonical(self) -> bytes:
         """Return the bytes that are hashed: every field with its name, in the order above."""

@@ -11,7 +11,7 @@ import copy
 import hashlib
 import json
 import weakref
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -28,7 +28,7 @@ from kvorum.client.engines.rope import canonical_json, text_checksum
 from kvorum.client.engines.snapshot import Snapshot, checksums
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
-from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import AdapterName, Fingerprint
 
 Tokenizer: TypeAlias = Any
 """A transformers tokenizer, fast or slow."""
@@ -146,14 +146,19 @@ def adapter_identity(model: Model) -> str:
     active = active_adapters(model)
     if not active:
         return NO_ADAPTER
-    settings = {name: _stable_repr(model.peft_config[name]) for name in active}
     tensors = {
         key: tensor.detach()
         for key, tensor in model.state_dict().items()
         if any(name in key.split(".") for name in active)
     }
-    checksum = tensors_checksum(tensors, prefix=canonical_json(settings))
-    return f"{'+'.join(active)} {checksum}"
+
+    def text(show: Callable[[object], str]) -> str:
+        settings = {name: show(model.peft_config[name]) for name in active}
+        return f"{'+'.join(active)} {tensors_checksum(tensors, prefix=canonical_json(settings))}"
+
+    identity = AdapterName(text(_stable_repr))
+    identity.alias = text(repr)  # stable only with a fixed PYTHONHASHSEED
+    return str(identity) if identity == identity.alias else identity
 
 
 def active_adapters(model: Model) -> tuple[str, ...]:
