@@ -139,3 +139,13 @@ def test_a_prompt_larger_than_the_arena_keeps_its_beginning(caplog):
     assert [bytes(block) for block in fetched.blocks] == blocks[:16]
     assert {type(block.error) for block in result.blocks[16:]} == {ArenaFullError}
     assert "store incomplete: refused=48 blocks=64 first_refused=16" in caplog.text
+
+
+def test_pipelined_local_stores_leave_no_gap_in_a_full_arena():
+    """The last, small commit of each store must not overtake the large one before it."""
+    blocks, settings = [bytes(1 << 20)] * 2 * SEGMENT, LocalSettings(zones=1, memory_bytes=32 << 20)
+    with LocalCluster(settings) as single, open_client(single) as client:
+        for number in range(8):
+            tokens = draw(2, f"pipelined {number}")
+            assert client.store(tokens, blocks)
+            assert held_and_reachable(client, [tokens]) == (len(blocks), len(blocks))

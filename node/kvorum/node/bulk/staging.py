@@ -7,6 +7,7 @@ the item is refused.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 from collections.abc import Callable, Generator
@@ -48,6 +49,7 @@ class Staging:
         size: bytes.
         number: under which the control process knows the area; 0 if it doesn't.
         on_close: told when the area goes.
+        last_commit: done when the latest COMMIT has ended; None before the first.
 
     Raises:
         OverloadedError: all connections together would have too much.
@@ -70,6 +72,7 @@ class Staging:
         self.size = size
         self.number = 0
         self.on_close: Callable[[], None] = _nobody
+        self.last_commit: asyncio.Future[object] | None = None
         self._copies = 0
         self._is_closed = False
         self._is_counted = True
@@ -167,10 +170,18 @@ def commit_one(
 
 
 def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) -> Job:
-    """Answer COMMIT: copy, check the copies, store them."""
+    """Answer COMMIT: copy, check the copies, store them.
+
+    Pipelined commits run in order: a block that overtook its predecessor would be an orphan, which
+    a full arena evicts first.
+    """
     sources = [staging.view(index, item) for index, item in enumerate(writing.items)]
+    previous, ended = staging.last_commit, plane.loop.create_future()
+    staging.last_commit = ended
     staging.keep()
     try:
+        if previous is not None and not previous.done():
+            yield previous
         start = 0
         while start < len(writing.items):
             while not writing.is_prepared(start):
@@ -194,6 +205,7 @@ def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) ->
         raise
     finally:
         staging.release()
+        ended.set_result(None)
     results = writing.results()
     body = bulk.pack_results(results)
     yield Outgoing(reply(plane.role, _COMMIT, request_id, body, count=len(results)))

@@ -221,6 +221,16 @@ class Room:
         namespace.staged_bytes -= need
         return described
 
+    def check_new_group(self) -> None:
+        """Keep an eighth of `staged_bytes_max` for parts that complete a block.
+
+        Otherwise one rank could fill it with parts that the other ranks can never join.
+
+        Raises:
+            OverloadedError: only that reserve is left.
+        """
+        self._check_staged(self._settings.staged_bytes_max // 8)
+
     def check_index(self, need: int) -> None:
         """Check whether so many bytes more of description fit as things are.
 

@@ -123,6 +123,8 @@ class Writes:
             self._counters.staged_parts += 1
             return WriteReply(Outcome.STAGED, 0, namespace.record.policy.replicas)
         try:
+            if item.parts > 1 and not group.parts and not group.open:
+                self._room.check_new_group()
             run = self._room.stage(namespace, item.frame_sizes, checksums, item.codec)
         except KvorumError:
             self._staging.end_if_idle(group)

@@ -169,3 +169,20 @@ def test_random_events_keep_the_invariants_and_leak_no_link(policy):
     node.send(events.ApplyNamespace(record("n", revision=2, deleted=True)))
     node.send(events.Tick())
     assert (node.engine.status().used_bytes, node.engine.status().index_bytes) == (0, 0)
+
+
+def test_a_rank_that_fills_the_staging_limit_leaves_room_for_the_other_rank():
+    node, ranked = Node(32), record("ranks", parts=2)
+    node.send(events.ApplyNamespace(ranked))
+    for part in range(2):
+        for word in words(PROMPT):
+            begin = events.BeginWriteBatch(
+                ranked.id,
+                ranked.fingerprint.digest(),
+                "w",
+                events.Condition.IF_ABSENT,
+                [item(word, part, 2)],
+            )
+            if grant := node.send(begin).grant_id:
+                node.send(events.CommitWriteBatch(grant, [0]))
+    assert node.engine.status().blocks == 15
