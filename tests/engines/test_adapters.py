@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvorum.client.engines.transformers import fingerprint_of
 from tests.engines.tiny import make_model, reused
 
 peft = pytest.importorskip("peft")
@@ -125,7 +126,6 @@ def test_activated_lora_bypasses(serve):
 @pytest.mark.timeout(300)
 def test_identity_does_not_depend_on_the_process():
     program = """
-from kvorum.client.engines.transformers import fingerprint_of
 from kvorum.client.engines.transformers import ModelGuard, fingerprint_of
 from tests.engines.test_adapters import adapted
 model = adapted()
