@@ -14,10 +14,18 @@ from kvorum.cli.output import is_terminal, print_json
 from kvorum.core.limits import CALL_S_MAX
 
 
+class _ModelName(click.Choice[str]):
+    """Accepts any name; the choices are the short names that the shell completes."""
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:  # noqa: ARG002  # click's signature
+        return value
+
+
 @click.command("demo")
 @click.option(
     "--model",
     "model_name",
+    type=_ModelName([*model.ALIASES, model.TINY]),
     metavar="NAME",
     default=model.REAL,
     show_default=True,
