@@ -9,11 +9,12 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from bench.prefix_tree import Trace
+from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
 from kvorum.core import limits
-from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings, events
@@ -47,7 +48,7 @@ class Cluster:
         arena_bytes = max(capacity * limits.REPLICAS_DEFAULT // len(members), 1) * _BLOCK_BYTES
         settings = EngineSettings(capacity_bytes=arena_bytes, eviction=policy)
         self._engines = {member.name: Engine(settings) for member in members}
-        fingerprint = opaque_fingerprint(block_tokens)
+        fingerprint = replace(FINGERPRINT, block_tokens=block_tokens)
         self._digest = fingerprint.digest()
         self._segment_blocks = blocks_per_segment(block_tokens)
         self._homes: dict[int, list[str]] = {}
@@ -166,25 +167,4 @@ def replay(trace: Trace, capacity: int, policy: str, shards: int, warm: int = 0)
     return ClusterScore(
         hit_blocks * trace.block_tokens / max(sum(tokens[warm:]), 1),
         (len(reachable) - 1) / len(held) if held else 1.0,
-    )
-
-
-def opaque_fingerprint(block_tokens: int) -> Fingerprint:
-    """Return a fingerprint whose blocks are byte strings of any size."""
-    return Fingerprint(
-        model="trace",
-        weights_revision="1",
-        tokenizer="none",
-        adapter="none",
-        kv_dtype="uint8",
-        layout="opaque",
-        layers=1,
-        kv_heads=1,
-        head_size=1,
-        rope="none",
-        tp_size=1,
-        pp_size=1,
-        cp_size=1,
-        block_tokens=block_tokens,
-        codec_class="lossless",
     )

@@ -7,12 +7,13 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 
 import click
 import numpy as np
 
-from bench.cluster_replay import opaque_fingerprint
 from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
 from kvorum.client import Client
 
 _BLOCK_TOKENS = 128
@@ -60,7 +61,7 @@ def measure(client: Client, tokens: int, count: int, *, busy: bool) -> str:
 @click.option("--busy", is_flag=True, help="Run a busy Python thread in the client.")
 def main(shards: int, count: int, *, busy: bool) -> None:
     """Measure lookups with default settings on a local cluster of three zones."""
-    fingerprint = opaque_fingerprint(_BLOCK_TOKENS)
+    fingerprint = replace(FINGERPRINT, block_tokens=_BLOCK_TOKENS)
     with (
         LocalCluster(LocalSettings(shards=shards, memory_bytes=64 << 20)) as cluster,
         Client(cluster.endpoints, namespace="bench", fingerprint=fingerprint, zone="a") as client,
