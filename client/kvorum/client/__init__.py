@@ -21,7 +21,6 @@ from kvorum.client.results import (
     Fetched,
     Hit,
     LocatedBlock,
-    MissReason,
     NodeLease,
     StoredBlock,
     StoreOutcome,
@@ -34,6 +33,7 @@ from kvorum.client.sync import Client
 from kvorum.client.views import KvView
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.miss_reason import MissReason
 
 __all__ = [
     "AsyncAdmin",

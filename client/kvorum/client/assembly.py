@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from kvorum.client.destinations import Destination
 from kvorum.client.reasons import miss_of
-from kvorum.client.results import MissReason
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 

@@ -18,7 +18,6 @@ from typing import NamedTuple
 import numpy as np
 
 from kvorum.client.destinations import Destination
-from kvorum.client.results import MissReason
 from kvorum.client.sources import Source
 from kvorum.client.tensors import Array
 from kvorum.core.checksum import frame_views
@@ -35,6 +34,7 @@ from kvorum.core.codecs import (
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
+from kvorum.core.miss_reason import MissReason
 
 
 @dataclass(frozen=True, slots=True)

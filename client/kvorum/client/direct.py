@@ -29,7 +29,7 @@ from kvorum.client.operations import Operations
 from kvorum.client.prefix import LookupAnswer
 from kvorum.client.question import Question
 from kvorum.client.reading import Sink
-from kvorum.client.results import FetchOutcome, Hit, MissReason, StoredBlock
+from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.retries import Budgets
 from kvorum.client.settings import Transport
 from kvorum.client.sources import Source
@@ -39,6 +39,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
 _SLOW_S: Final = 0.01
@@ -97,7 +98,7 @@ class Direct:
         """Query replicas until none can extend the prefix, then retain it."""
         merge, located = state.merge, None
         while nodes := merge.wanted(state.asked) if state.asked else merge.first():
-            if not all(self._health.of(node).breaker.trusted for node in nodes):
+            if not all(self._health.of(node).breaker.healthy for node in nodes):
                 return None
             if state.asked:
                 self._stats.failovers += len(nodes)
@@ -158,7 +159,7 @@ class Direct:
         """Query the nearest replica of one segment; None if the event loop has to continue."""
         member, rivals = replicas[0], len(replicas) > 1
         node = self._health.of(member.name)
-        if not node.breaker.trusted:
+        if not node.breaker.healthy:
             return None
         budgets, end = self._operations.lookup_budgets, min(budget.end, asked + budget.wait_s / 2)
         if rivals and budgets.retries.affords:
@@ -348,11 +349,11 @@ class Direct:
     def _healthy(self, member: Member) -> NodeHealth | None:
         """Return what is known about a node if nothing speaks against it."""
         node = self._health.of(member.name)
-        return node if node.breaker.trusted else None
+        return node if node.breaker.healthy else None
 
     def _answered(self, node: NodeHealth) -> None:
-        if not node.breaker.trusted:
-            node.breaker.success()
+        if not node.breaker.healthy:
+            node.breaker.record_success()
 
 
 class _Fetching:

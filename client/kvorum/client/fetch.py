@@ -19,13 +19,14 @@ from typing import Final
 from kvorum.client.destinations import Destination
 from kvorum.client.fetchplan import FetchPlan
 from kvorum.client.reading import GetCall, Lines, Reading, Sink
-from kvorum.client.results import FetchOutcome, LocatedBlock, MissReason
+from kvorum.client.results import FetchOutcome, LocatedBlock
 from kvorum.client.retries import Budgets, is_busy
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
 _TICK_S: Final = 0.02

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from kvorum.client.results import MissReason
+from kvorum.core.miss_reason import MissReason
 
 
 @dataclass(slots=True)

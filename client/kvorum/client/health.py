@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.client.breaker import Breaker
 from kvorum.client.hedge import LatencyTracker
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.core.circuit_breaker import BreakerState, CircuitBreaker
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,
@@ -25,6 +25,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 _DRAINING_S: Final = 2.0
 _ROUND_TRIP_DECAY: Final = 0.95
+_STATE_NAMES: Final = {BreakerState.SUSPECT: "doubted", BreakerState.PROBING: "half-open"}
+"""Values of `NodeStatus.breaker` released in 0.1.0."""
 
 
 @dataclass(slots=True)
@@ -42,12 +44,17 @@ class NodeHealth:
     """
 
     name: str
-    breaker: Breaker
+    breaker: CircuitBreaker
     lookups: LatencyTracker
     reads: LatencyTracker
     incarnation: int = 0
     draining_until: float = field(default=0.0)
     round_trip_s: float = 0.0
+
+    @property
+    def breaker_state(self) -> str:
+        """The breaker's state as `NodeStatus` reports it."""
+        return _STATE_NAMES.get(self.breaker.state, self.breaker.state.value)
 
     def observe(self, round_trip_s: float) -> None:
         """Record the response time of a lookup, a probe or a handshake."""
@@ -78,7 +85,12 @@ class Health:
             settings = self._settings
             node = self._nodes[name] = NodeHealth(
                 name,
-                Breaker(settings),
+                CircuitBreaker(
+                    settings.breaker_failures,
+                    settings.breaker_open_s,
+                    settings.breaker_open_max_s,
+                    settings.breaker_timeouts,
+                ),
                 lookups=LatencyTracker(settings, settings.hedge_lookup_s),
                 reads=LatencyTracker(settings, settings.hedge_fetch_s),
             )
@@ -117,50 +129,50 @@ class Health:
         if node.incarnation and incarnation > node.incarnation:
             _LOG.info("node was born again: node=%s incarnation=%d", name, incarnation)
         node.incarnation = incarnation
-        node.breaker.success()
+        node.breaker.record_success()
 
     def failed(self, name: str, error: KvorumError, now: float) -> None:
         """Take a failed call; most errors that a node itself reports show that it lives."""
         node = self.of(name)
         self._stats.errors[type(error).__name__] += 1
         if isinstance(error, UnavailableError | IncarnationError):
-            opens = node.breaker.opens
-            node.breaker.failure(now)
-            self._note_open(node, opens)
+            allowed = node.breaker.allows
+            node.breaker.record_failure(now)
+            self._note_open(node, allowed)
             self.doubt()
         elif isinstance(error, DeadlineError):
             self.late(name)
         else:
-            node.breaker.success()
+            node.breaker.record_success()
         if isinstance(error, DrainingError):
             node.draining_until = now + _DRAINING_S
 
     def late(self, name: str) -> None:
         """A node did not answer while its answer would have been of use."""
-        self.of(name).breaker.timeout()
+        self.of(name).breaker.record_timeout()
         self.doubt()
 
     def stalled(self, name: str) -> None:
         """A transfer from or to a node made no progress for long."""
-        self.of(name).breaker.stall()
+        self.of(name).breaker.record_timeout(stalled=True)
         self.doubt()
 
     def doubted(self, name: str) -> bool:
         """Return whether a node is better asked after the other replicas."""
-        return self.of(name).breaker.doubted
+        return self.of(name).breaker.suspect
 
     def probed(self, name: str, now: float, *, answered: bool) -> None:
         """A probe of a node was answered, or was not."""
         node = self.of(name)
-        opens, closed = node.breaker.opens, not node.breaker.allows
-        node.breaker.probe_ended(now, answered=answered)
-        self._note_open(node, opens)
-        if closed and node.breaker.allows:
+        allowed = node.breaker.allows
+        node.breaker.probe_ended(now, passed=answered)
+        self._note_open(node, allowed)
+        if not allowed and node.breaker.allows:
             _LOG.info("node answers again: node=%s", name)
         self.doubt()
 
-    def _note_open(self, node: NodeHealth, opens_before: int) -> None:
-        if node.breaker.opens > opens_before:
+    def _note_open(self, node: NodeHealth, was_allowed: bool) -> None:
+        if was_allowed and not node.breaker.allows:
             self._stats.breaker_opens += 1
             _LOG.warning("breaker opened: node=%s", node.name)
 

@@ -8,15 +8,10 @@ from typing import Final
 from kvorum.client.bulk.asking import Told
 from kvorum.client.bulk.located import Located
 from kvorum.client.prefix import Found, PrefixMerge, Seen
-from kvorum.client.results import (
-    Hit,
-    LocatedBlock,
-    MissReason,
-    NodeLease,
-    found_hit,
-)
+from kvorum.client.results import Hit, LocatedBlock, NodeLease, found_hit
 from kvorum.client.view import View
 from kvorum.core.keys import Chain, slot_of
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
 _NEW: Final = tuple.__new__  # a block each, and most of what a lookup of many costs

@@ -19,7 +19,6 @@ from kvorum.client.filter import Filters
 from kvorum.client.finder import Finder, Target
 from kvorum.client.prober import Prober
 from kvorum.client.reading import Lines
-from kvorum.client.results import MissReason
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.view import View
@@ -40,6 +39,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import ClusterMap
 from kvorum.v1 import cluster_pb2
 

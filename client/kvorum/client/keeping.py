@@ -15,12 +15,13 @@ from kvorum.client.consistency import Consistency
 from kvorum.client.outcomes import write_error
 from kvorum.client.pool import Link
 from kvorum.client.reasons import miss_of, reason_of
-from kvorum.client.results import BlockStat, MissReason
+from kvorum.client.results import BlockStat
 from kvorum.client.tensors import Array
 from kvorum.client.view import View
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 

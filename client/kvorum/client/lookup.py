@@ -21,7 +21,7 @@ from kvorum.client.prefix import LookupAnswer, PrefixMerge, Seen, Span
 from kvorum.client.question import Question
 from kvorum.client.reading import Lines
 from kvorum.client.reasons import miss_of, reason_of
-from kvorum.client.results import Hit, MissReason, NodeLease
+from kvorum.client.results import Hit, NodeLease
 from kvorum.client.retries import Budgets
 from kvorum.client.settings import Transport
 from kvorum.client.stats import ClientStats
@@ -30,6 +30,7 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 
@@ -292,7 +293,7 @@ class Lookup:
         """Ask another replica at once beside a node that was late or failed just before."""
         for node in list(state.pending.values()):
             more = state.merge.wanted(state.asked)[:1]
-            if more and self._health.of(node).breaker.suspect and self._hedges.spend():
+            if more and self._health.of(node).breaker.degraded and self._hedges.spend():
                 self._stats.hedges += 1
                 self._ask(group, state, more, end)
 
@@ -338,7 +339,7 @@ class Lookup:
         if told is None:
             return None
         if not question.quiet:
-            self._health.of(member.name).breaker.success()
+            self._health.of(member.name).breaker.record_success()
         return told.answer(member)
 
     async def _collect(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvorum.client.wireenum import WireEnum
 from kvorum.core.errors import KvorumError
+from kvorum.core.miss_reason import WireEnum
 
 
 class NodeState(WireEnum):

@@ -36,7 +36,6 @@ from kvorum.client.results import (
     Fetched,
     FetchOutcome,
     Hit,
-    MissReason,
     StoredBlock,
     StoreOutcome,
     StoreResult,
@@ -55,6 +54,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras
+from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
 _WARN_INTERVAL_S: Final = 10.0

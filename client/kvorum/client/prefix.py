@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.client.results import MissReason, NodeLease
+from kvorum.client.results import NodeLease
+from kvorum.core.miss_reason import MissReason
 
 if TYPE_CHECKING:
     from kvorum.client.bulk.located import Located

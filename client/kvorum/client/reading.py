@@ -31,10 +31,11 @@ from kvorum.client.coded import noting
 from kvorum.client.consistency import Consistency
 from kvorum.client.destinations import Destination
 from kvorum.client.reasons import reason_of
-from kvorum.client.results import Hit, LocatedBlock, MissReason
+from kvorum.client.results import Hit, LocatedBlock
 from kvorum.client.settings import Transport
 from kvorum.client.view import View
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError, UnavailableError
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.status import from_rpc_error
@@ -305,7 +306,7 @@ class Reading:
             self._begun = True
             health.reads.add(getting.first_s)
         if getting.complete:
-            health.breaker.success()
+            health.breaker.record_success()
 
     # ------------------------------------------------------------ over gRPC
 
@@ -337,7 +338,7 @@ class Reading:
             call.cancel()
             self.bytes_by_transport[Transport.GRPC.value] += assembly.payload_bytes
             self.corrupt += assembly.corrupt
-        caller.health.of(self.member.name).breaker.success()
+        caller.health.of(self.member.name).breaker.record_success()
 
     def _note_progress(self) -> None:
         self._progress_at = time.monotonic()

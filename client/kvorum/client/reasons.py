@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.client.results import MissReason
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -18,6 +17,7 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     UnauthenticatedError,
 )
+from kvorum.core.miss_reason import MissReason
 
 _REASONS: Final = (
     (PermissionDeniedError | UnauthenticatedError, MissReason.DENIED),

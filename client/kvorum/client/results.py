@@ -9,39 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.client.destinations import Destination
 from kvorum.client.tensors import Array
-from kvorum.client.wireenum import WireEnum
 from kvorum.core.errors import KvorumError
+from kvorum.core.miss_reason import MissReason, WireEnum
 
 if TYPE_CHECKING:
     from kvorum.client.bulk.located import Located
-
-
-class MissReason(WireEnum):
-    """Why a block is not there; numbers equal `kvorum.v1.MissReason`."""
-
-    NEVER_STORED = 1
-    """No store of it was ever seen, or so long ago that its end is forgotten; or filters, which
-    tell no more than that, say that it is nowhere."""
-    EVICTED = 2
-    """It made room for others."""
-    EXPIRED = 3
-    """It outlived its namespace's TTL."""
-    INVALIDATED = 4
-    """It was deleted."""
-    NODE_DOWN = 5
-    """No node that should hold it could be reached."""
-    CHECKSUM = 6
-    """Its bytes were not the bytes that were stored, on the node or on the way."""
-    FINGERPRINT = 7
-    """It exists under another fingerprint, or lacks the part that was asked for."""
-    STALE_EPOCH = 8
-    """Its slot moved, or the lease came from an earlier life of the node."""
-    TIMEOUT = 9
-    """The budget or deadline passed first."""
-    DENIED = 10
-    """The credentials do not open the namespace."""
-    OFFLOADED = 11
-    """It lives on an edge node."""
 
 
 class NodeLease(NamedTuple):

@@ -16,9 +16,10 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.calls import FetchCall
 from kvorum.client.coder import Coder
 from kvorum.client.reading import GetCall, Lines
-from kvorum.client.results import FetchOutcome, MissReason
+from kvorum.client.results import FetchOutcome
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import KvorumError
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1.bulk import GetItem, Opcode, pack_read
 

@@ -111,7 +111,7 @@ def _holders(
 def _holder(operations: Operations, view: View, nodes: tuple[str, ...]) -> Member | None:
     """Return the nearest of some nodes, unless something speaks against it."""
     member = view.holder(nodes)
-    if member is None or not operations.health.of(member.name).breaker.trusted:
+    if member is None or not operations.health.of(member.name).breaker.healthy:
         return None
     return member
 

@@ -27,7 +27,7 @@ async def _status(
     caller: Caller, member: Member, request: cluster_pb2.GetNodeStatusRequest, timeout_s: float
 ) -> NodeStatus:
     node = caller.health.of(member.name)
-    breaker = node.breaker.state.value
+    breaker = node.breaker_state
     try:
         method = caller.link(member).cluster.GetNodeStatus
         answer = await caller.unary(member, method, request, timeout_s)
@@ -37,7 +37,7 @@ async def _status(
     state = STATES.get(answer.state, NodeState.UNKNOWN)
     return NodeStatus(
         info=_info(member, state, answer.answerer.incarnation),
-        breaker=node.breaker.state.value,
+        breaker=node.breaker_state,
         uptime_s=answer.uptime_s,
         version=answer.version,
         arena_bytes=answer.arena_bytes,

@@ -337,7 +337,7 @@ class Store:
         finally:
             self._stats.count_stored_bytes(member.zone, storing.sent)
         if results is not None:
-            health.of(member.name).breaker.success()
+            health.of(member.name).breaker.record_success()
         return results
 
     async def _put(self, member: Member, indices: Sequence[int], job: _Job) -> Sequence[PutResult]:

@@ -13,9 +13,9 @@ from types import TracebackType
 from typing import Self
 
 from kvorum.client.bulk.shared import SharedMemory
-from kvorum.client.results import MissReason
 from kvorum.client.tensors import Array
 from kvorum.core.errors import LeaseExpiredError
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1.bulk import ViewLease
 
 

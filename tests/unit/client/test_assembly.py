@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from kvorum.client.assembly import Assembly, Expected
 from kvorum.client.destinations import LooseDestination
-from kvorum.client.results import MissReason
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
 

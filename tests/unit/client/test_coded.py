@@ -16,12 +16,12 @@ import pytest
 from kvorum.client.coded import CodedDestination, coded_destination, noting
 from kvorum.client.coder import Coder
 from kvorum.client.destinations import Destination, open_destination
-from kvorum.client.results import MissReason
 from kvorum.client.sources import Source, open_source
 from kvorum.client.stats import ClientStats
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.miss_reason import MissReason
 
 BLOCKS = 3
 FINGERPRINT = Fingerprint(

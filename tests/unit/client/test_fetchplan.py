@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.fetchplan import FetchPlan
-from kvorum.client.results import MissReason
+from kvorum.core.miss_reason import MissReason
 
 NEVER = float("inf")
 

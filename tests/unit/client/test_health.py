@@ -7,9 +7,9 @@ import math
 import pytest
 
 from kvorum.client import ClientSettings
-from kvorum.client.breaker import Breaker
 from kvorum.client.health import Health
 from kvorum.client.stats import ClientStats
+from kvorum.core.circuit_breaker import CircuitBreaker
 
 
 @pytest.fixture
@@ -19,11 +19,11 @@ def health(monkeypatch: pytest.MonkeyPatch) -> Health:
     made.of("a")
     made.of("b")
 
-    def meet(_: Breaker) -> float:
+    def meet(_: CircuitBreaker) -> float:
         made.of(f"n-{len(made._nodes)}")
         return math.inf
 
-    monkeypatch.setattr(Breaker, "probe_at", property(meet))
+    monkeypatch.setattr(CircuitBreaker, "probe_at", property(meet))
     return made
 
 

@@ -17,13 +17,13 @@ from kvorum.client.lookup import Lookup
 from kvorum.client.lookup_budget import LookupBudget
 from kvorum.client.question import Question
 from kvorum.client.reading import Lines
-from kvorum.client.results import MissReason
 from kvorum.client.retries import open_budgets
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.view import View
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from tests.unit.client.samples import build, build_map
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.prefix import PrefixMerge, Seen, Span
-from kvorum.client.results import MissReason
+from kvorum.core.miss_reason import MissReason
 
 HERE = Seen(None, group=1, size_bytes=10, parts=1)
 GONE = Seen(MissReason.NEVER_STORED)

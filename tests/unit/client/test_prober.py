@@ -92,7 +92,7 @@ async def test_without_doubt_nobody_looks(calls: Calls) -> None:
 async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
     await asyncio.to_thread(calls.health.late, "n-a-0")
     await until(lambda: calls.asked)
-    await until(lambda: calls.health.of("n-a-0").breaker.trusted)
+    await until(lambda: calls.health.of("n-a-0").breaker.healthy)
     assert calls.asked == ["n-a-0"]
 
 

@@ -13,7 +13,6 @@ from kvorum.client.results import (
     FetchOutcome,
     Hit,
     LocatedBlock,
-    MissReason,
     NodeLease,
     StoredBlock,
     StoreOutcome,
@@ -22,6 +21,7 @@ from kvorum.client.results import (
 )
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import ArenaFullError, ErrorCode, QuotaError
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2
 
 

@@ -21,8 +21,8 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.reads import Request
 from kvorum.client.bulk.shared import SharedMemory
 from kvorum.client.reasons import miss_of
-from kvorum.client.results import MissReason
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1.bulk import (
     GetItem,
     Opcode,

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvorum.client.bulk.alike import Whole
 from kvorum.client.destinations import Destination
-from kvorum.client.results import MissReason
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1.bulk import GetItem
 
 

@@ -20,9 +20,9 @@ from kvorum.client.bulk.patience import Patience
 from kvorum.client.bulk.reads import Request
 from kvorum.client.bulk.stream import Stream
 from kvorum.client.destinations import PackedDestination
-from kvorum.client.results import MissReason
 from kvorum.client.settings import Transport
 from kvorum.core.checksum import crc32c
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
 
 NODE: Final = "peer-a-0"

@@ -7,7 +7,8 @@ import pytest
 from kvorum.client.bulk.alike import Blocks, Whole, paired
 from kvorum.client.bulk.getting import Getting
 from kvorum.client.bulk.reads import Request
-from kvorum.client.results import LocatedBlock, MissReason
+from kvorum.client.results import LocatedBlock
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
 from tests.unit.client.bulk.peer import SIZE, Peer, Room, blocks, part, parts, patience, playing
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.client.results import MissReason
 from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
@@ -21,6 +20,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
+from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
 from tests.unit.client.bulk.peer import (
     INCARNATION,
