@@ -21,65 +21,65 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     # A leader's word that claims nothing about the log moves the commit index all the same.
     "h1-commit-by-snapshot": (
         _cut(
-            "replication:Replication._replicate_to",
-            "Append(self.term, self.beat, 0, 0, 0, [])",
-            "Append(self.term, self.beat, self.commit_index, 0, 0, [])",
+            "raft:Raft._replicate_to",
+            "Append(self.term, self.seq, 0, 0, 0, [])",
+            "Append(self.term, self.seq, self.commit_index, 0, 0, [])",
         ),
         _cut(
-            "replication:Replication.on_append",
-            "self.reply(peer, 0, matches=False, rejected=False)\n",
-            "self._learn_commit(min(message.commit, self.journal.last_index))\n",
+            "raft:Raft._on_append",
+            "self._reply(peer, 0, matches=False, rejected=False)\n",
+            "self._commit_to(min(message.commit, self.journal.last_index))\n",
         ),
     ),
     # Entries that are here already are taken back and added anew, with what lies behind them.
     "h2-truncate-matching": (
         _cut(
-            "replication:Replication.without_known",
-            "for term, _ in message.entries if sound else ():",
+            "raft:Raft._skip_known_entries",
+            "for term, _ in message.entries if matches else ():",
             "for term, _ in ():",
         ),
-        _cut("replication:Replication.on_append", "elif not entries:", "elif False:"),
-        _cut("replication:Replication._take", "if prev[0] < self.commit_index:", "if False:"),
+        _cut("raft:Raft._on_append", "elif not entries:", "elif False:"),
+        _cut("raft:Raft._append_entries", "if prev[0] < self.commit_index:", "if False:"),
     ),
     # A snapshot that is older than the state replaces it, and the log behind it.
     "h3-snapshot-backwards": (
         _cut(
-            "installing:Installing.on_piece",
-            "if wanted.index <= self.applied_index:",
+            "snapshots:SnapshotReceiver.receive",
+            "if wanted.index <= raft.applied_index:",
             "if False:",
         ),
         _cut(
-            "installing:Installing._verified",
-            "if self.applied_index >= incoming.snapshot.index:",
+            "snapshots:SnapshotReceiver._verified",
+            "if self._raft.applied_index >= incoming.snapshot.index:",
             "if False:",
         ),
         _cut(
-            "installing:Installing._installed",
-            "if self.applied_index >= snapshot.index:",
+            "snapshots:SnapshotReceiver._installed",
+            "if raft.applied_index >= snapshot.index:",
             "if False:",
         ),
         _cut(
-            "installing:Installing._installed",
-            "if self.journal.term_at(snapshot.index) != snapshot.term:",
+            "snapshots:SnapshotReceiver._installed",
+            "if raft.journal.term_at(snapshot.index) != snapshot.term:",
             "if True:",
         ),
     ),
     # After a restart, the snapshot replaces the log that goes on behind it.
     "h4-restart-takes-suffix": (
-        _cut("installing:aligned", "if last < snapshot.index or", "if True or"),
+        _cut("snapshots:align_log", "if last < snapshot.index or", "if True or"),
     ),
     # Who speaks in a term that is over isn't told so.
     "h5-silent-to-stale": (
         _cut(
-            "elections:Elections.accept_leader",
-            "self.reply(peer, 0, matches=False, rejected=False)",
+            "raft:Raft._accept_leader",
+            "self._reply(peer, 0, matches=False, rejected=False)",
             "pass",
         ),
     ),
     # Who has a vote stands for election without asking whether it would be elected.
     "h6-no-pre-vote": (
         _cut(
-            "elections:Elections.watch_leader",
+            "raft:Raft._check_election_timeout",
             "if self._SyncObj__transferInProgress or not self.settings.peers:",
             "if True:",
         ),
@@ -87,45 +87,49 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     # Who hears a leader votes for somebody else.
     "h6-no-stickiness": (
         _cut(
-            "elections:Elections.hears_leader",
-            "return self.leads or self.now_s - self.leader_seen_s < self.settings.election_min_s",
-            "return False",
+            "raft:Raft._has_active_leader",
+            "self.is_leader or self.now_s - self._leader_seen_s < self.settings.election_min_s",
+            "False",
         ),
     ),
     # A leader that no quorum answers goes on to believe in itself.
-    "h6-no-quorum-check": (_cut("engine:Engine.tick", "self.watch_quorum()", "pass"),),
+    "h6-no-quorum-check": (_cut("raft:Raft.tick", "self._check_quorum()", "pass"),),
     # A command that no state machine can apply is an end of the replica, not a result.
     "h7-apply-raises": (
-        _cut("applying:Applying._apply", "except Exception as error:", "except OSError as error:"),
+        _cut(
+            "proposals:Proposals._apply", "except Exception as error:", "except OSError as error:"
+        ),
     ),
     # Whoever waits for an index gets what was applied there, whoever proposed it.
     "h8-answer-by-index": (
         _cut(
-            "applying:Applying.apply_committed",
+            "proposals:Proposals.apply_committed",
             "outcome if waiting[0] == term else lost",
             "outcome",
         ),
     ),
     # A leader never goes back to where its log and a follower's part.
     "h9-no-backtracking": (
-        _cut("replication:Replication.on_append_reply", '"reset": back,', '"reset": False,'),
+        _cut("raft:Raft._on_append_reply", '"reset": rewind,', '"reset": False,'),
     ),
     # A leader answers reads without asking whether it still is one.
     "h10-unconfirmed-reads": (
         _cut(
-            "reading:Reading._is_confirmed",
-            "return answered + 1 >= self.settings.quorum",
+            "read_index:ReadIndex._is_confirmed",
+            "return acks + 1 >= self._raft.settings.quorum",
             "return True",
         ),
     ),
     # A new leader answers reads before it knows what its predecessor committed.
     "h10-reads-before-first-commit": (
-        _cut("reading:Reading.begin_read_round", "if self.commit_index < first:", "if False:"),
+        _cut(
+            "read_index:ReadIndex.start_round", "if not raft.has_committed_in_term():", "if False:"
+        ),
     ),
     # A leader counts its own copy of an entry before it is on its disk.
     "h11-counts-itself-early": (
         _cut(
-            "replication:Replication.advance_commit",
+            "raft:Raft._advance_commit",
             "durable.append(self.wal.durable_index)",
             "durable.append(self.journal.last_index)",
         ),
@@ -133,7 +137,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     # A leader commits entries of an earlier term by counting their copies (Raft, figure 8).
     "commits-earlier-terms": (
         _cut(
-            "replication:Replication.advance_commit",
+            "raft:Raft._advance_commit",
             "and self.journal.term_at(index) == self.term",
             "",
         ),
@@ -152,19 +156,19 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     # A follower says that it has entries which its disk hasn't.
     "ack-before-durable": (
         _cut(
-            "core:Core.reply",
-            "mark = self.wal.appended if promised else self.wal.ballot_mark",
+            "raft:Raft._reply",
+            "mark = self.wal.appended if needs_sync else self.wal.ballot_mark",
             "mark = 0",
         ),
     ),
     # A vote leaves before it is durable.
     "vote-before-durable": (
         _cut(
-            "core:Core.send_of_core",
+            "raft:Raft.send_from_upstream",
             "VoteReply(self.term, granted=True), self.wal.appended",
             "VoteReply(self.term, granted=True), 0",
         ),
-        _cut("elections:Elections._stand", "request, self._vote_mark)", "request, 0)"),
+        _cut("raft:Raft._campaign", "request, self._vote_mark)", "request, 0)"),
     ),
     # What a crash tore stays where the next block is written behind it.
     "torn-tail-stays": (_cut("wal:recover", "disk.run([Truncate(name, end)])", "end = len(data)"),),
@@ -183,12 +187,12 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     # A new file of the log may have no name after a power loss.
     "segment-no-folder-sync": (_cut("wal:_beginning", "        SyncFolder(),\n", ""),),
     # The log is compacted behind a snapshot that may not be on the disk.
-    "snapshot-no-sync": (_cut("snapshots:Snapshots._finish", "Sync(snapshot_file.MADE),", ""),),
+    "snapshot-no-sync": (_cut("snapshots:SnapshotStore._finish", "Sync(snapshot_file.MADE),", ""),),
     # The log is compacted behind a snapshot that may have no name on the disk.
-    "snapshot-no-folder-sync": (_cut("snapshots:Snapshots._finish", "SyncFolder(),", ""),),
+    "snapshot-no-folder-sync": (_cut("snapshots:SnapshotStore._finish", "SyncFolder(),", ""),),
     # The same for a snapshot that a leader sent.
     "received-no-sync": (
-        _cut("installing:Installing._verified", "Sync(snapshot_file.RECEIVED),", ""),
+        _cut("snapshots:SnapshotReceiver._verified", "Sync(snapshot_file.RECEIVED),", ""),
     ),
     # A failed write is taken for a durable one.
     "no-fail-stop": (_cut("wal:Wal._written", "if error is not None:", "if False:"),),
@@ -220,7 +224,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     # Who is caught up after losing its disk votes before it is.
     "joining-votes": (
         _cut(
-            "elections:Elections.may_vote",
+            "raft:Raft.may_vote",
             "return self.wal.standing is Standing.MEMBER",
             "return True",
         ),

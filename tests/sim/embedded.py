@@ -105,17 +105,17 @@ class EmbeddedNode:
         if self._replica is None:
             return None
         # Not `status`, which is asked for thousands of times here and tells more.
-        engine = self._replica.engine
+        raft = self._replica.raft
         return Seen(
-            term=engine.term,
-            leads=engine.leads,
-            commit=engine.commit_index,
-            applied=engine.applied_index,
-            last=engine.journal.last_index,
-            log_entries=len(engine.journal),
-            pending=engine.pending,
+            term=raft.term,
+            leads=raft.is_leader,
+            commit=raft.commit_index,
+            applied=raft.applied_index,
+            last=raft.journal.last_index,
+            log_entries=len(raft.journal),
+            pending=raft.proposals.pending,
             halted=self._replica.halted,
-            is_member=engine.may_vote,
+            is_member=raft.may_vote,
             incarnation=self._replica.identity.incarnation,
         )
 

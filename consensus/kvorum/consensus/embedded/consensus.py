@@ -65,17 +65,17 @@ class EmbeddedConsensus:
 
     def leader(self) -> str | None:
         """See `Consensus.leader`."""
-        return self.replica.engine.leader_name
+        return self.replica.raft.leader_name
 
     @property
     def is_leader(self) -> bool:
         """See `Consensus.is_leader`."""
-        return self.replica.engine.leads and not self.replica.stopped
+        return self.replica.raft.is_leader and not self.replica.stopped
 
     def spread(self) -> None:
         """See `Consensus.spread`."""
         if self.is_leader:
-            self.replica.engine.spread()
+            self.replica.raft.broadcast_commit()
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """See `Consensus.subscribe`."""

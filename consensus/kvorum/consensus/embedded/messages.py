@@ -82,10 +82,10 @@ class PreVote(msgspec.Struct, tag=4, array_like=True, forbid_unknown_fields=True
 
 
 class PreVoteReply(msgspec.Struct, tag=5, array_like=True, forbid_unknown_fields=True):
-    """The answer to a `PreVote` of `asked_term`."""
+    """The answer to a `PreVote` of `request_term`."""
 
     term: Number
-    asked_term: Number
+    request_term: Number
     granted: bool
 
 
@@ -109,12 +109,12 @@ class Append(msgspec.Struct, tag=8, array_like=True, forbid_unknown_fields=True)
     """A leader's word: entries behind `prev_index`, or none.
 
     Attributes:
-        beat: rises with every round of a leader, and comes back in the answer.
+        seq: rises with every round of a leader, and comes back in the answer.
         prev_index: 0 if the leader only wants to be heard, and claims nothing about the log.
     """
 
     term: Number
-    beat: Number
+    seq: Number
     commit: Number
     prev_index: Number
     prev_term: Number
@@ -130,7 +130,7 @@ class AppendReply(msgspec.Struct, tag=9, array_like=True, forbid_unknown_fields=
     """
 
     term: Number
-    beat: Number
+    seq: Number
     next_index: Number
     matches: bool
     rejected: bool

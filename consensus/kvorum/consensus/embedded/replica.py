@@ -12,26 +12,25 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.consensus.consensus import Halted, PeerStatus, Role, Status
 from kvorum.consensus.embedded import identity as identities
-from kvorum.consensus.embedded import installing, wal
-from kvorum.consensus.embedded.applying import Readmission
-from kvorum.consensus.embedded.engine import Engine
+from kvorum.consensus.embedded import snapshots, wal
 from kvorum.consensus.embedded.guarding import GuardedClock, GuardedDisk
 from kvorum.consensus.embedded.handshake import Handshakes
 from kvorum.consensus.embedded.journal import WalJournal
 from kvorum.consensus.embedded.messages import Message, RaftMessage, decode, encode
 from kvorum.consensus.embedded.outbox import Outbox
 from kvorum.consensus.embedded.ports import Ports
+from kvorum.consensus.embedded.proposals import Readmission
+from kvorum.consensus.embedded.raft import Raft
 from kvorum.consensus.embedded.records import Admission, Standing
-from kvorum.consensus.embedded.snapshots import Snapshot
 from kvorum.consensus.embedded.upstream import CANDIDATE, FOLLOWER, LEADER, inhabited
 from kvorum.core.errors import InvalidArgumentError, KvorumError, ReplicaStoppedError
 
 if TYPE_CHECKING:
     from kvorum.consensus.consensus import Event, StateMachine, Subscriber
-    from kvorum.consensus.embedded.applying import ProposeDone
-    from kvorum.consensus.embedded.elections import TransferDone
     from kvorum.consensus.embedded.ports import DiskError
-    from kvorum.consensus.embedded.reading import ReadDone
+    from kvorum.consensus.embedded.proposals import ProposeDone
+    from kvorum.consensus.embedded.raft import TransferDone
+    from kvorum.consensus.embedded.read_index import ReadDone
     from kvorum.consensus.embedded.settings import EmbeddedSettings
 
 log = logging.getLogger(__name__)
@@ -48,7 +47,6 @@ class Replica:
         settings: of the replica; checked here.
         machine: a fresh state machine; the replica brings it to where its snapshot ends.
         ports: the world. `Disk` may block in here, and nowhere else.
-        engine: what to run; an ablated one in tests.
 
     Raises:
         InvalidArgumentError: the settings don't go together.
@@ -56,13 +54,7 @@ class Replica:
         DiskFullError, DiskFailedError: see `Disk`.
     """
 
-    def __init__(
-        self,
-        settings: EmbeddedSettings,
-        machine: StateMachine,
-        ports: Ports,
-        engine: type[Engine] = Engine,
-    ) -> None:
+    def __init__(self, settings: EmbeddedSettings, machine: StateMachine, ports: Ports) -> None:
         settings.validate()
         self.settings = settings
         self.halted = ""
@@ -82,17 +74,17 @@ class Replica:
             ports.links,
         )
         with inhabited(self._ports):
-            self._recover(machine, engine)
+            self._recover(machine)
 
-    def _recover(self, machine: StateMachine, engine: type[Engine]) -> None:
+    def _recover(self, machine: StateMachine) -> None:
         disk, settings = self._disk, self.settings
         self.identity = identities.establish(settings, disk, self._ports.chance)
         state, files, tail = wal.recover(disk, self.identity.owner)
-        snapshot, readmitted = installing.newest(disk), dict[str, Admission]()
+        snapshot, readmitted = snapshots.find_latest(disk), dict[str, Admission]()
         if snapshot.index:
-            head = installing.restore(disk, snapshot, settings, machine)
+            head = snapshots.restore(disk, snapshot, settings, machine)
             readmitted = dict(head.readmitted)
-        entries, anew = installing.aligned(state.entries, snapshot)
+        entries, anew = snapshots.align_log(state.entries, snapshot)
         self.wal = wal.Wal(
             self._ports.disk,
             self.identity.owner,
@@ -119,21 +111,9 @@ class Replica:
                 settings.node,
                 self.identity.incarnation,
             )
-        self._begin(engine, machine, journal, snapshot, readmitted)
-
-    def _begin(
-        self,
-        engine: type[Engine],
-        machine: StateMachine,
-        journal: WalJournal,
-        snapshot: Snapshot,
-        readmitted: dict[str, Admission],
-    ) -> None:
-        restored = (snapshot.index, snapshot.term)
-        self.engine = engine(self.settings, machine, self._ports, self, self.wal, journal, restored)
-        self.engine.begin_applying(readmitted)
-        self.engine.begin_reading()
-        self.engine.begin_snapshots(snapshot)
+        self.raft = Raft(
+            settings, machine, self._ports, self, self.wal, journal, snapshot, readmitted
+        )
         for node, admission in readmitted.items():
             self._handshakes.readmit(node, admission)
 
@@ -175,7 +155,7 @@ class Replica:
 
     def _work(self) -> None:
         self._awake = False
-        self.engine.work()
+        self.raft.work()
 
     def _tick(self) -> None:
         self._ports.clock.call_later(self.settings.tick_s, self._tick)
@@ -183,8 +163,8 @@ class Replica:
         if now_s - self._room_seen_s >= _ROOM_S:
             self._room_seen_s = now_s
             room = self._disk.free_bytes() - self.settings.disk_reserve_bytes
-            self.engine.room_for_log = self.wal.size_bytes + room
-        self.engine.tick()
+            self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + room
+        self.raft.tick()
 
     def _advanced(self) -> None:
         self._outbox.release()
@@ -216,12 +196,7 @@ class Replica:
         self._links.close()
         self._disk.close()
         with inhabited(self._ports):
-            self.engine.abandon_proposals(error)
-            self.engine.abandon_reads(error)
-            self.engine.abandon_transfer(error)
-            self.engine.release_making()
-            self.engine.follow(None)
-            self.engine.announce_leader()
+            self.raft.stop(error)
 
     # What its peers say: a `LinkHandler`.
 
@@ -262,12 +237,12 @@ class Replica:
             return
         mine = self._handshakes.take(peer, message)
         if mine is not None:
-            self.engine.receive(peer, mine)
+            self.raft.receive(peer, mine)
 
-    # What the engine and the handshakes ask for: a `Host` and a `Doorman`.
+    # What the engine and the handshakes ask for: a `RaftHost` and a `Doorman`.
 
     def post(self, peer: str, message: RaftMessage, mark: int) -> None:
-        """See `Host`."""
+        """See `RaftHost`."""
         if not self.stopped and self._handshakes.is_up(peer):
             self._outbox.post(peer, encode(message), mark)
 
@@ -277,29 +252,29 @@ class Replica:
             self._outbox.post(peer, encode(message), mark)
 
     def disconnect(self, peer: str) -> None:
-        """See `Host`."""
+        """See `RaftHost`."""
         epoch = self._epochs.get(peer)
         if epoch is not None:
             self._links.disconnect(peer, epoch)
 
     def peer_up(self, peer: str) -> None:
         """See `Doorman`."""
-        self.engine.peer_up(peer)
+        self.raft.peer_up(peer)
 
     def peer_down(self, peer: str) -> None:
         """See `Doorman`."""
-        self.engine.peer_down(peer)
+        self.raft.peer_down(peer)
 
     def peer_replaced(self, peer: str) -> None:
         """See `Doorman`."""
-        self.engine.forget_progress(peer)
+        self.raft.reset_progress(peer)
 
     def readmit(self, node: str, admission: Admission) -> None:
-        """See `Host`."""
+        """See `RaftHost`."""
         self._handshakes.readmit(node, admission)
 
     def publish(self, event: Event) -> None:
-        """See `Host`."""
+        """See `RaftHost`."""
         for subscriber in list(self._subscribers.values()):
             subscriber(event)
 
@@ -307,7 +282,9 @@ class Replica:
 
     def propose(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
         """Propose; `deadline_s` is seconds from now, and `done` hears of the outcome, once."""
-        self._ask(done, lambda: self.engine.propose(command, self._moment(deadline_s), done))
+        self._ask(
+            done, lambda: self.raft.proposals.propose(command, self._moment(deadline_s), done)
+        )
 
     def readmission(
         self, node: str, incarnation: int, deadline_s: float, done: ProposeDone
@@ -315,16 +292,17 @@ class Replica:
         """Propose to know a voter that lost its disk by its new incarnation."""
         entry = Readmission(node, incarnation, self._handshakes.founders())
         self._ask(
-            done, lambda: self.engine.propose_readmission(entry, self._moment(deadline_s), done)
+            done,
+            lambda: self.raft.proposals.propose_readmission(entry, self._moment(deadline_s), done),
         )
 
     def read_barrier(self, deadline_s: float, done: ReadDone) -> None:
         """Ask for a barrier; `done` hears of its index or of a refusal, once."""
-        self._ask(done, lambda: self.engine.read_barrier(self._moment(deadline_s), done))
+        self._ask(done, lambda: self.raft.reads.add(self._moment(deadline_s), done))
 
     def transfer(self, to: str, deadline_s: float, done: TransferDone) -> None:
         """Hand leadership over; `done` hears None or a refusal, once."""
-        self._ask(done, lambda: self.engine.transfer(to, self._moment(deadline_s), done))
+        self._ask(done, lambda: self.raft.transfer(to, self._moment(deadline_s), done))
 
     def _ask(
         self,
@@ -349,32 +327,32 @@ class Replica:
 
     def status(self) -> Status:
         """See `Consensus.status`."""
-        engine, journal = self.engine, self.engine.journal
+        raft, journal = self.raft, self.raft.journal
         with inhabited(self._ports):
             return Status(
                 node=self.settings.node,
                 group=self.settings.group,
-                role=_ROLES[engine.state],
-                is_voter=engine.may_vote,
-                term=engine.term,
-                leader=engine.leader_name,
+                role=_ROLES[raft.state],
+                is_voter=raft.may_vote,
+                term=raft.term,
+                leader=raft.leader_name,
                 first_index=journal.first_index,
                 last_index=journal.last_index,
                 durable_index=self.wal.durable_index,
-                commit_index=engine.commit_index,
-                applied_index=engine.applied_index,
-                snapshot_index=engine.snapshot.index,
+                commit_index=raft.commit_index,
+                applied_index=raft.applied_index,
+                snapshot_index=raft.snapshots.latest.index,
                 log_bytes=self.wal.size_bytes,
-                pending=engine.pending,
+                pending=raft.proposals.pending,
                 halted=self.halted,
                 peers={name: self._peer_status(name) for name in self.settings.peers},
             )
 
     def _peer_status(self, peer: str) -> PeerStatus:
-        engine = self.engine
+        raft = self.raft
         return PeerStatus(
-            connected=engine.connected(peer),
-            match_index=engine.match_index(peer) if engine.leads else 0,
-            silent_s=engine.silent_s(peer) if engine.leads else 0.0,
+            connected=raft.connected(peer),
+            match_index=raft.match_index(peer) if raft.is_leader else 0,
+            silent_s=raft.silent_s(peer) if raft.is_leader else 0.0,
             refused=self._handshakes.refused(peer),
         )

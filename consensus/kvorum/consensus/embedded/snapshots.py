@@ -8,25 +8,29 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from kvorum.consensus.embedded import snapshot_file
-from kvorum.consensus.embedded.core import Invariant
 from kvorum.consensus.embedded.messages import Piece, PieceReply
 from kvorum.consensus.embedded.ports import Append, Lane, Rename, Sync, SyncFolder, Unlink
-from kvorum.consensus.embedded.reading import Reading
+from kvorum.consensus.embedded.raft_state import InvariantError, RaftState
 from kvorum.consensus.embedded.settings import FORMAT_VERSION, SNAPSHOT_PIECE_BYTES
-from kvorum.consensus.embedded.snapshot_file import SnapshotHead, SnapshotWriter
-from kvorum.consensus.errors import DiskFullError
+from kvorum.consensus.embedded.snapshot_file import SnapshotHead, SnapshotReader, SnapshotWriter
+from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, DiskFullError
 
 if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import DiskError, Operation
+    from kvorum.consensus.consensus import Restoration, StateMachine
+    from kvorum.consensus.embedded.journal import Entry
+    from kvorum.consensus.embedded.ports import Disk, DiskError, Operation
+    from kvorum.consensus.embedded.settings import EmbeddedSettings
 
 log = logging.getLogger(__name__)
 
 _SYNC_EVERY_BYTES: Final = 8 << 20
 """Bytes of a snapshot between two syncs, so that none of them holds up the disk for long."""
-_ANSWER_S: Final = 2.0
+_RESEND_S: Final = 2.0
 """Seconds after which a piece is sent again that wasn't answered."""
-_AGAIN_S: Final = 10.0
+_CREATE_RETRY_S: Final = 10.0
 """Seconds before a snapshot is tried again for which there was no room."""
+_RECEIVE_RETRY_S: Final = 1.0
+"""Delay before requesting a snapshot again after corruption or a full disk."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -44,7 +48,7 @@ class Snapshot:
 
 
 @dataclass(slots=True)
-class _Making:
+class _Build:
     chunks: Iterator[bytes]
     writer: SnapshotWriter
     index: int
@@ -54,7 +58,7 @@ class _Making:
 
 
 @dataclass(slots=True)
-class _Sending:
+class _Transfer:
     """A snapshot on its way to a peer: one piece at a time, the next one when it has arrived.
 
     Attributes:
@@ -66,42 +70,39 @@ class _Sending:
     since_s: float = 0.0
 
 
-class Snapshots(Reading):
-    """Making snapshots, and sending them to replicas that lag behind the log."""
+class SnapshotStore:
+    """Making snapshots, and transfer them to replicas that lag behind the log."""
 
-    snapshot = Snapshot()
-    _making: _Making | None = None
-    _sending: dict[str, _Sending]
-    _old: list[Snapshot]
-    _not_before_s = float("-inf")
-    _log_bytes = 0
-
-    def begin_snapshots(self, snapshot: Snapshot) -> None:
-        """Set up; `snapshot` is the one that the machine was restored from."""
-        self.snapshot = snapshot
-        self._sending = {}
-        self._old = []
-        self._log_bytes = self.wal.size_bytes
+    def __init__(self, raft: RaftState, snapshot: Snapshot) -> None:
+        self._raft = raft
+        self.latest = snapshot
+        self.transfers: dict[str, _Transfer] = {}
+        self._build: _Build | None = None
+        self._old: list[Snapshot] = []
+        self._not_before_s = float("-inf")
+        self._log_bytes = self._raft.wal.size_bytes
 
     # Making.
 
-    def consider_snapshot(self) -> None:
+    def maybe_create(self) -> None:
         """Begin to make a snapshot if the log has grown enough since the last one."""
-        settings = self.settings
-        grown = self.applied_index - self.snapshot.index
-        if self._making is not None or self.now_s < self._not_before_s or grown < 1:
+        raft = self._raft
+        settings = raft.settings
+        grown = raft.applied_index - self.latest.index
+        if self._build is not None or raft.now_s < self._not_before_s or grown < 1:
             return
-        grown_bytes = self.wal.size_bytes - self._log_bytes
+        grown_bytes = raft.wal.size_bytes - self._log_bytes
         if grown >= settings.snapshot_entries or grown_bytes >= settings.snapshot_log_bytes:
-            self._make()
+            self._create()
 
-    def _make(self) -> None:
-        index = self.applied_index
-        term = self.journal.term_at(index)
+    def _create(self) -> None:
+        raft = self._raft
+        index = raft.applied_index
+        term = raft.journal.term_at(index)
         if term is None:
-            raise Invariant(f"entry {index} was applied and is not in the log")
-        settings = self.settings
-        salt = self.ports.chance.getrandbits(62)
+            raise InvariantError(f"entry {index} was applied and is not in the log")
+        settings = raft.settings
+        salt = raft.ports.chance.getrandbits(62)
         writer = SnapshotWriter(
             SnapshotHead(
                 FORMAT_VERSION,
@@ -110,45 +111,47 @@ class Snapshots(Reading):
                 settings.group,
                 index,
                 term,
-                dict(self.readmitted),
+                dict(raft.readmitted),
             )
         )
-        self._making = _Making(self.machine.snapshot(), writer, index, term)
+        self._build = _Build(raft.machine.snapshot(), writer, index, term)
         self._write([Unlink(snapshot_file.MADE)], writer.head())
 
     def _write(self, before: list[Operation], data: bytes) -> None:
-        making = self._making
-        if making is None:
+        build = self._build
+        if build is None:
             return
-        making.size_bytes += len(data)
+        build.size_bytes += len(data)
         operations: list[Operation] = [*before, Append(snapshot_file.MADE, data)]
-        if making.size_bytes - making.synced_bytes >= _SYNC_EVERY_BYTES:
-            making.synced_bytes = making.size_bytes
+        if build.size_bytes - build.synced_bytes >= _SYNC_EVERY_BYTES:
+            build.synced_bytes = build.size_bytes
             operations.append(Sync(snapshot_file.MADE))
-        self.ports.disk.submit(Lane.SNAPSHOT, operations, lambda error: self._wrote(making, error))
+        self._raft.ports.disk.submit(
+            Lane.SNAPSHOT, operations, lambda error: self._wrote(build, error)
+        )
 
-    def _wrote(self, making: _Making, error: DiskError | None) -> None:
-        if self._failed(making, error) or self._making is not making:
+    def _wrote(self, build: _Build, error: DiskError | None) -> None:
+        if self._failed(build, error) or self._build is not build:
             return
         data, whole = bytearray(), True
-        for chunk in making.chunks:
-            data += making.writer.chunk(chunk)
+        for chunk in build.chunks:
+            data += build.writer.chunk(chunk)
             if len(data) >= SNAPSHOT_PIECE_BYTES:
                 whole = False
                 break
         if whole:
-            data += making.writer.tail()
-        if making.size_bytes + len(data) > self.settings.snapshot_bytes_max:
-            log.error("snapshot too large: group=%s", self.settings.group)
-            self.abandon_making()
+            data += build.writer.tail()
+        if build.size_bytes + len(data) > self._raft.settings.snapshot_bytes_max:
+            log.error("snapshot too large: group=%s", self._raft.settings.group)
+            self.abort_build()
         elif whole:
-            self._finish(making, bytes(data))
+            self._finish(build, bytes(data))
         else:
             self._write([], bytes(data))
 
-    def _finish(self, making: _Making, data: bytes) -> None:
-        snapshot = Snapshot(making.index, making.term, making.size_bytes + len(data))
-        self.ports.disk.submit(
+    def _finish(self, build: _Build, data: bytes) -> None:
+        snapshot = Snapshot(build.index, build.term, build.size_bytes + len(data))
+        self._raft.ports.disk.submit(
             Lane.SNAPSHOT,
             [
                 Append(snapshot_file.MADE, data),
@@ -156,162 +159,392 @@ class Snapshots(Reading):
                 Rename(snapshot_file.MADE, snapshot.name),
                 SyncFolder(),
             ],
-            lambda error: self._made(making, snapshot, error),
+            lambda error: self._created(build, snapshot, error),
         )
 
-    def _made(self, making: _Making, snapshot: Snapshot, error: DiskError | None) -> None:
-        if self._failed(making, error):
+    def _created(self, build: _Build, snapshot: Snapshot, error: DiskError | None) -> None:
+        if self._failed(build, error):
             return
-        if self._making is making:
-            self._making = None
+        if self._build is build:
+            self._build = None
         self.adopt(snapshot)
         self.compact()
 
-    def _failed(self, making: _Making, error: DiskError | None) -> bool:
+    def _failed(self, build: _Build, error: DiskError | None) -> bool:
         """Give up the snapshot that is made if there was no room for it; halt if worse."""
         if error is None:
             return False
         if isinstance(error, DiskFullError):
-            log.warning("no room for a snapshot: group=%s: %s", self.settings.group, error)
-            if self._making is making:
-                self.abandon_making()
+            log.warning("no room for a snapshot: group=%s: %s", self._raft.settings.group, error)
+            if self._build is build:
+                self.abort_build()
         else:
-            self.host.halt(str(error))
+            self._raft.host.halt(str(error))
         return True
 
-    def abandon_making(self) -> None:
+    def abort_build(self) -> None:
         """Drop the snapshot that is made; try again later."""
-        if self.release_making():
-            self._not_before_s = self.now_s + _AGAIN_S
+        if self.release_build():
+            self._not_before_s = self._raft.now_s + _CREATE_RETRY_S
             self.remove(snapshot_file.MADE)
 
-    def release_making(self) -> bool:
+    def release_build(self) -> bool:
         """Let the state machine go of what it holds for a snapshot; tell whether there was one."""
-        making, self._making = self._making, None
-        close = getattr(making.chunks, "close", None) if making is not None else None
+        build, self._build = self._build, None
+        close = getattr(build.chunks, "close", None) if build is not None else None
         if close is not None:
             close()
-        return making is not None
+        return build is not None
 
     def adopt(self, snapshot: Snapshot) -> None:
         """Let a snapshot that is durable be the one from now on, unless it is older (H3)."""
-        if snapshot.index <= self.snapshot.index:
-            if snapshot.index < self.snapshot.index:
+        if snapshot.index <= self.latest.index:
+            if snapshot.index < self.latest.index:
                 self.remove(snapshot.name)
             else:
-                self.snapshot = snapshot
+                self.latest = snapshot
             return
-        if self.snapshot.index:
-            self._old.append(self.snapshot)
-        self.snapshot = snapshot
+        if self.latest.index:
+            self._old.append(self.latest)
+        self.latest = snapshot
         self._remove_old()
 
     def compact(self) -> None:
         """Forget what the snapshot holds, but for some entries for replicas that lag a little."""
-        settings, index = self.settings, self.snapshot.index
+        raft = self._raft
+        settings, index = raft.settings, self.latest.index
         keep_from = max(
-            index - settings.keep_entries, self.journal.tail(index, settings.keep_bytes)
+            index - settings.keep_entries, raft.journal.tail(index, settings.keep_bytes)
         )
-        for sending in self._sending.values():
-            keep_from = min(keep_from, sending.snapshot.index)
-        at = keep_from - self.journal.first_index
+        for transfer in self.transfers.values():
+            keep_from = min(keep_from, transfer.snapshot.index)
+        at = keep_from - raft.journal.first_index
         if at > 0:
-            self.journal.deleteEntriesTo(at)
-        self._log_bytes = self.wal.size_bytes
+            raft.journal.deleteEntriesTo(at)
+        self._log_bytes = raft.wal.size_bytes
 
     def _remove_old(self) -> None:
-        used = {sending.snapshot for sending in self._sending.values()}
+        used = {transfer.snapshot for transfer in self.transfers.values()}
         for old in [old for old in self._old if old not in used]:
             self._old.remove(old)
             self.remove(old.name)
 
     def remove(self, name: str) -> None:
         """Remove a file that nobody needs; it doesn't matter when."""
-        self.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._removed)
+        self._raft.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._removed)
 
     def _removed(self, error: DiskError | None) -> None:
         if error is not None and not isinstance(error, DiskFullError):
-            self.host.halt(str(error))
+            self._raft.host.halt(str(error))
 
     # Sending.
 
-    def send_snapshot(self, peer: str) -> None:
+    def send(self, peer: str) -> None:
         """Begin, or go on, to send a peer the snapshot that it needs."""
-        sending = self._sending.get(peer)
-        if sending is None:
-            sending = self._sending[peer] = _Sending(self.snapshot)
-        elif self.now_s - sending.since_s < _ANSWER_S:
+        transfer = self.transfers.get(peer)
+        if transfer is None:
+            transfer = self.transfers[peer] = _Transfer(self.latest)
+        elif self._raft.now_s - transfer.since_s < _RESEND_S:
             return
-        self._send_piece(peer, sending)
+        self._send_piece(peer, transfer)
 
-    def _send_piece(self, peer: str, sending: _Sending) -> None:
-        sending.since_s = self.now_s
-        self.ports.disk.submit_read(
+    def _send_piece(self, peer: str, transfer: _Transfer) -> None:
+        transfer.since_s = self._raft.now_s
+        self._raft.ports.disk.submit_read(
             Lane.SNAPSHOT,
-            sending.snapshot.name,
-            sending.offset,
+            transfer.snapshot.name,
+            transfer.offset,
             SNAPSHOT_PIECE_BYTES,
-            lambda data: self._read(peer, sending, data),
+            lambda data: self._read(peer, transfer, data),
         )
 
-    def _read(self, peer: str, sending: _Sending, data: bytes | DiskError) -> None:
-        if self._sending.get(peer) is not sending or not self.leads:
+    def _read(self, peer: str, transfer: _Transfer, data: bytes | DiskError) -> None:
+        raft = self._raft
+        if self.transfers.get(peer) is not transfer or not raft.is_leader:
             return
         if not isinstance(data, bytes):
-            self.host.halt(str(data))
+            raft.host.halt(str(data))
             return
-        snapshot = sending.snapshot
-        self.say(
+        snapshot = transfer.snapshot
+        raft.send(
             peer,
             Piece(
-                self.term,
+                raft.term,
                 snapshot.index,
                 snapshot.term,
                 snapshot.size_bytes,
-                sending.offset,
+                transfer.offset,
                 data,
             ),
         )
 
-    def on_piece_reply(self, peer: str, message: PieceReply) -> None:
-        """Send the next piece, or entries again if the peer has all of the snapshot."""
-        if message.term > self.term:
-            self.step_down(message.term)
-            return
-        sending = self._sending.get(peer)
-        if message.term < self.term or not self.leads or sending is None:
-            return
-        node = self.nodes[peer]
-        self._SyncObj__lastResponseTime[node] = self.now_s
-        snapshot = sending.snapshot
+    def acknowledge(self, peer: str, message: PieceReply) -> bool:
+        """Send the piece that `peer` requests; return True once it has the whole snapshot."""
+        transfer = self.transfers[peer]
+        snapshot = transfer.snapshot
         if (
             message.index != snapshot.index
             or message.offset > snapshot.size_bytes
-            or message.offset == sending.offset
+            or message.offset == transfer.offset
         ):
-            return  # it says nothing new: the piece that it asks for is on its way
-        sending.offset = message.offset
+            return False  # stale or duplicate: the requested piece is already in flight
+        transfer.offset = message.offset
         if message.offset < snapshot.size_bytes:
-            self._send_piece(peer, sending)
-            return
-        del self._sending[peer]
-        self._remove_old()
-        if self.match_index(peer) < snapshot.index:
-            self._SyncObj__raftMatchIndex[node] = snapshot.index
-        self._SyncObj__raftNextIndex[node] = self.match_index(peer) + 1
-        self.host.wake()
+            self._send_piece(peer, transfer)
+            return False
+        self.stop_sending(peer)
+        return True
 
-    def _stop_sending(self, peer: str) -> None:
-        if self._sending.pop(peer, None) is not None:
+    def stop_sending(self, peer: str) -> None:
+        """End the transfer to `peer`, if any."""
+        if self.transfers.pop(peer, None) is not None:
             self._remove_old()
 
-    def peer_down(self, peer: str) -> None:
-        """What was on its way to a peer is lost."""
-        super().peer_down(peer)
-        self._stop_sending(peer)
-
-    def lost_leadership(self) -> None:
-        """Only a leader sends snapshots."""
-        super().lost_leadership()
-        self._sending.clear()
+    def stop_sending_all(self) -> None:
+        """End all transfers."""
+        self.transfers.clear()
         self._remove_old()
+
+
+@dataclass(slots=True)
+class _Incoming:
+    """A snapshot that a leader sends; `busy` while a piece is written or all is verified."""
+
+    peer: str
+    snapshot: Snapshot
+    received: int = 0
+    busy: bool = False
+
+
+@dataclass(slots=True)
+class _Install:
+    incoming: _Incoming
+    reader: SnapshotReader
+    restoration: Restoration
+    offset: int = 0
+
+
+class SnapshotReceiver:
+    """A follower that lags so far behind that only a snapshot helps."""
+
+    def __init__(self, raft: RaftState, store: SnapshotStore) -> None:
+        self._raft, self._store = raft, store
+        self._incoming: _Incoming | None = None
+
+    def receive(self, peer: str, message: Piece) -> None:
+        """Take the next piece of a snapshot."""
+        raft = self._raft
+        wanted = Snapshot(message.index, message.index_term, message.size_bytes)
+        if wanted.index <= raft.applied_index:
+            # H3: never back. What is applied is what the leader has, so it is not needed either.
+            self._reply(peer, wanted, wanted.size_bytes)
+            return
+        incoming = self._incoming
+        if incoming is not None and incoming.busy:
+            return  # what becomes of it is said when it is known
+        if incoming is None or (incoming.peer, incoming.snapshot) != (peer, wanted):
+            # Two replicas' files of one snapshot differ, so they can't be mixed.
+            incoming = self._incoming = _Incoming(peer, wanted)
+        if message.offset != incoming.received:
+            self._reply(peer, wanted, incoming.received)
+        elif message.offset + len(message.data) > min(
+            wanted.size_bytes, raft.settings.snapshot_bytes_max
+        ):
+            log.error("snapshot too large: group=%s from=%s", raft.settings.group, peer)
+            raft.host.disconnect(peer)
+        else:
+            self._write_piece(incoming, message.data)
+
+    def _write_piece(self, incoming: _Incoming, data: bytes) -> None:
+        incoming.busy = True
+        operations: list[Operation] = [Append(snapshot_file.RECEIVED, data)]
+        if incoming.received == 0:
+            operations.insert(0, Unlink(snapshot_file.RECEIVED))
+        incoming.received += len(data)
+        self._raft.ports.disk.submit(
+            Lane.SNAPSHOT, operations, lambda error: self._wrote_piece(incoming, error)
+        )
+
+    def _wrote_piece(self, incoming: _Incoming, error: DiskError | None) -> None:
+        if self._install_failed(incoming, error):
+            return
+        if incoming.received < incoming.snapshot.size_bytes:
+            incoming.busy = False
+            self._reply(incoming.peer, incoming.snapshot, incoming.received)
+            return
+        snapshot = incoming.snapshot
+        reader = SnapshotReader(
+            self._raft.settings.cluster, self._raft.settings.group, snapshot.index, snapshot.term
+        )
+        self._verify(_Install(incoming, reader, self._raft.machine.restore()))
+
+    def _verify(self, install: _Install) -> None:
+        self._raft.ports.disk.submit_read(
+            Lane.SNAPSHOT,
+            snapshot_file.RECEIVED,
+            install.offset,
+            SNAPSHOT_PIECE_BYTES,
+            lambda data: self._verified(install, data),
+        )
+
+    def _verified(self, install: _Install, data: bytes | DiskError) -> None:
+        incoming = install.incoming
+        if not isinstance(data, bytes):
+            self._install_failed(incoming, data)
+            return
+        if self._raft.applied_index >= incoming.snapshot.index:
+            self._drop(incoming)  # entries came first
+            return
+        install.offset += len(data)
+        try:
+            for chunk in install.reader.feed(data):
+                install.restoration.feed(chunk)
+            head = install.reader.finish() if not data else None
+        except CorruptSnapshotError as error:
+            log.warning(
+                "snapshot damaged: group=%s from=%s: %s",
+                self._raft.settings.group,
+                incoming.peer,
+                error,
+            )
+            self._retry_later(incoming)
+            return
+        if head is None:
+            self._verify(install)
+            return
+        self._raft.ports.disk.submit(
+            Lane.SNAPSHOT,
+            [
+                Sync(snapshot_file.RECEIVED),
+                Rename(snapshot_file.RECEIVED, incoming.snapshot.name),
+                SyncFolder(),
+            ],
+            lambda error: self._installed(install, head, error),
+        )
+
+    def _installed(self, install: _Install, head: SnapshotHead, error: DiskError | None) -> None:
+        raft = self._raft
+        incoming, snapshot = install.incoming, install.incoming.snapshot
+        if self._install_failed(incoming, error):
+            return
+        self._incoming = None
+        if raft.applied_index >= snapshot.index:
+            self._store.adopt(snapshot)
+            return
+        self._store.abort_build()
+        install.restoration.finish()
+        for node, admission in head.readmitted.items():
+            raft.readmitted[node] = admission
+            raft.host.readmit(node, admission)
+        if raft.journal.term_at(snapshot.index) != snapshot.term:
+            raft.journal.reset(snapshot.index, snapshot.term)
+        # Otherwise what lies behind it stays: it may have been acknowledged (H3).
+        raft.skip_to(snapshot.index)
+        self._store.adopt(snapshot)
+        self._store.compact()
+        self._reply(incoming.peer, snapshot, snapshot.size_bytes)
+        raft.host.wake()
+
+    def _install_failed(self, incoming: _Incoming, error: DiskError | None) -> bool:
+        if error is None:
+            return False
+        if isinstance(error, DiskFullError):
+            log.warning("no room for a snapshot: group=%s: %s", self._raft.settings.group, error)
+            self._retry_later(incoming)
+        else:
+            self._raft.host.halt(str(error))
+        return True
+
+    def _retry_later(self, incoming: _Incoming) -> None:
+        """Drop what came, and ask for it again a little later."""
+        self._store.remove(snapshot_file.RECEIVED)
+
+        def ask() -> None:
+            if self._incoming is incoming:
+                self._incoming = None
+            self._reply(incoming.peer, incoming.snapshot, 0)
+
+        self._raft.ports.clock.call_later(_RECEIVE_RETRY_S, ask)
+
+    def _drop(self, incoming: _Incoming) -> None:
+        if self._incoming is incoming:
+            self._incoming = None
+        self._store.remove(snapshot_file.RECEIVED)
+
+    def _reply(self, peer: str, snapshot: Snapshot, offset: int) -> None:
+        message = PieceReply(self._raft.term, snapshot.index, offset)
+        self._raft.host.post(peer, message, self._raft.wal.appended)
+
+
+def find_latest(disk: Disk) -> Snapshot:
+    """Find the newest whole snapshot, and remove older ones and unfinished ones.
+
+    Raises:
+        DiskFullError, DiskFailedError: see `Disk`.
+    """
+    names = disk.names()
+    found = sorted(parsed for name in names if (parsed := snapshot_file.parse_name(name)))
+    snapshot = Snapshot()
+    if found:
+        index, term = found[-1]
+        snapshot = Snapshot(index, term, disk.size(snapshot_file.file_name(index, term)))
+        disk.run([SyncFolder()])  # its name may not be durable yet, and older ones go now
+    old = [snapshot_file.file_name(*each) for each in found[:-1]]
+    scratch = {snapshot_file.MADE, snapshot_file.RECEIVED} & set(names)
+    disk.run([Unlink(name) for name in (*old, *sorted(scratch))])
+    return snapshot
+
+
+def restore(
+    disk: Disk, snapshot: Snapshot, settings: EmbeddedSettings, machine: StateMachine
+) -> SnapshotHead:
+    """Read a snapshot back and put it into the machine, all of it verified first.
+
+    Raises:
+        CorruptSnapshotError: it is damaged; without it, this disk is lost.
+        DiskFullError, DiskFailedError: see `Disk`.
+    """
+    reader = SnapshotReader(settings.cluster, settings.group, snapshot.index, snapshot.term)
+    restoration = machine.restore()
+    try:
+        for offset in range(0, snapshot.size_bytes, SNAPSHOT_PIECE_BYTES):
+            for chunk in reader.feed(disk.read(snapshot.name, offset, SNAPSHOT_PIECE_BYTES)):
+                restoration.feed(chunk)
+        head = reader.finish()
+        restoration.finish()
+    except CorruptSnapshotError as error:
+        raise CorruptSnapshotError(
+            f"{snapshot.name}: {error.message}: what it held is lost on this disk",
+            field=snapshot.name,
+        ) from error
+    return head
+
+
+def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bool]:
+    """H4: return the entries that go with a snapshot, and whether the log has to begin anew.
+
+    A log that holds the snapshot's last entry keeps all that lies behind it. One that ends
+    before it, or contradicts it, holds nothing that the snapshot doesn't: it begins anew.
+
+    Raises:
+        CorruptLogError: entries between the snapshot and the log are gone.
+    """
+    if not snapshot.index:
+        if entries and entries[0][1] != 1:
+            raise CorruptLogError(
+                f"the log begins with entry {entries[0][1]}, and the snapshot before it is gone"
+            )
+        return entries, False
+    fresh: list[Entry] = [(b"", snapshot.index, snapshot.term)]
+    if not entries:
+        return fresh, True
+    first, last = entries[0][1], entries[-1][1]
+    if first > snapshot.index + 1:
+        raise CorruptLogError(
+            f"the log begins with entry {first} and the snapshot ends with {snapshot.index}"
+        )
+    if first == snapshot.index + 1:
+        return fresh + entries, False
+    if last < snapshot.index or entries[snapshot.index - first][2] != snapshot.term:
+        return fresh, True
+    return entries, False

@@ -78,11 +78,11 @@ class Rig:
         for peer in self.peers:
             self.say(peer, VoteReply(self.term, granted=True))
         self.settle()
-        assert self.replica.engine.leads
+        assert self.replica.raft.is_leader
 
     @property
     def term(self) -> int:
-        return self.replica.engine.term
+        return self.replica.raft.term
 
     def append(
         self, peer: str, term: int, prev: tuple[int, int], *terms: int, commit: int = 0
@@ -94,4 +94,4 @@ class Rig:
 
     def terms(self) -> list[int]:
         """The terms of all entries in the log."""
-        return [term for _, _, term in self.replica.engine.journal[:]]
+        return [term for _, _, term in self.replica.raft.journal[:]]

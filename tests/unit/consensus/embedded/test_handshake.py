@@ -113,7 +113,7 @@ def test_a_newborn_takes_no_part_until_all_have_accepted_it() -> None:
     world.boot("n0", "n1")
     world.run(10.0)
     assert {r.wal.standing for r in world.replicas.values()} == {Standing.NEWBORN}
-    assert {r.engine.term for r in world.replicas.values()} == {0}
+    assert {r.raft.term for r in world.replicas.values()} == {0}
     world.boot("n2")
     world.leader()
     assert {r.wal.standing for r in world.replicas.values()} == {Standing.MEMBER}
@@ -214,7 +214,7 @@ def test_a_readmitted_voter_is_told_by_a_snapshot_too() -> None:
     world.run(1.0)
     world.heal()
     world.run(3.0)
-    assert world.replicas[lost].engine.snapshot.index > 20
+    assert world.replicas[lost].raft.snapshots.latest.index > 20
     assert world.replicas[lost].status().is_voter
 
 
@@ -242,7 +242,7 @@ def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
     rig_world.boot("n0", rejoin=True)
     replica = rig_world.replicas["n0"]
     rig_world.run(5.0)
-    assert (replica.engine.term, replica.wal.standing) == (0, Standing.JOINING)
+    assert (replica.raft.term, replica.wal.standing) == (0, Standing.JOINING)
     rig = Rig(rejoin=True)
     rig.say("n1", RequestVote(3, 99, 2, transfer=False))
     (vote,) = rig.take(VoteReply)
@@ -252,7 +252,7 @@ def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
     assert rig.term == 3
     rig.say("n1", PreVoteReply(3, 3, granted=True))
     rig.settle()
-    assert not rig.replica.engine.leads
+    assert not rig.replica.raft.is_leader
 
 
 def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> None:
@@ -260,16 +260,16 @@ def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> N
     rig.lead()
     rig.replica.readmission("n1", 777, 9.0, lambda _: None)
     rig.settle()
-    last = rig.replica.engine.journal.last_index
-    beat = rig.replica.engine.beat
+    last = rig.replica.raft.journal.last_index
+    seq = rig.replica.raft.seq
     epoch = rig.world.epochs[frozenset(("n0", "n1"))]
-    rig.say("n2", AppendReply(rig.term, beat, last + 1, matches=True, rejected=False))
+    rig.say("n2", AppendReply(rig.term, seq, last + 1, matches=True, rejected=False))
     rig.world.run(0.0)
     rig.replica._work()
-    assert rig.replica.engine.readmitted["n1"] == Admission(777, last)
-    late = AppendReply(rig.term, beat + 9, last + 1, matches=True, rejected=False)
+    assert rig.replica.raft.readmitted["n1"] == Admission(777, last)
+    late = AppendReply(rig.term, seq + 9, last + 1, matches=True, rejected=False)
     rig.replica.received("n1", epoch, encode(late))
-    assert rig.replica.engine.match_index("n1") == 0
+    assert rig.replica.raft.match_index("n1") == 0
     rig.connect("n1", 777)
     rig.settle()
     assert rig.replica.status().peers["n1"].connected
@@ -362,7 +362,7 @@ def test_a_disk_that_not_all_peers_met_has_promised_nothing() -> None:
     world.isolate("n2")
     world.boot()
     world.run(5.0)
-    assert {replica.engine.term for replica in world.replicas.values()} == {0}
+    assert {replica.raft.term for replica in world.replicas.values()} == {0}
     lose_disk(world, "n2")
     world.boot("n2")
     world.heal()

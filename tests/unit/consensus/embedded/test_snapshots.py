@@ -74,7 +74,7 @@ def test_a_snapshot_of_many_pieces_arrives_whole() -> None:
     world.isolate(lagging)
     for number in range(60):
         world.write(leader, f"k{number}={'x' * 20_000}")
-    assert world.replicas[leader].engine.snapshot.size_bytes > 900_000
+    assert world.replicas[leader].raft.snapshots.latest.size_bytes > 900_000
     world.heal()
     world.run(3.0)
     assert world.machines[lagging].values == world.machines[leader].values
@@ -126,7 +126,7 @@ def test_h3_an_older_snapshot_changes_nothing() -> None:
     (reply,) = rig.take(PieceReply)
     assert isinstance(reply, PieceReply)
     assert (reply.index, reply.offset) == (3, 500)
-    assert rig.replica.engine.applied_index == 4
+    assert rig.replica.raft.applied_index == 4
     assert "received.tmp" not in rig.disk.names()
 
 
@@ -140,7 +140,7 @@ def test_h3_a_damaged_snapshot_is_not_installed_and_asked_for_again() -> None:
     (reply,) = rig.take(PieceReply)
     assert isinstance(reply, PieceReply)
     assert reply.offset == 0
-    assert (rig.replica.engine.applied_index, rig.machine.values) == (1, {})
+    assert (rig.replica.raft.applied_index, rig.machine.values) == (1, {})
     assert rig.disk.names() == ["identity", "log-0000000000000001.wal"]
     assert not rig.replica.halted
 
@@ -152,8 +152,8 @@ def test_h3_entries_behind_a_snapshot_stay_if_they_match() -> None:
     rig.say("n1", Piece(1, 3, 1, len(data), 0, data))
     rig.settle(0.5)
     assert rig.machine.values == {"a": "1"}
-    journal = rig.replica.engine.journal
-    assert (journal.last_index, rig.replica.engine.applied_index) == (5, 3)
+    journal = rig.replica.raft.journal
+    assert (journal.last_index, rig.replica.raft.applied_index) == (5, 3)
 
 
 def test_h3_entries_that_contradict_a_snapshot_go() -> None:
@@ -162,12 +162,12 @@ def test_h3_entries_that_contradict_a_snapshot_go() -> None:
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
     rig.say("n2", Piece(2, 3, 2, len(data), 0, data))
     rig.settle(0.5)
-    journal = rig.replica.engine.journal
+    journal = rig.replica.raft.journal
     assert journal[:] == [(b"", 3, 2)]
     rig.world.crash("n0")
     rig.world.boot("n0")
     assert rig.machine.values == {"a": "1"}
-    assert rig.replica.engine.journal[:] == [(b"", 3, 2)]
+    assert rig.replica.raft.journal[:] == [(b"", 3, 2)]
 
 
 def snapshot_of(
@@ -184,7 +184,7 @@ def test_a_crash_amid_a_snapshot_leaves_the_one_before() -> None:
     world.boot()
     leader = world.leader()
     world.write(leader, *commands(60))
-    first = world.replicas[leader].engine.snapshot
+    first = world.replicas[leader].raft.snapshots.latest
     assert first.index
     for number in range(60):
         world.propose(leader, f"b{number}=1", 100.0)
@@ -194,7 +194,7 @@ def test_a_crash_amid_a_snapshot_leaves_the_one_before() -> None:
     world.crash(keep_unsynced=True)
     world.disks[leader].sync_s = 0.001
     world.boot()
-    assert world.replicas[leader].engine.snapshot == first
+    assert world.replicas[leader].raft.snapshots.latest == first
     assert "snapshot.tmp" not in world.disks[leader].names()
     world.run(5.0)
     assert len(world.machines[leader].values) == 120
@@ -205,15 +205,15 @@ def test_no_room_for_a_snapshot_is_not_the_end() -> None:
     world.boot()
     leader = world.leader()
     world.write(leader, *commands(60))
-    engine = world.replicas[leader].engine
+    raft = world.replicas[leader].raft
     world.disks[leader].fail[Append] = DiskFullError("full")
-    engine._make()
+    raft.snapshots._create()
     world.run(0.1)
     assert not world.replicas[leader].halted
     assert "snapshot.tmp" not in world.disks[leader].names()
-    engine._make()
+    raft.snapshots._create()
     world.run(0.1)
-    assert engine.snapshot.index == 62
+    assert raft.snapshots.latest.index == 62
 
 
 def test_a_failed_sync_of_a_snapshot_halts() -> None:
@@ -222,7 +222,7 @@ def test_a_failed_sync_of_a_snapshot_halts() -> None:
     leader = world.leader()
     world.write(leader, *commands(60))
     world.disks[leader].fail[Sync] = DiskFailedError("EIO")
-    world.replicas[leader].engine._make()
+    world.replicas[leader].raft.snapshots._create()
     world.run(0.1)
     assert "EIO" in world.replicas[leader].halted
 
@@ -251,12 +251,12 @@ def test_the_log_stays_while_a_snapshot_is_on_its_way() -> None:
     world.disks[lagging].sync_s = 0.4
     world.heal()
     world.run(0.3)
-    sent = world.replicas[leader].engine._sending[lagging].snapshot
+    sent = world.replicas[leader].raft.snapshots.transfers[lagging].snapshot
     for start in range(120, 280, 40):
         world.write(leader, *commands(40, start))
-    engine = world.replicas[leader].engine
-    if lagging in engine._sending:
-        assert engine.journal.first_index <= sent.index
+    raft = world.replicas[leader].raft
+    if lagging in raft.snapshots.transfers:
+        assert raft.journal.first_index <= sent.index
         assert sent.name in world.disks[leader].names()
     world.disks[lagging].sync_s = 0.001
     world.run(5.0)
@@ -267,7 +267,7 @@ def test_the_log_stays_while_a_snapshot_is_on_its_way() -> None:
 def test_what_is_kept_for_those_that_lag_is_bounded_in_bytes() -> None:
     """Entries stay in memory, and one of them may have 256 KiB."""
     some = filled_rig(keep_entries=1_000, keep_bytes=30)
-    journal, index = some.replica.engine.journal, some.replica.engine.snapshot.index
+    journal, index = some.replica.raft.journal, some.replica.raft.snapshots.latest.index
     kept = [command for command, at, _ in journal[:] if at < index]
     assert 0 < sum(map(len, kept)) <= 30
 
@@ -275,7 +275,7 @@ def test_what_is_kept_for_those_that_lag_is_bounded_in_bytes() -> None:
 def leading_rig() -> Rig:
     """A leader whose log begins behind what n1 has."""
     rig = filled_rig(keep_entries=0)
-    assert rig.replica.engine.journal.first_index > 10
+    assert rig.replica.raft.journal.first_index > 10
     return rig
 
 
@@ -287,8 +287,8 @@ def filled_rig(**settings: object) -> Rig:
         rig.world.propose("n0", f"k{number}=v", 60.0)
     for _ in range(4):
         rig.settle()
-        last = rig.replica.engine.journal.last_index + 1
-        reply = AppendReply(rig.term, rig.replica.engine.beat, last, matches=True, rejected=False)
+        last = rig.replica.raft.journal.last_index + 1
+        reply = AppendReply(rig.term, rig.replica.raft.seq, last, matches=True, rejected=False)
         rig.say("n2", reply)
     rig.settle(0.3)
     return rig
@@ -296,24 +296,24 @@ def filled_rig(**settings: object) -> Rig:
 
 def test_a_piece_that_nobody_answers_is_sent_again() -> None:
     rig = leading_rig()
-    beat = rig.replica.engine.beat
-    rig.say("n1", AppendReply(rig.term, beat, 2, matches=False, rejected=True))
+    seq = rig.replica.raft.seq
+    rig.say("n1", AppendReply(rig.term, seq, 2, matches=False, rejected=True))
     rig.settle()
     (piece,) = rig.take(Piece)
     assert isinstance(piece, Piece)
     assert (piece.offset, piece.size_bytes) == (0, len(piece.data))
     for _ in range(25):
         rig.settle(0.1)
-        beat = rig.replica.engine.beat
-        rig.say("n2", AppendReply(rig.term, beat, 0, matches=False, rejected=False))
+        seq = rig.replica.raft.seq
+        rig.say("n2", AppendReply(rig.term, seq, 0, matches=False, rejected=False))
     again = rig.take(Piece)
     assert again == [piece]
 
 
 def test_answers_about_another_snapshot_or_beyond_its_end_change_nothing() -> None:
     rig = leading_rig()
-    beat = rig.replica.engine.beat
-    rig.say("n1", AppendReply(rig.term, beat, 2, matches=False, rejected=True))
+    seq = rig.replica.raft.seq
+    rig.say("n1", AppendReply(rig.term, seq, 2, matches=False, rejected=True))
     (piece,) = rig.take(Piece)
     assert isinstance(piece, Piece)
     for index, offset in (
@@ -324,13 +324,13 @@ def test_answers_about_another_snapshot_or_beyond_its_end_change_nothing() -> No
         rig.say("n1", PieceReply(rig.term, index, offset))
     rig.say("n1", PieceReply(rig.term - 1, piece.index, piece.size_bytes))
     rig.settle()
-    assert rig.replica.engine.match_index("n1") == 0
+    assert rig.replica.raft.match_index("n1") == 0
     rig.say("n1", PieceReply(rig.term, piece.index, piece.size_bytes))
     rig.settle()
-    assert rig.replica.engine.match_index("n1") == piece.index
+    assert rig.replica.raft.match_index("n1") == piece.index
     rig.say("n1", PieceReply(rig.term + 5, piece.index, 0))
     rig.settle()
-    assert not rig.replica.engine.leads
+    assert not rig.replica.raft.is_leader
 
 
 def test_a_snapshot_over_its_limit_is_given_up() -> None:
@@ -339,7 +339,7 @@ def test_a_snapshot_over_its_limit_is_given_up() -> None:
     world.write(world.leader(), *commands(120))
     world.run(1.0)
     replica = world.replicas["n0"]
-    assert (replica.engine.snapshot.index, replica.halted) == (0, "")
+    assert (replica.raft.snapshots.latest.index, replica.halted) == (0, "")
     assert "snapshot.tmp" not in world.disks["n0"].names()
 
 
@@ -360,9 +360,9 @@ def test_a_replica_that_stops_lets_go_of_the_state_that_it_was_writing() -> None
     world.write(world.leader(), *commands(60))
     world.disks["n0"].sync_s = 1.0
     closed: list[bool] = []
-    engine = world.replicas["n0"].engine
-    engine._make()
-    making = engine._making
+    raft = world.replicas["n0"].raft
+    raft.snapshots._create()
+    making = raft.snapshots._build
     assert making is not None
 
     def held() -> Iterator[bytes]:

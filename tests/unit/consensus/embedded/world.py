@@ -16,7 +16,6 @@ from functools import partial
 import msgspec
 
 from kvorum.consensus.consensus import Applied, Event
-from kvorum.consensus.embedded.engine import Engine
 from kvorum.consensus.embedded.ports import (
     Append,
     DiskError,
@@ -251,7 +250,6 @@ class World:
 
     count: int = 3
     settings: dict[str, object] = field(default_factory=dict)
-    engine: type[Engine] = Engine
 
     def __post_init__(self) -> None:
         self.clock = Clock()
@@ -277,7 +275,7 @@ class World:
             )
             made = EmbeddedSettings("c", "g", name, tuple(self.names))
             made = dataclasses.replace(made, **self.settings, **settings)  # type: ignore[arg-type]
-            replica = Replica(made, self.machines[name], ports, self.engine)
+            replica = Replica(made, self.machines[name], ports)
             replica.subscribe(self.events[name].append)
             self.replicas[name] = replica
             replica.start()
@@ -338,11 +336,11 @@ class World:
 
     def leader(self, within_s: float = 10.0) -> str:
         for _ in range(int(within_s / 0.05)):
-            led = [name for name, replica in self.replicas.items() if replica.engine.leads]
-            if led and max(r.engine.term for r in self.replicas.values()) == max(
-                self.replicas[name].engine.term for name in led
+            led = [name for name, replica in self.replicas.items() if replica.raft.is_leader]
+            if led and max(r.raft.term for r in self.replicas.values()) == max(
+                self.replicas[name].raft.term for name in led
             ):
-                return max(led, key=lambda name: self.replicas[name].engine.term)
+                return max(led, key=lambda name: self.replicas[name].raft.term)
             self.run(0.05)
         raise AssertionError(f"no leader: {[r.status() for r in self.replicas.values()]}")
 

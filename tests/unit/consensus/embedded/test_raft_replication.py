@@ -21,10 +21,10 @@ def test_h1_stock_commits_its_own_tail_because_a_snapshot_comes() -> None:
 def test_h1_a_piece_of_a_snapshot_commits_nothing() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
-    before = rig.replica.engine.commit_index
+    before = rig.replica.raft.commit_index
     rig.say("n2", Piece(2, 50, 2, 1000, 0, b"part"))
     rig.settle()
-    assert rig.replica.engine.commit_index == before == 1
+    assert rig.replica.raft.commit_index == before == 1
 
 
 def test_h1_a_leader_that_only_wants_to_be_heard_commits_nothing() -> None:
@@ -32,7 +32,7 @@ def test_h1_a_leader_that_only_wants_to_be_heard_commits_nothing() -> None:
     rig.append("n1", 1, (1, 0), 1, 1, 1)
     rig.say("n2", Append(2, 1, 99, 0, 0, []))
     rig.settle()
-    assert (rig.replica.engine.commit_index, rig.replica.engine.leader_name) == (1, "n2")
+    assert (rig.replica.raft.commit_index, rig.replica.raft.leader_name) == (1, "n2")
 
 
 def test_h2_stock_takes_back_entries_that_match() -> None:
@@ -77,7 +77,7 @@ def test_entries_that_contradict_take_the_place_of_those_that_were_not_committed
 def test_a_follower_stops_rather_than_take_back_what_is_committed() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, commit=4)
-    assert rig.replica.engine.commit_index == 4
+    assert rig.replica.raft.commit_index == 4
     try:
         rig.append("n2", 2, (2, 1), 2)
     except AssertionError:
@@ -98,8 +98,8 @@ def test_h5_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
     rig.lead()
     rig.say("n1", AppendReply(rig.term - 1, 99, 3, matches=True, rejected=False))
     rig.settle()
-    assert rig.replica.engine.match_index("n1") == 0
-    assert rig.replica.engine.commit_index == 1
+    assert rig.replica.raft.match_index("n1") == 0
+    assert rig.replica.raft.commit_index == 1
 
 
 def test_h5_an_answer_of_a_later_term_deposes_a_leader() -> None:
@@ -107,7 +107,7 @@ def test_h5_an_answer_of_a_later_term_deposes_a_leader() -> None:
     rig.lead()
     rig.say("n1", AppendReply(7, 1, 0, matches=False, rejected=False))
     rig.settle()
-    assert (rig.replica.engine.leads, rig.term) == (False, 7)
+    assert (rig.replica.raft.is_leader, rig.term) == (False, 7)
 
 
 def test_h5_a_leader_of_an_earlier_term_is_told_so() -> None:
@@ -150,7 +150,7 @@ def test_h9_no_more_messages_than_allowed_are_on_their_way() -> None:
     rig.lead()
     for message in rig.take(Append):
         assert isinstance(message, Append)
-        rig.say("n1", AppendReply(rig.term, message.beat, 3, matches=True, rejected=False))
+        rig.say("n1", AppendReply(rig.term, message.seq, 3, matches=True, rejected=False))
     rig.settle()
     rig.take(Append)
     for number in range(10):
@@ -170,9 +170,9 @@ def test_h9_one_contradiction_moves_a_leader_back_once() -> None:
     rig.append("n1", 1, (1, 0), *[1] * 20)
     rig.lead()
     rig.take(Append)
-    beat = rig.replica.engine.beat
+    seq = rig.replica.raft.seq
     for _ in range(3):  # answers to messages that were on their way together
-        rig.say("n1", AppendReply(rig.term, beat, 5, matches=False, rejected=True))
+        rig.say("n1", AppendReply(rig.term, seq, 5, matches=False, rejected=True))
         rig.settle()
     sent = [m for p, m in _appends(rig) if p == "n1" and m.entries]
     assert [m.prev_index for m in sent] == [4]
@@ -197,8 +197,8 @@ def test_h11_a_leader_counts_itself_only_by_what_is_on_disk() -> None:
     outcomes = world.propose(leader, "b=2")
     world.run(0.3)
     assert (
-        world.replicas[leader].engine.match_index(other)
-        == world.replicas[leader].engine.journal.last_index
+        world.replicas[leader].raft.match_index(other)
+        == world.replicas[leader].raft.journal.last_index
     )
     assert outcomes == []
     world.run(1.0)
@@ -233,23 +233,23 @@ def test_a_follower_that_lost_what_it_had_acknowledged_is_given_up() -> None:
     rig = Rig()
     rig.lead()
     rig.take(Append)
-    rig.say("n1", AppendReply(rig.term, rig.replica.engine.beat, 3, matches=True, rejected=False))
+    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 3, matches=True, rejected=False))
     rig.settle(0.2)
-    assert rig.replica.engine.match_index("n1") == 2
-    rig.say("n1", AppendReply(rig.term, rig.replica.engine.beat, 2, matches=False, rejected=True))
+    assert rig.replica.raft.match_index("n1") == 2
+    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 2, matches=False, rejected=True))
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
-    assert rig.replica.engine.leads
-    assert rig.replica.engine.match_index("n1") == 2
+    assert rig.replica.raft.is_leader
+    assert rig.replica.raft.match_index("n1") == 2
 
 
 def test_a_promise_of_what_nobody_sent_costs_the_connection() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendReply(rig.term, rig.replica.engine.beat, 99, matches=True, rejected=False))
+    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 99, matches=True, rejected=False))
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
-    assert rig.replica.engine.commit_index == 1
+    assert rig.replica.raft.commit_index == 1
 
 
 def test_followers_hear_of_a_commit_at_once_where_the_leader_spreads_it() -> None:
@@ -263,7 +263,7 @@ def test_followers_hear_of_a_commit_at_once_where_the_leader_spreads_it() -> Non
     world.write(leader, "a=1")
 
     def behind() -> bool:
-        applied = {replica.engine.applied_index for replica in world.replicas.values()}
+        applied = {replica.raft.applied_index for replica in world.replicas.values()}
         return len(applied) > 1
 
     lagged = 0
@@ -273,10 +273,10 @@ def test_followers_hear_of_a_commit_at_once_where_the_leader_spreads_it() -> Non
             world.run(0.01)
         world.run(0.05)
         lagged += behind()
-        world.replicas[leader].engine.spread()
+        world.replicas[leader].raft.broadcast_commit()
         world.run(0.05)
         assert not behind()
         sent = len(world.sent)
-        world.replicas[leader].engine.spread()  # they know
+        world.replicas[leader].raft.broadcast_commit()  # they know
         assert len(world.sent) == sent
     assert lagged

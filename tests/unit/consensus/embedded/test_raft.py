@@ -17,9 +17,9 @@ def test_a_leader_doesn_t_take_its_own_stall_for_silence() -> None:
     rig.lead()
     stall(rig, 5.0)
     rig.settle(0.1)
-    assert rig.replica.engine.leads
+    assert rig.replica.raft.is_leader
     rig.settle(0.9)
-    assert not rig.replica.engine.leads
+    assert not rig.replica.raft.is_leader
 
 
 def test_a_leader_that_hears_answers_after_a_stall_goes_on() -> None:
@@ -28,9 +28,9 @@ def test_a_leader_that_hears_answers_after_a_stall_goes_on() -> None:
     stall(rig, 0.9)
     for _ in range(10):
         rig.settle(0.2)
-        beat = rig.replica.engine.beat
-        rig.say("n1", AppendReply(rig.term, beat, 0, matches=False, rejected=False))
-    assert rig.replica.engine.leads
+        seq = rig.replica.raft.seq
+        rig.say("n1", AppendReply(rig.term, seq, 0, matches=False, rejected=False))
+    assert rig.replica.raft.is_leader
 
 
 def test_a_follower_doesn_t_take_its_own_stall_for_silence() -> None:

@@ -31,7 +31,7 @@ def answer(rig: Rig, peer: str, index: int) -> None:
     """Let a peer confirm the last message that it got, and have entries up to `index`."""
     rig.settle()
     last = [m for p, m in rig.heard if p == peer and isinstance(m, Append)][-1]
-    rig.say(peer, AppendReply(rig.term, last.beat, index + 1, matches=True, rejected=False))
+    rig.say(peer, AppendReply(rig.term, last.seq, index + 1, matches=True, rejected=False))
     rig.settle()
 
 
@@ -39,7 +39,7 @@ def test_h10_an_answer_to_an_earlier_message_confirms_nothing() -> None:
     rig = Rig()
     rig.lead()
     answer(rig, "n1", 2)
-    before = rig.replica.engine.beat
+    before = rig.replica.raft.seq
     outcomes: list[object] = []
     rig.replica.read_barrier(5.0, outcomes.append)
     rig.settle()

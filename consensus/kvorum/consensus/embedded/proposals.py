@@ -13,8 +13,8 @@ import msgspec
 
 from kvorum.consensus.consensus import Applied, AppliedThrough
 from kvorum.consensus.embedded.messages import Incarnation, Name
+from kvorum.consensus.embedded.raft_state import RaftState
 from kvorum.consensus.embedded.records import FOUNDED, Admission
-from kvorum.consensus.embedded.replication import Replication
 from kvorum.consensus.embedded.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.embedded.upstream import NO_OP, READMIT, REGULAR
 from kvorum.consensus.errors import UnknownCommandError
@@ -61,28 +61,20 @@ class _Proposal:
     index: int = 0
 
 
-class Applying(Replication):
+class Proposals:
     """The way of a command from whoever proposes it through the log into the state machine.
 
     Attributes:
-        room_for_log: bytes to which the log may grow before the disk's reserve is touched.
+        log_capacity_bytes: bytes to which the log may grow before the disk's reserve is touched.
     """
 
-    readmitted: dict[str, Admission]
-    _queue: deque[_Proposal]
-    _waiting: dict[int, tuple[int, _Proposal]]
-    _deadlines: list[tuple[float, int, _Proposal]]
-    _count = 0
-    _bytes = 0
-    _number = 0
-    room_for_log = float("inf")
-
-    def begin_applying(self, readmitted: dict[str, Admission]) -> None:
-        """Set up; `readmitted` comes from the snapshot that the machine was restored from."""
-        self.readmitted = readmitted
-        self._queue = deque()
-        self._waiting = {}
-        self._deadlines = []
+    def __init__(self, raft: RaftState) -> None:
+        self._raft = raft
+        self.log_capacity_bytes = float("inf")
+        self._queue: deque[_Proposal] = deque()
+        self._waiting: dict[int, tuple[int, _Proposal]] = {}
+        self._deadlines: list[tuple[float, int, _Proposal]] = []
+        self._count = self._bytes = self._number = 0
 
     @property
     def pending(self) -> int:
@@ -111,7 +103,7 @@ class Applying(Replication):
         """Let the group know a voter that lost its disk by its new incarnation."""
         node, payload = readmission.node, _encode(readmission)
         refusal = self._refusal(payload)
-        if node not in self.progress:
+        if node not in self._raft.progress:
             refusal = InvalidArgumentError(f"{node!r} isn't another voter", field="node")
         if refusal is not None:
             done(refusal)
@@ -120,22 +112,23 @@ class Applying(Replication):
 
     def _refusal(self, command: bytes) -> KvorumError | None:
         """Return why a command can't be proposed now, if it can't."""
-        limit = self.settings.command_bytes_max
+        raft = self._raft
+        limit = raft.settings.command_bytes_max
         if not command:
             return InvalidArgumentError("the command is empty", field="command")
         if len(command) > limit:
             return TooLargeError(
                 f"a command of {len(command)} bytes", field="command", limit=f"{limit} bytes"
             )
-        if not self.leads:
-            return NotLeaderError("this replica doesn't lead", leader=self.leader_name)
-        target = self.transferring_to
+        if not raft.is_leader:
+            return raft.not_leader()
+        target = raft.transfer_target
         if target is not None:
             return NotLeaderError(f"leadership is on its way to {target}", leader=target)
         return self._overload(len(command))
 
     def _overload(self, size_bytes: int) -> OverloadedError | None:
-        settings = self.settings
+        settings = self._raft.settings
         for is_over, what, limit in (
             (
                 self._count >= settings.proposals_max,
@@ -148,12 +141,12 @@ class Applying(Replication):
                 f"{settings.proposals_bytes_max} bytes",
             ),
             (
-                self.wal.size_bytes > settings.log_bytes_max,
+                self._raft.wal.size_bytes > settings.log_bytes_max,
                 "the log is full until a snapshot is done",
                 f"{settings.log_bytes_max} bytes",
             ),
             (
-                self.wal.size_bytes + size_bytes > self.room_for_log,
+                self._raft.wal.size_bytes + size_bytes > self.log_capacity_bytes,
                 "the disk is almost full",
                 f"{settings.disk_reserve_bytes} bytes free",
             ),
@@ -173,7 +166,7 @@ class Applying(Replication):
             heapq.heapify(self._deadlines)
         heapq.heappush(self._deadlines, (deadline_s, self._number, proposal))
         self._queue.append(proposal)
-        self.host.wake()
+        self._raft.host.wake()
 
     def _settle(self, proposal: _Proposal, outcome: Applied | KvorumError) -> None:
         """Tell whoever waits for a proposal what became of it, once."""
@@ -184,34 +177,32 @@ class Applying(Replication):
             proposal.command = b""
             done(outcome)
 
-    def take_proposals(self) -> None:
+    def append_queued(self) -> None:
         """Put what waits into the log, or say that nothing was proposed."""
+        raft = self._raft
         while self._queue:
             proposal = self._queue.popleft()
             if proposal.done is None:
                 continue
-            if not self.leads:
-                self._settle(
-                    proposal,
-                    NotLeaderError("this replica doesn't lead", leader=self.leader_name),
-                )
+            if not raft.is_leader:
+                self._settle(proposal, raft.not_leader())
                 continue
-            index = self.journal.last_index + 1
-            self.journal.add(proposal.command, index, self.term)
+            index = raft.journal.last_index + 1
+            raft.journal.add(proposal.command, index, raft.term)
             proposal.index = index
-            self._waiting[index] = (self.term, proposal)
+            self._waiting[index] = (raft.term, proposal)
 
-    def expire_proposals(self) -> None:
+    def expire(self) -> None:
         """Answer those whose deadline has passed, and forget those that were answered."""
         deadlines = self._deadlines
-        while deadlines and (deadlines[0][0] <= self.now_s or deadlines[0][2].done is None):
+        while deadlines and (deadlines[0][0] <= self._raft.now_s or deadlines[0][2].done is None):
             proposal = heapq.heappop(deadlines)[2]
             if proposal.index:
                 self._settle(proposal, _unknown("the deadline passed"))
             else:
                 self._settle(proposal, DeadlineError("the deadline passed; nothing was proposed"))
 
-    def abandon_proposals(self, refusal: KvorumError) -> None:
+    def fail_all(self, refusal: KvorumError) -> None:
         """End all waiting, because this replica stops."""
         for proposal in self._queue:
             self._settle(proposal, refusal)
@@ -225,23 +216,24 @@ class Applying(Replication):
 
     def apply_committed(self) -> None:
         """Apply what is committed, a bounded part of it at a time."""
-        first = self.applied_index + 1
-        count = min(self.commit_index - self.applied_index, APPLY_ENTRIES_MAX)
+        raft = self._raft
+        first = raft.applied_index + 1
+        count = min(raft.commit_index - raft.applied_index, APPLY_ENTRIES_MAX)
         if count <= 0:
             return
-        at = first - self.journal.first_index
-        for command, index, term in self.journal[at : at + count]:
+        at = first - raft.journal.first_index
+        for command, index, term in raft.journal[at : at + count]:
             outcome = self._apply(command, index, term)
-            self._SyncObj__raftLastApplied = index
+            raft.applied_index = index
             waiting = self._waiting.pop(index, None)
             if waiting is None:
                 continue
             # H8: another leader's entry took the place of what was proposed here.
-            lost = NotLeaderError("another leader's entry took its place", leader=self.leader_name)
+            lost = raft.not_leader("the entry was overwritten by a new leader")
             self._settle(waiting[1], outcome if waiting[0] == term else lost)
-        self.host.publish(AppliedThrough(self.applied_index))
-        if self.commit_index > self.applied_index:
-            self.host.wake()
+        raft.host.publish(AppliedThrough(raft.applied_index))
+        if raft.commit_index > raft.applied_index:
+            raft.host.wake()
 
     def _apply(self, command: bytes, index: int, term: int) -> Applied | KvorumError:
         kind = command[:1]
@@ -253,31 +245,38 @@ class Applying(Replication):
         if kind != REGULAR:
             raise UnknownCommandError(f"entry {index} is of kind {kind!r}", field="log")
         try:
-            return Applied(index, term, self.machine.apply(index, command[1:]))
+            return Applied(index, term, self._raft.machine.apply(index, command[1:]))
         except (UnknownCommandError, MemoryError):
             raise
         except Exception as error:
             # H7: it fails on every replica alike, so it is a result; the log goes on.
-            log.exception("state machine failed: group=%s index=%d", self.settings.group, index)
+            log.exception(
+                "state machine failed: group=%s index=%d", self._raft.settings.group, index
+            )
             return InternalError(f"the state machine failed on entry {index}: {error!r}")
 
     def _readmit(self, index: int, payload: bytes) -> None:
+        raft = self._raft
         readmission = _readmission.decode(payload)
         for node, incarnation in readmission.founders.items():
-            if node in self.nodes and node != readmission.node and node not in self.readmitted:
-                self.readmitted[node] = Admission(incarnation, FOUNDED)
-                self.host.readmit(node, self.readmitted[node])
-        if readmission.node in self.nodes:
+            if (
+                node in raft.settings.voters
+                and node != readmission.node
+                and node not in raft.readmitted
+            ):
+                raft.readmitted[node] = Admission(incarnation, FOUNDED)
+                raft.host.readmit(node, raft.readmitted[node])
+        if readmission.node in raft.settings.voters:
             admission = Admission(readmission.incarnation, index)
-            self.readmitted[readmission.node] = admission
-            self.host.readmit(readmission.node, admission)
+            raft.readmitted[readmission.node] = admission
+            raft.host.readmit(readmission.node, admission)
 
     def skip_to(self, index: int) -> None:
         """H8: a snapshot holds everything up to `index`; what became of these isn't known."""
-        self._SyncObj__raftLastApplied = index
+        self._raft.applied_index = index
         for at in [at for at in self._waiting if at <= index]:
             self._settle(self._waiting.pop(at)[1], _unknown("a snapshot took its place"))
-        self.host.publish(AppliedThrough(index, restored=True))
+        self._raft.host.publish(AppliedThrough(index, restored=True))
 
 
 def _unknown(why: str) -> OutcomeUnknownError:

@@ -41,10 +41,10 @@ def test_h6_one_voter_counts_once() -> None:
     for _ in range(3):
         rig.say("n1", VoteReply(1, granted=True))
     rig.settle()
-    assert not rig.replica.engine.leads
+    assert not rig.replica.raft.is_leader
     rig.say("n2", VoteReply(1, granted=True))
     rig.settle()
-    assert rig.replica.engine.leads
+    assert rig.replica.raft.is_leader
 
 
 def test_h6_stock_begins_a_term_without_asking() -> None:
@@ -167,8 +167,8 @@ def test_a_leader_without_a_quorum_steps_down_in_time() -> None:
     leader = world.leader()
     world.isolate(leader)
     world.run(0.9)
-    assert not world.replicas[leader].engine.leads
-    assert world.replicas[leader].engine.leader_name is None
+    assert not world.replicas[leader].raft.is_leader
+    assert world.replicas[leader].raft.leader_name is None
 
 
 def test_a_replica_that_was_alone_doesn_t_disturb_the_group() -> None:
@@ -176,12 +176,12 @@ def test_a_replica_that_was_alone_doesn_t_disturb_the_group() -> None:
     world.boot()
     leader = world.leader()
     alone = next(name for name in world.names if name != leader)
-    term = world.replicas[leader].engine.term
+    term = world.replicas[leader].raft.term
     world.isolate(alone)
     world.run(20.0)
     world.heal()
     world.run(3.0)
-    assert [replica.engine.term for replica in world.replicas.values()] == [term] * 3
+    assert [replica.raft.term for replica in world.replicas.values()] == [term] * 3
     assert world.leader() == leader
 
 
@@ -190,7 +190,7 @@ def test_an_idle_group_keeps_its_leader() -> None:
     world.boot()
     leader = world.leader()
     world.run(60.0)
-    assert (world.leader(), world.replicas[leader].engine.term) == (leader, 1)
+    assert (world.leader(), world.replicas[leader].raft.term) == (leader, 1)
 
 
 def test_leadership_goes_where_it_is_sent_without_a_gap() -> None:
@@ -260,9 +260,9 @@ def test_a_leader_tells_who_leads_when_that_changes() -> None:
 def test_two_leaders_in_one_term_stop_the_replica_that_sees_them() -> None:
     rig = Rig()
     rig.lead()
-    with pytest.raises(AssertionError, match="leads term 1 too"):
+    with pytest.raises(AssertionError, match="two leaders in term 1"):
         rig.say("n1", Append(1, 1, 1, 1, 0, []))
-    assert "leads term 1 too" in rig.replica.halted
+    assert "two leaders in term 1" in rig.replica.halted
 
 
 def test_a_group_of_one_leads_itself_once_its_vote_is_on_disk() -> None:

@@ -153,8 +153,8 @@ def test_a_deadline_before_the_log_is_definite_and_after_it_is_not() -> None:
     rig = Rig()
     rig.lead()
     early: list[object] = []
-    rig.replica.engine._enqueue(b"\x00a=1", rig.world.clock.now_s() - 1, early.append)
-    rig.replica.engine.expire_proposals()
+    rig.replica.raft.proposals._enqueue(b"\x00a=1", rig.world.clock.now_s() - 1, early.append)
+    rig.replica.raft.proposals.expire()
     assert isinstance(early[0], DeadlineError)
     late = rig.world.propose("n0", "a=1", 0.2)
     rig.settle(0.3)
@@ -170,7 +170,7 @@ def test_what_was_answered_is_not_kept_until_its_deadline() -> None:
         outcomes = [world.propose(leader, "a=1", 1e6) for _ in range(100)]
         world.run(0.05)
         assert all(outcomes)
-    assert len(world.replicas[leader].engine._deadlines) < 1_500
+    assert len(world.replicas[leader].raft.proposals._deadlines) < 1_500
 
 
 def test_h8_stock_never_answers_for_what_a_snapshot_took_the_place_of() -> None:
@@ -191,7 +191,7 @@ def test_h8_what_a_snapshot_took_the_place_of_is_unknown() -> None:
     rig.lead()
     outcomes = rig.world.propose("n0", "a=1", 60.0)
     rig.settle()
-    rig.replica.engine.skip_to(99)
+    rig.replica.raft.proposals.skip_to(99)
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
@@ -259,7 +259,7 @@ def test_a_readmitted_voter_knows_the_disks_that_it_never_met(*, by_snapshot: bo
     lose_disk(world, second)
     world.severed.remove(frozenset((first, second)))
     world.boot(second, rejoin=True)
-    assert world.replicas[first].engine.leads
+    assert world.replicas[first].raft.is_leader
     outcomes = world.propose(first, "a=2")
     world.run(2.0)
     assert not any(isinstance(outcome, Applied) for outcome in outcomes)

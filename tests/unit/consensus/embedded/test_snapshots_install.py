@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.embedded.installing import aligned, newest
 from kvorum.consensus.embedded.messages import Append, Piece, PieceReply
 from kvorum.consensus.embedded.ports import Append as Write
 from kvorum.consensus.embedded.settings import FORMAT_VERSION
-from kvorum.consensus.embedded.snapshots import Snapshot
+from kvorum.consensus.embedded.snapshots import Snapshot, align_log, find_latest
 from kvorum.consensus.errors import CorruptLogError, DiskFullError
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
@@ -51,34 +50,34 @@ def test_h4_stock_clears_a_log_that_goes_beyond_its_snapshot(tmp_path: Path) -> 
 
 def test_h4_what_lies_behind_the_snapshot_stays() -> None:
     log = entries((3, 1), (4, 2), (5, 2), (6, 2), (7, 3))
-    assert aligned(log, SNAPSHOT) == (log, False)
+    assert align_log(log, SNAPSHOT) == (log, False)
 
 
 def test_h4_a_log_that_ends_before_the_snapshot_begins_anew() -> None:
-    assert aligned(entries((3, 1), (4, 2)), SNAPSHOT) == ([(b"", 5, 2)], True)
-    assert aligned([], SNAPSHOT) == ([(b"", 5, 2)], True)
+    assert align_log(entries((3, 1), (4, 2)), SNAPSHOT) == ([(b"", 5, 2)], True)
+    assert align_log([], SNAPSHOT) == ([(b"", 5, 2)], True)
 
 
 def test_h4_a_log_that_contradicts_the_snapshot_begins_anew() -> None:
-    assert aligned(entries((4, 1), (5, 1), (6, 1)), SNAPSHOT) == ([(b"", 5, 2)], True)
+    assert align_log(entries((4, 1), (5, 1), (6, 1)), SNAPSHOT) == ([(b"", 5, 2)], True)
 
 
 def test_a_log_that_begins_right_behind_the_snapshot_gets_its_beginning() -> None:
     log = entries((6, 2), (7, 2))
-    assert aligned(log, SNAPSHOT) == ([(b"", 5, 2), *log], False)
+    assert align_log(log, SNAPSHOT) == ([(b"", 5, 2), *log], False)
 
 
 def test_a_gap_between_snapshot_and_log_is_refused() -> None:
     with pytest.raises(CorruptLogError, match="begins with entry 7"):
-        aligned(entries((7, 2)), SNAPSHOT)
+        align_log(entries((7, 2)), SNAPSHOT)
     with pytest.raises(CorruptLogError, match="is gone"):
-        aligned(entries((2, 1)), Snapshot())
+        align_log(entries((2, 1)), Snapshot())
 
 
 def test_without_a_snapshot_the_log_begins_at_its_beginning() -> None:
     log = entries((1, 0), (2, 1))
-    assert aligned(log, Snapshot()) == (log, False)
-    assert aligned([], Snapshot()) == ([], False)
+    assert align_log(log, Snapshot()) == (log, False)
+    assert align_log([], Snapshot()) == ([], False)
 
 
 def test_the_newest_snapshot_counts_and_what_is_not_whole_goes() -> None:
@@ -87,7 +86,7 @@ def test_the_newest_snapshot_counts_and_what_is_not_whole_goes() -> None:
         disk.files[Snapshot(index, term).name] = bytearray(index)
     disk.files["snapshot.tmp"] = disk.files["received.tmp"] = bytearray(b"half")
     disk.files["snapshot-5-2.snap"] = bytearray(b"somebody else's")
-    assert newest(disk) == Snapshot(90, 1, 90)
+    assert find_latest(disk) == Snapshot(90, 1, 90)
     assert disk.names() == [Snapshot(90, 1).name, "snapshot-5-2.snap"]
 
 
@@ -123,7 +122,7 @@ def test_pieces_come_in_order_or_are_asked_for_again() -> None:
     (last,) = rig.take(PieceReply)
     assert isinstance(last, PieceReply)
     assert last.offset == len(data)
-    assert (rig.machine.values, rig.replica.engine.applied_index) == ({"a": "1"}, 60)
+    assert (rig.machine.values, rig.replica.raft.applied_index) == ({"a": "1"}, 60)
 
 
 def test_another_leader_s_file_of_the_same_snapshot_is_not_mixed_in() -> None:
@@ -158,7 +157,7 @@ def test_entries_that_come_before_the_snapshot_is_verified_win() -> None:
     rig.say("n1", Append(1, 9, 4, 1, 0, sent))
     rig.settle(1.0)
     assert rig.machine.values == {"a": "1", "b": "2", "c": "3"}
-    assert rig.replica.engine.applied_index == 4
+    assert rig.replica.raft.applied_index == 4
     assert "received.tmp" not in rig.disk.names()
 
 
