@@ -52,6 +52,7 @@ check: $(VENV)/dev.stamp proto-check ## Everything that CI checks besides the te
 	$(BIN)/lint-imports
 	$(BIN)/deptry .
 	cd proto && ../$(BIN)/buf lint
+	$(BIN)/buf breaking proto --against tests/compat/v0.1.0/proto.binpb
 
 proto: $(VENV)/proto.stamp ## Regenerate proto/kvorum/v1/*_pb2*
 	@$(VENV)/proto/bin/python proto/generate.py

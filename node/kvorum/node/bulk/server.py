@@ -274,7 +274,7 @@ class BulkServer:
             copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
             channel = PlainChannel(connection, self._arena, copies=copies)
         else:
-            copies = self._is_multi_tenant() or _is_near(connection)
+            copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_near(connection)
             channel = PlainChannel(connection, self._arena, copies=copies)
         plane.counters.accepted += 1
         plane.counters.connections += 1

@@ -24,6 +24,7 @@ class BulkSettings:
         tls_cert: path of the certificate chain, PEM; with `tls_key` and `tls_ca` or not at all.
         tls_key: path of its private key.
         tls_ca: path of the authority whose certificates clients must show.
+        tcp_copies: whether to disable sendfile over TCP even with a single tenant.
         tenants: names of the cluster's tenants.
         share_arena_across_tenants: whether local clients may map an arena of several tenants.
         connections_max: connections at one time.
@@ -49,6 +50,7 @@ class BulkSettings:
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""
+    tcp_copies: bool = False
     tenants: tuple[str, ...] = ()
     share_arena_across_tenants: bool = False
     connections_max: int = 1_024
