@@ -40,7 +40,7 @@ def check_endpoints(
             split_address(endpoint)
         except InvalidArgumentError as error:
             raise InvalidArgumentError(
-                error.message, field=f"endpoints[{at}]", limit=error.limit
+                error.message, field=f"endpoints[{at}]", limit=error.limit, hint=error.hint
             ) from None
         check_privacy(endpoint, f"endpoints[{at}]", token=token, tls=tls)
     return listed

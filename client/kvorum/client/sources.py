@@ -119,7 +119,7 @@ def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[i
     `frame_sizes` add up to the bytes of the runs.
     """
     sums = FrameSums(frame_sizes)
-    sums.take(runs)
+    sums.update(*runs)
     return struct.unpack(f"<{len(frame_sizes)}I", sums.packed)
 
 

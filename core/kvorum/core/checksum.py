@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
@@ -22,34 +23,72 @@ crc32c: Final[_Sum] = crc32.iscsi  # not a function around it: that takes as lon
 
 
 class FrameSums:
-    """The CRC-32C of consecutive frames, whose bytes pass by in pieces of any size.
+    """Computes and verifies the CRC-32C of consecutive frames that arrive in chunks of any size.
 
     Attributes:
-        packed: those of the frames that are complete, 4 little-endian bytes each.
+        values: checksums of the frames completed so far.
 
     Args:
-        frame_sizes: bytes of each frame, none 0. Bytes behind the last frame are passed over.
+        frame_sizes: size of each frame in bytes, all above 0.
     """
 
-    __slots__ = ("_crc", "_left", "_sizes", "packed")
+    __slots__ = ("_crc", "_remaining", "_sizes", "_verified", "values")
 
     def __init__(self, frame_sizes: Iterable[int]) -> None:
-        self.packed = b""
+        self.values: list[int] = []
         self._sizes = iter(frame_sizes)
-        self._left = next(self._sizes, 0)
+        self._remaining = next(self._sizes, 0)  # negative once bytes follow the last frame
         self._crc = 0
+        self._verified = 0
 
-    def take(self, pieces: Iterable[memoryview]) -> None:
-        """Take the next bytes."""
-        left, crc = self._left, self._crc
-        for piece in pieces:
-            rest = piece
-            while 0 < left <= len(rest):
-                self.packed += crc32c(rest[:left], crc).to_bytes(4, "little")
-                rest, left, crc = rest[left:], next(self._sizes, 0), 0
+    @property
+    def complete(self) -> bool:
+        """Whether all frames have arrived."""
+        return self._remaining <= 0
+
+    @property
+    def packed(self) -> bytes:
+        """`values` in wire form: 4 little-endian bytes each."""
+        return struct.pack(f"<{len(self.values)}I", *self.values)
+
+    def update(self, *chunks: memoryview) -> None:
+        """Add the next bytes of the payload."""
+        remaining, crc = self._remaining, self._crc
+        for chunk in chunks:
+            rest = chunk
+            while 0 < remaining <= len(rest):
+                self.values.append(crc32c(rest[:remaining], crc))
+                rest, remaining, crc = rest[remaining:], next(self._sizes, 0), 0
             if rest:
-                left, crc = left - len(rest), crc32c(rest, crc)
-        self._left, self._crc = left, crc
+                remaining, crc = remaining - len(rest), crc32c(rest, crc)
+        self._remaining, self._crc = remaining, crc
+
+    def mismatches(self, expected: Sequence[int]) -> list[int]:
+        """Return the indices of the completed frames whose checksum differs from `expected`."""
+        return [index for index, crc in enumerate(self.values) if crc != expected[index]]
+
+    def verify(self, expected: Sequence[int]) -> None:
+        """Check the frames completed since the last call; check `complete` at the end.
+
+        Raises:
+            ChecksumError: a checksum differs, or bytes followed the last frame.
+        """
+        for index in range(self._verified, len(self.values)):
+            if self.values[index] != expected[index]:
+                raise _mismatch(index, expected, self.values[index])
+        self._verified = len(self.values)
+        if self._remaining < 0:
+            raise ChecksumError(
+                f"payload is {-self._remaining} bytes longer than declared", field="payload"
+            )
+
+
+def _mismatch(index: int, expected: Sequence[int], actual: int) -> ChecksumError:
+    return ChecksumError(
+        f"CRC-32C mismatch in frame {index} of {len(expected)}: "
+        f"expected {expected[index]:#010x}, got {actual:#010x}",
+        field="payload",
+    )
 
 
 def frame_views(data: memoryview, frame_sizes: Iterable[int]) -> list[memoryview]:
@@ -100,9 +139,6 @@ def verify(data: memoryview, frame_sizes: Sequence[int], checksums: Sequence[int
             field="frame_crc32c",
             limit="one for each frame",
         )
-    for index, (frame, announced) in enumerate(zip(frames, checksums, strict=True)):
-        if crc32c(frame) != announced:
-            raise ChecksumError(
-                f"frame {index} of {len(frames)} has another CRC-32C than announced",
-                field="payload",
-            )
+    for index, actual in enumerate(map(crc32c, frames)):
+        if actual != checksums[index]:
+            raise _mismatch(index, checksums, actual)

@@ -84,12 +84,14 @@ class KvorumError(Exception):
         *,
         field: str = "",
         limit: str = "",
+        hint: str = "",
         retry_after_s: float | None = None,
     ) -> None:
         super().__init__(message)
         self.message = message
         self.field = field
         self.limit = limit
+        self.hint = hint
         self.retry_after_s = retry_after_s
 
     def __str__(self) -> str:
@@ -98,6 +100,8 @@ class KvorumError(Exception):
             parts.append(f"field: {self.field}")
         if self.limit:
             parts.append(f"limit: {self.limit}")
+        if self.hint:
+            parts.append(f"hint: {self.hint}")
         return "; ".join(parts)
 
 
@@ -244,10 +248,11 @@ class NotLeaderError(UnavailableError):
         *,
         field: str = "",
         limit: str = "",
+        hint: str = "",
         retry_after_s: float | None = None,
         leader: str | None = None,
     ) -> None:
-        super().__init__(message, field=field, limit=limit, retry_after_s=retry_after_s)
+        super().__init__(message, field=field, limit=limit, hint=hint, retry_after_s=retry_after_s)
         self.leader = leader
 
 

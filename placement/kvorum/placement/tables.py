@@ -58,7 +58,9 @@ class Table:
             yield
         except InvalidArgumentError as error:
             field = self.path(error.field.partition(".")[2])
-            raise type(error)(error.message, field=field, limit=error.limit) from error
+            raise type(error)(
+                error.message, field=field, limit=error.limit, hint=error.hint
+            ) from error
 
     def text(self, name: str, default: str | None = None) -> str:
         """Take a string.

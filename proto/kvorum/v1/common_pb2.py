@@ -24,31 +24,31 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/common.proto\x12\tkvorum.v1\"\x8b\x01\n\x0b\x45rrorDetail\x12\"\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x14.kvorum.v1.ErrorCode\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\x11\n\tretryable\x18\x05 \x01(\x08\x12\x16\n\x0eretry_after_ms\x18\x06 \x01(\r\"S\n\x0eRequestContext\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x12\n\nmap_digest\x18\x02 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\"8\n\x0cNamespaceRef\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x02 \x01(\x0c\"%\n\x08\x42lockRef\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\"J\n\x05Lease\x12\x17\n\x0f\x65xpires_unix_ms\x18\x01 \x01(\x04\x12\x13\n\x0b\x64uration_ms\x18\x02 \x01(\r\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\"Q\n\x08\x41nswerer\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x04 \x01(\r*\xd1\x02\n\nMissReason\x12\x1b\n\x17MISS_REASON_UNSPECIFIED\x10\x00\x12\x1c\n\x18MISS_REASON_NEVER_STORED\x10\x01\x12\x17\n\x13MISS_REASON_EVICTED\x10\x02\x12\x17\n\x13MISS_REASON_EXPIRED\x10\x03\x12\x1b\n\x17MISS_REASON_INVALIDATED\x10\x04\x12\x19\n\x15MISS_REASON_NODE_DOWN\x10\x05\x12\x18\n\x14MISS_REASON_CHECKSUM\x10\x06\x12\x1b\n\x17MISS_REASON_FINGERPRINT\x10\x07\x12\x1b\n\x17MISS_REASON_STALE_EPOCH\x10\x08\x12\x17\n\x13MISS_REASON_TIMEOUT\x10\t\x12\x16\n\x12MISS_REASON_DENIED\x10\n\x12\x19\n\x15MISS_REASON_OFFLOADED\x10\x0b*\xc0\x05\n\tErrorCode\x12\x1a\n\x16\x45RROR_CODE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x45RROR_CODE_INTERNAL\x10\x01\x12\x1f\n\x1b\x45RROR_CODE_INVALID_ARGUMENT\x10\x02\x12\x18\n\x14\x45RROR_CODE_TOO_LARGE\x10\x03\x12\x1a\n\x16\x45RROR_CODE_FINGERPRINT\x10\x04\x12\x17\n\x13\x45RROR_CODE_CHECKSUM\x10\x05\x12\x1e\n\x1a\x45RROR_CODE_UNAUTHENTICATED\x10\x06\x12 \n\x1c\x45RROR_CODE_PERMISSION_DENIED\x10\x07\x12\"\n\x1e\x45RROR_CODE_NAMESPACE_NOT_FOUND\x10\x08\x12!\n\x1d\x45RROR_CODE_NAMESPACE_CONFLICT\x10\t\x12\x1f\n\x1b\x45RROR_CODE_PROTOCOL_VERSION\x10\n\x12\x1b\n\x17\x45RROR_CODE_MAP_MISMATCH\x10\x0b\x12\x18\n\x14\x45RROR_CODE_NOT_OWNER\x10\x0c\x12\x1a\n\x16\x45RROR_CODE_INCARNATION\x10\r\x12\x19\n\x15\x45RROR_CODE_OVERLOADED\x10\x0e\x12\x19\n\x15\x45RROR_CODE_ARENA_FULL\x10\x0f\x12\x14\n\x10\x45RROR_CODE_QUOTA\x10\x10\x12\x17\n\x13\x45RROR_CODE_DRAINING\x10\x11\x12\x17\n\x13\x45RROR_CODE_DEADLINE\x10\x12\x12\x1a\n\x16\x45RROR_CODE_UNAVAILABLE\x10\x13\x12\x1c\n\x18\x45RROR_CODE_LEASE_EXPIRED\x10\x14\x12\x1e\n\x1a\x45RROR_CODE_OUTCOME_UNKNOWN\x10\x15\x12\x19\n\x15\x45RROR_CODE_NOT_LEADER\x10\x16\x12\x1e\n\x1a\x45RROR_CODE_REPLICA_STOPPED\x10\x17*@\n\x04Tier\x12\x14\n\x10TIER_UNSPECIFIED\x10\x00\x12\x11\n\rTIER_EVENTUAL\x10\x01\x12\x0f\n\x0bTIER_STRONG\x10\x02*t\n\x0fReadConsistency\x12 \n\x1cREAD_CONSISTENCY_UNSPECIFIED\x10\x00\x12!\n\x1dREAD_CONSISTENCY_LINEARIZABLE\x10\x01\x12\x1c\n\x18READ_CONSISTENCY_REPLICA\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/common.proto\x12\tkvorum.v1\"\x99\x01\n\x0b\x45rrorDetail\x12\"\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x14.kvorum.v1.ErrorCode\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\t\x12\x11\n\tretryable\x18\x05 \x01(\x08\x12\x16\n\x0eretry_after_ms\x18\x06 \x01(\r\x12\x0c\n\x04hint\x18\x07 \x01(\t\"S\n\x0eRequestContext\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x12\n\nmap_digest\x18\x02 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\"8\n\x0cNamespaceRef\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x02 \x01(\x0c\"%\n\x08\x42lockRef\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\"J\n\x05Lease\x12\x17\n\x0f\x65xpires_unix_ms\x18\x01 \x01(\x04\x12\x13\n\x0b\x64uration_ms\x18\x02 \x01(\r\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\"Q\n\x08\x41nswerer\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x04 \x01(\r*\xd1\x02\n\nMissReason\x12\x1b\n\x17MISS_REASON_UNSPECIFIED\x10\x00\x12\x1c\n\x18MISS_REASON_NEVER_STORED\x10\x01\x12\x17\n\x13MISS_REASON_EVICTED\x10\x02\x12\x17\n\x13MISS_REASON_EXPIRED\x10\x03\x12\x1b\n\x17MISS_REASON_INVALIDATED\x10\x04\x12\x19\n\x15MISS_REASON_NODE_DOWN\x10\x05\x12\x18\n\x14MISS_REASON_CHECKSUM\x10\x06\x12\x1b\n\x17MISS_REASON_FINGERPRINT\x10\x07\x12\x1b\n\x17MISS_REASON_STALE_EPOCH\x10\x08\x12\x17\n\x13MISS_REASON_TIMEOUT\x10\t\x12\x16\n\x12MISS_REASON_DENIED\x10\n\x12\x19\n\x15MISS_REASON_OFFLOADED\x10\x0b*\xc0\x05\n\tErrorCode\x12\x1a\n\x16\x45RROR_CODE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x45RROR_CODE_INTERNAL\x10\x01\x12\x1f\n\x1b\x45RROR_CODE_INVALID_ARGUMENT\x10\x02\x12\x18\n\x14\x45RROR_CODE_TOO_LARGE\x10\x03\x12\x1a\n\x16\x45RROR_CODE_FINGERPRINT\x10\x04\x12\x17\n\x13\x45RROR_CODE_CHECKSUM\x10\x05\x12\x1e\n\x1a\x45RROR_CODE_UNAUTHENTICATED\x10\x06\x12 \n\x1c\x45RROR_CODE_PERMISSION_DENIED\x10\x07\x12\"\n\x1e\x45RROR_CODE_NAMESPACE_NOT_FOUND\x10\x08\x12!\n\x1d\x45RROR_CODE_NAMESPACE_CONFLICT\x10\t\x12\x1f\n\x1b\x45RROR_CODE_PROTOCOL_VERSION\x10\n\x12\x1b\n\x17\x45RROR_CODE_MAP_MISMATCH\x10\x0b\x12\x18\n\x14\x45RROR_CODE_NOT_OWNER\x10\x0c\x12\x1a\n\x16\x45RROR_CODE_INCARNATION\x10\r\x12\x19\n\x15\x45RROR_CODE_OVERLOADED\x10\x0e\x12\x19\n\x15\x45RROR_CODE_ARENA_FULL\x10\x0f\x12\x14\n\x10\x45RROR_CODE_QUOTA\x10\x10\x12\x17\n\x13\x45RROR_CODE_DRAINING\x10\x11\x12\x17\n\x13\x45RROR_CODE_DEADLINE\x10\x12\x12\x1a\n\x16\x45RROR_CODE_UNAVAILABLE\x10\x13\x12\x1c\n\x18\x45RROR_CODE_LEASE_EXPIRED\x10\x14\x12\x1e\n\x1a\x45RROR_CODE_OUTCOME_UNKNOWN\x10\x15\x12\x19\n\x15\x45RROR_CODE_NOT_LEADER\x10\x16\x12\x1e\n\x1a\x45RROR_CODE_REPLICA_STOPPED\x10\x17*@\n\x04Tier\x12\x14\n\x10TIER_UNSPECIFIED\x10\x00\x12\x11\n\rTIER_EVENTUAL\x10\x01\x12\x0f\n\x0bTIER_STRONG\x10\x02*t\n\x0fReadConsistency\x12 \n\x1cREAD_CONSISTENCY_UNSPECIFIED\x10\x00\x12!\n\x1dREAD_CONSISTENCY_LINEARIZABLE\x10\x01\x12\x1c\n\x18READ_CONSISTENCY_REPLICA\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MISSREASON']._serialized_start=521
-  _globals['_MISSREASON']._serialized_end=858
-  _globals['_ERRORCODE']._serialized_start=861
-  _globals['_ERRORCODE']._serialized_end=1565
-  _globals['_TIER']._serialized_start=1567
-  _globals['_TIER']._serialized_end=1631
-  _globals['_READCONSISTENCY']._serialized_start=1633
-  _globals['_READCONSISTENCY']._serialized_end=1749
+  _globals['_MISSREASON']._serialized_start=535
+  _globals['_MISSREASON']._serialized_end=872
+  _globals['_ERRORCODE']._serialized_start=875
+  _globals['_ERRORCODE']._serialized_end=1579
+  _globals['_TIER']._serialized_start=1581
+  _globals['_TIER']._serialized_end=1645
+  _globals['_READCONSISTENCY']._serialized_start=1647
+  _globals['_READCONSISTENCY']._serialized_end=1763
   _globals['_ERRORDETAIL']._serialized_start=38
-  _globals['_ERRORDETAIL']._serialized_end=177
-  _globals['_REQUESTCONTEXT']._serialized_start=179
-  _globals['_REQUESTCONTEXT']._serialized_end=262
-  _globals['_NAMESPACEREF']._serialized_start=264
-  _globals['_NAMESPACEREF']._serialized_end=320
-  _globals['_BLOCKREF']._serialized_start=322
-  _globals['_BLOCKREF']._serialized_end=359
-  _globals['_LEASE']._serialized_start=361
-  _globals['_LEASE']._serialized_end=435
-  _globals['_ANSWERER']._serialized_start=437
-  _globals['_ANSWERER']._serialized_end=518
+  _globals['_ERRORDETAIL']._serialized_end=191
+  _globals['_REQUESTCONTEXT']._serialized_start=193
+  _globals['_REQUESTCONTEXT']._serialized_end=276
+  _globals['_NAMESPACEREF']._serialized_start=278
+  _globals['_NAMESPACEREF']._serialized_end=334
+  _globals['_BLOCKREF']._serialized_start=336
+  _globals['_BLOCKREF']._serialized_end=373
+  _globals['_LEASE']._serialized_start=375
+  _globals['_LEASE']._serialized_end=449
+  _globals['_ANSWERER']._serialized_start=451
+  _globals['_ANSWERER']._serialized_end=532
 # @@protoc_insertion_point(module_scope)

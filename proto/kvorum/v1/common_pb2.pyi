@@ -251,6 +251,7 @@ class ErrorDetail(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     RETRYABLE_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
     code: Global___ErrorCode.ValueType
     """What kind of error."""
     message: _builtins.str
@@ -263,6 +264,8 @@ class ErrorDetail(_message.Message):
     """Whether the same request may succeed later, or at another replica."""
     retry_after_ms: _builtins.int
     """Milliseconds after which a retry may succeed; 0 if there is no hint."""
+    hint: _builtins.str
+    """Advice on how to resolve the error; empty if none. The wording may change."""
     def __init__(
         self,
         *,
@@ -272,10 +275,11 @@ class ErrorDetail(_message.Message):
         limit: _builtins.str = ...,
         retryable: _builtins.bool = ...,
         retry_after_ms: _builtins.int = ...,
+        hint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "field", b"field", "limit", b"limit", "message", b"message", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "field", b"field", "hint", b"hint", "limit", b"limit", "message", b"message", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,6 +83,7 @@ def to_detail(error: KvorumError) -> common_pb2.ErrorDetail:
         message=_cut(error.message, _MESSAGE_BYTES_MAX),
         field=_cut(error.field, _FIELD_BYTES_MAX),
         limit=_cut(error.limit, _FIELD_BYTES_MAX),
+        hint=_cut(error.hint, _FIELD_BYTES_MAX),
         retryable=error.retryable,
         retry_after_ms=round(min(max(0.0, error.retry_after_s or 0.0) * 1000, _RETRY_AFTER_MS_MAX)),
     )
@@ -102,6 +103,7 @@ def from_detail(detail: common_pb2.ErrorDetail) -> KvorumError:
         detail.message,
         field=detail.field,
         limit=detail.limit,
+        hint=detail.hint,
         retry_after_s=detail.retry_after_ms / 1000 if detail.retry_after_ms else None,
     )
 

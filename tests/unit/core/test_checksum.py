@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.core.checksum import crc32c, frame_checksums, frame_views, verify
+from kvorum.core.checksum import FrameSums, crc32c, frame_checksums, frame_views, verify
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
 
 RFC_3720 = [
@@ -103,3 +103,25 @@ def test_scattered_data_is_refused() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         frame_views(memoryview(bytes(8))[::2], [4])
     assert caught.value.field == "payload"
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 2, 4, 9])
+def test_streaming_verification_is_independent_of_chunking(chunk_bytes):
+    expected = [crc32c(b"abc"), crc32c(b"de"), crc32c(b"fghi")]
+    data, sums = memoryview(b"abcdXfghi"), FrameSums([3, 2, 4])
+    for start in range(0, len(data), chunk_bytes):
+        assert not sums.complete
+        sums.update(data[start : start + chunk_bytes])
+    assert sums.complete
+    assert sums.mismatches(expected) == [1]
+    with pytest.raises(ChecksumError, match=f"frame 1 of 3: expected {expected[1]:#010x}"):
+        sums.verify(expected)
+
+
+def test_streaming_verification_rejects_trailing_bytes():
+    sums = FrameSums([3])
+    sums.update(memoryview(b"abc"))
+    sums.verify([crc32c(b"abc")])
+    sums.update(memoryview(b"de"))
+    with pytest.raises(ChecksumError, match="2 bytes longer"):
+        sums.verify([crc32c(b"abc")])

@@ -73,6 +73,7 @@ def test_an_error_without_field_and_limit_is_its_message() -> None:
         "message": "it broke",
         "field": "",
         "limit": "",
+        "hint": "",
         "retry_after_s": None,
     }
 

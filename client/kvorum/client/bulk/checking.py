@@ -61,7 +61,7 @@ def frame_sums(runs: Sequence[memoryview], sizes: Sequence[int]) -> bytes:
     if len(runs) == len(sizes) == 1:
         return crc32c(runs[0]).to_bytes(4, "little")
     sums = FrameSums(sizes)
-    sums.take(runs)
+    sums.update(*runs)
     return sums.packed
 
 
@@ -78,7 +78,7 @@ def copy_summed(target: Array, runs: Sequence[memoryview], sizes: Sequence[int])
             end = at + len(piece)
             octets[at:end] = piece
             at = end
-        sums.take((octets[begin:at],))
+        sums.update(octets[begin:at])
     return sums.packed
 
 

@@ -263,7 +263,7 @@ def _send_trailed(channel: Channel, offer: Offer, patience: Patience) -> None:
     sums = FrameSums(item.frame_sizes)
     for chunk in chunks(runs, _SUMMED_BYTES):
         send(chunk, patience)
-        sums.take(chunk)
+        sums.update(*chunk)
     send((sums.packed,), patience)
 
 

@@ -105,7 +105,7 @@ class Single:
         view = self._view
         if view is None:
             return
-        self._sums.take((view[self._at : self._at + count],))
+        self._sums.update(view[self._at : self._at + count])
         self._at += count
         if self._trailer and self.left:
             return  # there is nothing to compare with yet

@@ -169,13 +169,20 @@ def _is_told_apart(kind: object) -> bool:
 
 
 def _plain_error(error: KvorumError) -> tuple[object, ...]:
-    return error.code.value, error.message, error.field, error.limit, error.retry_after_s
+    return (
+        error.code.value,
+        error.message,
+        error.field,
+        error.limit,
+        error.hint,
+        error.retry_after_s,
+    )
 
 
 def _error(plain: Sequence[Any]) -> KvorumError:
-    code, message, field, limit, retry_after_s = plain
+    code, message, field, limit, hint, retry_after_s = plain
     known = ERROR_BY_CODE[ErrorCode(code)]
-    return known(message, field=field, limit=limit, retry_after_s=retry_after_s)
+    return known(message, field=field, limit=limit, hint=hint, retry_after_s=retry_after_s)
 
 
 ERROR: Final = Shape(KvorumError)

@@ -18,14 +18,17 @@ MESSAGE_BYTES_MAX: Final = 1_024
 FIELD_BYTES_MAX: Final = 256
 RETRY_AFTER_MS_MAX: Final = 2**32 - 1
 
+# The released frame has no field for a hint, so the hint follows the message.
+_HINT_SEPARATOR: Final = "; hint: "
 _FIXED: Final = struct.Struct("<HHIHHHH")
 _CLASSES: Final = {int(code): cls for code, cls in ERROR_BY_CODE.items()}
 
 
 def pack_error(error: KvorumError) -> bytes:
     """Return `error` as the body of an ERROR frame; long texts are cut."""
+    message = error.message + _HINT_SEPARATOR + error.hint if error.hint else error.message
     texts = (
-        cut(error.message, MESSAGE_BYTES_MAX),
+        cut(message, MESSAGE_BYTES_MAX),
         cut(error.field, FIELD_BYTES_MAX),
         cut(error.limit, FIELD_BYTES_MAX),
     )
@@ -69,9 +72,10 @@ def parse_error_at(body: Octets, start: int) -> tuple[KvorumError, int]:
         texts.append(bytes(body[at : at + size]).decode(errors="replace"))
         at += size
     message, field, limit = texts
+    message, _, hint = message.partition(_HINT_SEPARATOR)
     cls = _CLASSES.get(code, InternalError)
     retry_after_s = retry_after_ms / 1000 if retry_after_ms else None
-    return cls(message, field=field, limit=limit, retry_after_s=retry_after_s), at
+    return cls(message, field=field, limit=limit, hint=hint, retry_after_s=retry_after_s), at
 
 
 def bare(code: ErrorCode) -> KvorumError:
