@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from kvorum.consensus.machines import MalformedError
 from kvorum.consensus.machines.control_commands import decode_slots, encode_slots
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node import durable
+from kvorum.node.storage.files import read_checksummed, write_checksummed
 from kvorum.placement import ClusterFile, ClusterMap, SlotMap
 
 _LOG: Final = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class Atlas:
     def _recollect(self) -> None:
         """Go by what was kept, if it is of this cluster and newer than its founding."""
         try:
-            data = durable.read(self._path, _MAGIC)
+            data = read_checksummed(self._path, _MAGIC)
             if data is None or data[:_DIGEST_BYTES] != self._digest:
                 return
             epoch, slots = decode_slots(data[_DIGEST_BYTES:])
@@ -105,4 +105,4 @@ class Atlas:
 
     def _keep(self, fresh: ClusterMap) -> None:
         body = self._digest + encode_slots(fresh.epoch, fresh.slots)
-        durable.replace(self._path, _MAGIC, body)
+        write_checksummed(self._path, _MAGIC, body)

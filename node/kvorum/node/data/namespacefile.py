@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InternalError
-from kvorum.node import durable
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.port.codec import Shape
+from kvorum.node.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.errors import disk_error
 
 _LOG: Final = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class NamespaceFile:
     def read(self) -> tuple[NamespaceRecord, ...]:
         """Return what the process before knew; nothing if there is no file or it is damaged."""
         try:
-            body = durable.read(self._path, _MAGIC)
+            body = read_checksummed(self._path, _MAGIC)
             if body is None:
                 return ()
             records: tuple[NamespaceRecord, ...] = _SHAPE.decode(body)
@@ -57,7 +57,7 @@ class NamespaceFile:
         if wanted == self._saved:
             return
         try:
-            durable.replace(self._path, _MAGIC, _SHAPE.encode(wanted))
+            write_checksummed(self._path, _MAGIC, _SHAPE.encode(wanted))
         except OSError as error:
             raise disk_error(error, "write the namespaces") from error
         self._saved = wanted

@@ -17,19 +17,18 @@ import asyncio
 import errno
 import hashlib
 import logging
-import os
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.tombstones import Tombstone
 from kvorum.node.engine.values import NamespaceRecord
-from kvorum.node.tiers.graves import sync_files
+from kvorum.node.storage.files import errno_name, sync_existing
+from kvorum.node.storage.record_log import RecordLog, read_log
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -37,8 +36,6 @@ RECORDS_MAX: Final = 65_536
 """Deletes a file; as many as the engine remembers, so that two files have all of those."""
 
 _BODY: Final = struct.Struct("<16s64sHQQ")
-_CRC: Final = struct.Struct("<I")
-_RECORD_BYTES: Final = _BODY.size + _CRC.size
 _NO_SPACE: Final = bytes(16)
 _NO_KEY: Final = bytes(limits.KEY_BYTES)
 
@@ -61,8 +58,8 @@ class TombstoneLog:
         self._latest: dict[int, dict[int, int]] = {}  # by file: the latest delete of each slot
         self._recalled: dict[bytes, list[Tombstone]] = {}
         self._owed: dict[int, int] = {}  # what the disk refused, or may have lost
-        self._fd = -1
-        self._length = self._count = 0
+        self._log: RecordLog | None = None
+        self._length = self._count = 0  # in the current file: all records, and deletes
         self._number = 0
         self._unsynced: set[int] = set()
         self._named: tuple[NamespaceRecord | None, bytes] = (None, _NO_SPACE)
@@ -87,7 +84,7 @@ class TombstoneLog:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             for number in sorted(_numbers(self._folder)):
                 self._read(number, now_ms)
-            if self._fd < 0:
+            if self._log is None:
                 self._begin()
         except OSError as error:
             raise InvalidArgumentError(
@@ -107,7 +104,7 @@ class TombstoneLog:
                 self._begin()
             if self._named[0] is not record:  # many deletes in a row are of one namespace
                 self._named = (record, _name(record))
-            self._write(_packed(self._named[1], one))
+            self._write(self._named[1], one)
         except OSError as error:
             _LOG.warning("a delete is not written down: %s", error)
             _merge(self._owed, {one.slot: one.clock})
@@ -132,7 +129,7 @@ class TombstoneLog:
                 gone, self._gone = self._gone, []
                 if unsynced:
                     paths = [*map(self._path, unsynced), self._folder]
-                    await asyncio.to_thread(sync_files, paths)
+                    await asyncio.to_thread(sync_existing, paths)
                 while gone:  # what is left of them is in a file that is durable now
                     gone[-1].unlink(missing_ok=True)
                     gone.pop()
@@ -143,16 +140,15 @@ class TombstoneLog:
                     _merge(self._owed, self._latest.get(number, {}))
                 self._unsynced |= unsynced
                 self._gone += gone
-                code = errno.errorcode.get(error.errno or 0, "EIO")
                 raise UnavailableError(
-                    f"the delete is not durable: {code}", field="state_dir"
+                    f"the delete is not durable: {errno_name(error)}", field="state_dir"
                 ) from error
 
     def close(self) -> None:
         """Close the file."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        if self._log is not None:
+            self._log.close()
+            self._log = None
 
     # ------------------------------------------------------------ inside
 
@@ -164,44 +160,47 @@ class TombstoneLog:
             _merge(forgotten, known)
         number = max(numbers, default=0) + 1
         path = self._path(number)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC
-        fresh = os.open(path, flags, 0o600)
-        heads = b"".join(
-            _packed(_NO_SPACE, Tombstone(_NO_KEY, slot, at, 0)) for slot, at in forgotten.items()
-        )
-        if os.write(fresh, heads) != len(heads):
-            os.close(fresh)
+        log = RecordLog(path, _BODY)
+        try:
+            log.truncate(0)
+            log.append(*[(_NO_SPACE, _NO_KEY, slot, at, 0) for slot, at in forgotten.items()])
+        except OSError:
+            log.close()
             path.unlink()
-            raise OSError(errno.ENOSPC, "the file was cut off")
+            raise
         self.close()
-        self._fd, self._length, self._count, self._number = fresh, len(heads), 0, number
+        self._log, self._length, self._count, self._number = log, len(forgotten), 0, number
         self._unsynced.add(number)
         self._gone += [self._path(old) for old in numbers[:-1]]
         self._latest = {old: self._latest[old] for old in numbers[-1:]} | {number: {}}
         self.forgotten = forgotten
         self._owed = {}
 
-    def _write(self, data: bytes) -> None:
-        if os.write(self._fd, data) != len(data):
-            os.ftruncate(self._fd, self._length)
-            raise OSError(errno.ENOSPC, "a delete was cut off")
-        self._length += len(data)
+    def _write(self, space: bytes, one: Tombstone) -> None:
+        if self._log is None:
+            raise OSError(errno.EBADF, "the tombstone log is closed")
+        try:
+            self._log.append((space, *one))
+        except OSError:
+            self._log.truncate(self._length)
+            raise
+        self._length += 1
         self._unsynced.add(self._number)
 
     def _read(self, number: int, now_ms: int) -> None:
         """Take in a file; the youngest one is gone on with."""
         path = self._path(number)
-        data, latest = path.read_bytes(), self._latest.setdefault(number, {})
+        latest = self._latest.setdefault(number, {})
         is_damaged, length, count = False, 0, 0
-        for end, space, one in _records(data):
-            if space is None:
+        for end, record in enumerate(read_log(path, _BODY), 1):
+            if record is None:
                 is_damaged = True  # or cut off, if nothing follows
                 continue
             if is_damaged:
                 _LOG.warning("a delete is damaged: no older block is taken from peers")
                 _merge(self.forgotten, dict.fromkeys(range(limits.SLOTS), now_ms << COUNTER_BITS))
                 is_damaged = False
-            length = end
+            length, space, one = end, record[0], Tombstone(*record[1:])
             if space == _NO_SPACE:
                 _merge(self.forgotten, {one.slot: one.clock})
                 continue
@@ -209,8 +208,8 @@ class TombstoneLog:
             _merge(latest, {one.slot: one.clock})
             self._recalled.setdefault(space, []).append(one)
         self.close()
-        self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-        os.ftruncate(self._fd, length)
+        self._log = RecordLog(path, _BODY)
+        self._log.truncate(length)
         self._length, self._count, self._number = length, count, number
 
     def _path(self, number: int) -> Path:
@@ -228,23 +227,6 @@ def _number(path: Path) -> int:
 def _merge(into: dict[int, int], times: Mapping[int, int]) -> None:
     for slot, hybrid in times.items():
         into[slot] = max(hybrid, into.get(slot, 0))
-
-
-def _records(data: bytes) -> Iterator[tuple[int, bytes | None, Tombstone]]:
-    """Yield the records of a file and where each ends; without a namespace for what is none."""
-    for at in range(0, len(data), _RECORD_BYTES):
-        end = at + _RECORD_BYTES
-        body, check = data[at : at + _BODY.size], data[at + _BODY.size : end]
-        if _CRC.pack(crc32c(body)) != check:
-            yield end, None, Tombstone(_NO_KEY, 0, 0, 0)
-            continue
-        space, *fields = _BODY.unpack(body)
-        yield end, space, Tombstone(*fields)
-
-
-def _packed(space: bytes, one: Tombstone) -> bytes:
-    body = _BODY.pack(space, *one)
-    return body + _CRC.pack(crc32c(body))
 
 
 def _name(record: NamespaceRecord) -> bytes:

@@ -18,12 +18,12 @@ import numpy as np
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
+from kvorum.node.storage.files import read_all, sync_path, write_all
 from kvorum.node.tiers.errors import ColdDiskError
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 SCRATCH_BYTES: Final = 1 << 20
 _DIRECT: Final = getattr(os, "O_DIRECT", 0)
-_IOVECS_MAX: Final = 512
 _MEMORY_ALIGNMENT: Final = 512
 """Where memory for direct I/O may begin; blocks of the arena do, but not at pages."""
 _CHECK_BYTES: Final = 1 << 20
@@ -83,19 +83,11 @@ class Disk:
             return os.open(self.path(number), os.O_RDONLY | self._flags)
         fd = os.open(self.path(number), os.O_RDWR | os.O_CREAT | self._flags, 0o600)
         try:
-            self.sync_folder()
+            sync_path(self.folder)
         except OSError:
             os.close(fd)
             raise
         return fd
-
-    def sync_folder(self) -> None:
-        """Make the folder's names durable."""
-        fd = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
 
     def sync(self, fd: int) -> None:
         """Make what was written durable, and keep it out of the page cache."""
@@ -108,36 +100,12 @@ class Disk:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def write_all(fd: int, views: Sequence[memoryview], offset: int) -> None:
-    """Write all views one after the other from `offset` on."""
-    left = [view for view in views if view.nbytes]
-    while left:
-        done = os.pwritev(fd, left[:_IOVECS_MAX], offset)
-        offset += done
-        left = _advance(left, done)
-
-
-def read_all(fd: int, views: Sequence[memoryview], offset: int) -> None:
-    """Fill all views one after the other from `offset` on.
-
-    Raises:
-        ColdDiskError: the file ends before that.
-    """
-    left = [view for view in views if view.nbytes]
-    while left:
-        done = os.preadv(fd, left[:_IOVECS_MAX], offset)
-        if not done:
-            raise ColdDiskError("a segment file is cut off", field="cold_dir")
-        offset += done
-        left = _advance(left, done)
-
-
-def _advance(views: list[memoryview], done: int) -> list[memoryview]:
-    for position, view in enumerate(views):
-        if done < view.nbytes:
-            return [view[done:], *views[position + 1 :]]
-        done -= view.nbytes
-    return []
+def read_exactly(fd: int, views: Sequence[memoryview], offset: int) -> None:
+    """Fill `views` from a segment file, raising `ColdDiskError` if it is truncated."""
+    try:
+        read_all(fd, views, offset)
+    except EOFError as error:
+        raise ColdDiskError(f"truncated segment file: {error}", field="cold_dir") from error
 
 
 def is_aligned(view: memoryview) -> bool:

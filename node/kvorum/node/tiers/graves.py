@@ -9,7 +9,6 @@ segment: a miss is better than a block that was deleted.
 
 from __future__ import annotations
 
-import os
 import re
 import struct
 from collections import OrderedDict
@@ -17,12 +16,11 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
+from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, read_log
 
-TOMBSTONE_BYTES: Final = 16
-_FORM: Final = struct.Struct("<QI")
-_CRC: Final = struct.Struct("<I")
+_TOMBSTONE: Final = struct.Struct("<QI")  # sequence number, low 32 bits of the segment number
+TOMBSTONE_BYTES: Final = _TOMBSTONE.size + CRC_BYTES
 _OPEN_MAX: Final = 32
 _NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")  # a sequence has room for no more
 
@@ -32,7 +30,7 @@ class Graves:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._open: OrderedDict[int, int] = OrderedDict()
+        self._open: OrderedDict[int, RecordLog] = OrderedDict()
         self._dirty: set[int] = set()
 
     @property
@@ -50,10 +48,7 @@ class Graves:
         Raises:
             OSError: the kernel refuses, or took a part of it only.
         """
-        body = _FORM.pack(sequence, segment & 0xFFFFFFFF)
-        written = os.write(self._descriptor(segment), body + _CRC.pack(crc32c(body)))
-        if written != TOMBSTONE_BYTES:
-            raise OSError(28, "a tombstone was cut off")
+        self._log(segment).append((sequence, segment & 0xFFFFFFFF))
         self._dirty.add(segment)
 
     def take_dirty(self) -> list[Path]:
@@ -70,16 +65,14 @@ class Graves:
             OSError: the kernel refuses.
         """
         try:
-            data = self.path(segment).read_bytes()
+            records = list(read_log(self.path(segment), _TOMBSTONE))
         except FileNotFoundError:
             return set()
         found = set()
-        for at in range(0, len(data), TOMBSTONE_BYTES):
-            piece = data[at : at + TOMBSTONE_BYTES]
-            body, check = piece[: _FORM.size], piece[_FORM.size :]
-            if len(piece) < TOMBSTONE_BYTES or _CRC.pack(crc32c(body)) != check:
+        for record in records:
+            if record is None:
                 raise ChecksumError("a tombstone is damaged", field="cold_dir")
-            sequence, owner = _FORM.unpack(body)
+            sequence, owner = record
             if owner != segment & 0xFFFFFFFF:
                 raise ChecksumError("a tombstone is another segment's", field="cold_dir")
             found.add(sequence)
@@ -94,42 +87,21 @@ class Graves:
     def forget(self, segment: int) -> None:
         """Close the file of a segment that goes."""
         self._dirty.discard(segment)
-        fd = self._open.pop(segment, None)
-        if fd is not None:
-            os.close(fd)
+        if segment in self._open:
+            self._open.pop(segment).close()
 
     def close(self) -> None:
         """Close all files."""
         while self._open:
-            os.close(self._open.popitem()[1])
+            self._open.popitem()[1].close()
 
-    def _descriptor(self, segment: int) -> int:
-        fd = self._open.get(segment)
-        if fd is None:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-            fd = os.open(self.path(segment), flags, 0o600)
-            self._open[segment] = fd
+    def _log(self, segment: int) -> RecordLog:
+        if segment not in self._open:
+            self._open[segment] = RecordLog(self.path(segment), _TOMBSTONE)
             if len(self._open) > _OPEN_MAX:
-                os.close(self._open.popitem(last=False)[1])
+                self._open.popitem(last=False)[1].close()
         self._open.move_to_end(segment)
-        return fd
-
-
-def sync_files(paths: list[Path]) -> None:
-    """Make files and folders durable; what is gone needs it no more. Blocks.
-
-    Raises:
-        OSError: the kernel refuses.
-    """
-    for path in paths:
-        try:
-            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:
-            continue
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        return self._open[segment]
 
 
 def numbered(folder: Path, suffix: str) -> list[int]:

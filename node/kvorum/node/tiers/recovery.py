@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvorum.core.errors import ChecksumError
+from kvorum.node.storage.files import write_all
 from kvorum.node.tiers.errors import ColdDiskError
-from kvorum.node.tiers.files import Disk, padded, read_all, write_all
+from kvorum.node.tiers.files import Disk, padded, read_exactly
 from kvorum.node.tiers.footers import pack_index, pack_trailer, read_trailer
 from kvorum.node.tiers.graves import Graves, numbered
 from kvorum.node.tiers.indexrows import IndexRows, read_rows, rows_of
@@ -95,14 +96,14 @@ def _read_closed(fd: int, length: int) -> list[IndexRows]:
     if length < GRANULE_BYTES or length % GRANULE_BYTES:
         raise ChecksumError("the segment has no trailer", field="cold_dir")
     trailer = scratch_buffer()[:GRANULE_BYTES]
-    read_all(fd, [trailer], length - GRANULE_BYTES)
+    read_exactly(fd, [trailer], length - GRANULE_BYTES)
     start, size, announced = read_trailer(trailer)
     if start % GRANULE_BYTES or start + padded(size) + GRANULE_BYTES != length:
         raise ChecksumError("the segment's trailer contradicts its length", field="cold_dir")
     if not size:
         return []
     data = memoryview(mmap.mmap(-1, padded(size)))
-    read_all(fd, [data], start)
+    read_exactly(fd, [data], start)
     return read_rows(data[:size], announced)
 
 
@@ -130,11 +131,11 @@ def _scan(disk: Disk, fd: int, found: Found) -> None:
 
 def _read_header_at(fd: int, at: int, end: int) -> Record:
     data = scratch_buffer()[:GRANULE_BYTES]
-    read_all(fd, [data], at)
+    read_exactly(fd, [data], at)
     size = padded(header_length(data))
     if size > GRANULE_BYTES:
         data = scratch_buffer()[: min(size, end - at)]
-        read_all(fd, [data], at)
+        read_exactly(fd, [data], at)
     return read_header(data)
 
 

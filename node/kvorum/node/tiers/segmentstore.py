@@ -20,11 +20,11 @@ from typing import Final
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, TooLargeError
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
+from kvorum.node.storage.files import sync_existing
 from kvorum.node.tiers.appending import Job
 from kvorum.node.tiers.compaction import Compaction
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.files import Disk, takes_direct
-from kvorum.node.tiers.graves import sync_files
 from kvorum.node.tiers.indexrows import IndexRows
 from kvorum.node.tiers.log import Log
 from kvorum.node.tiers.records import describe
@@ -203,7 +203,7 @@ class SegmentStore:
                 return
             self._shelf.unlinked = False
             try:
-                await self._threads.run(sync_files, [*paths, self.settings.folder])
+                await self._threads.run(sync_existing, [*paths, self.settings.folder])
             except OSError as error:
                 self._shelf.count(disk_error(error, "sync tombstones"))
                 for path in paths:

@@ -21,7 +21,7 @@ from kvorum.node.tiers.files import (
     copy,
     is_aligned,
     padded,
-    read_all,
+    read_exactly,
 )
 from kvorum.node.tiers.records import Record, read_header
 from kvorum.node.tiers.settings import GRANULE_BYTES
@@ -112,7 +112,7 @@ class FileSource:
 
 def _read_run(fd: int, run: memoryview, offset: int) -> None:
     try:
-        read_all(fd, [run], offset)
+        read_exactly(fd, [run], offset)
     except OSError as error:
         raise disk_error(error, "read a record") from error
 
@@ -179,14 +179,14 @@ def _read(fd: int, place: Place, expected: Record, targets: Sequence[memoryview]
     base = place.granule * GRANULE_BYTES
     header = scratch_buffer()[: padded(expected.header_bytes)]
     if expected.is_inline:
-        read_all(fd, [header], base)
+        read_exactly(fd, [header], base)
         for target, offset in zip(targets, expected.offsets, strict=True):
             copy(target, header[offset : offset + target.nbytes])
         return read_header(header)
     if _fits_one_read(expected, targets):
         _read_at_once(fd, base, header, targets)
         return read_header(header)
-    read_all(fd, [header], base)
+    read_exactly(fd, [header], base)
     found = read_header(header)
     for target, offset in zip(targets, expected.offsets, strict=True):
         _read_by_copy(fd, base + offset, target)
@@ -210,7 +210,7 @@ def _read_at_once(fd: int, base: int, header: memoryview, targets: Sequence[memo
             used += GRANULE_BYTES
             views.append(tail)
             tails.append((target[whole:], tail))
-    read_all(fd, views, base)
+    read_exactly(fd, views, base)
     for rest, tail in tails:
         copy(rest, tail[: rest.nbytes])
 
@@ -220,5 +220,5 @@ def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
     for at in range(0, target.nbytes, SCRATCH_BYTES):
         piece = target[at : at + SCRATCH_BYTES]
         run = scratch[: padded(piece.nbytes)]
-        read_all(fd, [run], offset + at)
+        read_exactly(fd, [run], offset + at)
         copy(piece, run[: piece.nbytes])
