@@ -291,7 +291,7 @@ async def test_a_block_dropped_while_it_is_copied_stays_away(tmp_path: Path) -> 
         shop.store.drop(handles[0])
         return await append(jobs)  # type: ignore[arg-type]
 
-    shop.store._writing._append = drop_meanwhile  # type: ignore[assignment]
+    shop.store._writing._commits._commit = drop_meanwhile  # type: ignore[assignment]
     await shop.store.compact()
     crash(shop)
     again = await open_shop(tmp_path)
