@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from bench.prefix_tree import Trace
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from bench.codec_base import base_of
-from kvorum.cli.tables import Table
+from kvorum.cli.output import Table
 from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.codecs.floats import to_bfloat16
 

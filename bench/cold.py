@@ -22,7 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.engine import Engine, EngineSettings

@@ -18,8 +18,8 @@ from typing import Final
 
 from bench.traffic import PATIENCE_S, REPLICAS, RUN, Blocks, Report, Traffic, span_of, until
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.chaos.criteria import Criterion
-from kvorum.cli.chaos.replicas import Replicas
+from kvorum.cli.chaos.checks import ReplicaComparer
+from kvorum.cli.chaos.report import Criterion
 from kvorum.placement import DEFAULT_TENANT, ClusterFile
 
 ZONES: Final = 3
@@ -35,7 +35,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
     async with AsyncExitStack() as stack:
         kept = await Blocks.open(stack, cluster, "kept", given.block_kib << 10)
         fresh = await Blocks.open(stack, cluster, "fresh", _FRESH_BYTES)
-        replicas = Replicas(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
+        replicas = ReplicaComparer(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
         await stack.enter_async_context(replicas)
         await kept.fill((given.mib << 10) * ZONES // REPLICAS // given.block_kib)
         await until(replicas.are_alike, "replicas are alike")

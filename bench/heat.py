@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.cli.tables import Table
+from kvorum.cli.output import Table
 from kvorum.core import limits
 from kvorum.placement import SlotMap, apply
 from kvorum.placement.heat import plan_by_load

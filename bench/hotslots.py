@@ -23,8 +23,8 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
-from kvorum.cli.tables import Table
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
+from kvorum.cli.output import Table
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 
 SETTLE_S: Final = 40.0

@@ -13,7 +13,7 @@ import click
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.client import Client
 
 _BLOCK_TOKENS = 128

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import BLOCK_TOKENS, FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import Client, NamespacePolicy
 
 CALL_BLOCKS: Final = 512

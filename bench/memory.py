@@ -25,9 +25,9 @@ import numpy as np
 
 from bench.resident import resident_bytes
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.cells import KIB, MIB
-from kvorum.cli.bench.lanes.kvorum_lane import BLOCK_TOKENS, FINGERPRINT
-from kvorum.cli.sizes import format_size
+from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
+from kvorum.cli.bench.results import KIB, MIB
+from kvorum.cli.output import format_size
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import OverloadedError
 from kvorum.node.engine.allocator import granule_bytes

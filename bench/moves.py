@@ -32,8 +32,8 @@ from bench.traffic import (
     until,
 )
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.chaos.criteria import Criterion
-from kvorum.cli.chaos.replicas import Replicas
+from kvorum.cli.chaos.checks import ReplicaComparer
+from kvorum.cli.chaos.report import Criterion
 from kvorum.client import AsyncAdmin, NamespacePolicy
 from kvorum.core import limits
 from kvorum.node.moving.eventual import REST_S
@@ -144,7 +144,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
     back = plan(apply(file.map.slots, there), range(given.shards))
     async with AsyncExitStack() as stack:
         admin = AsyncAdmin(cluster.endpoints, token=file.admin_token, timeout_s=limits.CALL_S_MAX)
-        replicas = Replicas(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
+        replicas = ReplicaComparer(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
         await stack.enter_async_context(admin)
         await stack.enter_async_context(replicas)
         kept = await Blocks.open(stack, cluster, "kept", given.block_kib << 10)

@@ -36,8 +36,8 @@ import psutil
 
 from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
-from kvorum.cli.ports import free_ports
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
+from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamespacePolicy
 
 SIZE: Final = 1 << 20

@@ -26,7 +26,7 @@ import numpy as np
 
 from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.client.tensors import Array
 from kvorum.core.layout import BlockLayout

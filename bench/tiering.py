@@ -24,7 +24,7 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.lanes.kvorum_lane import BLOCK_TOKENS, FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import Client, Fingerprint, NamespacePolicy
 
 _MIB: Final = 1 << 20

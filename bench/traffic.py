@@ -22,9 +22,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.chaos.criteria import Criterion
-from kvorum.cli.chaos.reach import Reach, Writers
-from kvorum.cli.filechain import BLOCK_TOKENS
+from kvorum.cli.chaos.report import Criterion
+from kvorum.cli.chaos.workloads.clients import ClientFactory, ZoneClients
+from kvorum.cli.files.block_format import BLOCK_TOKENS
 from kvorum.client import NamespacePolicy
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.keys import slot_of
@@ -54,7 +54,7 @@ class Blocks:
         holders: the node at which each was last found.
     """
 
-    def __init__(self, writers: Writers, size_bytes: int) -> None:
+    def __init__(self, writers: ZoneClients, size_bytes: int) -> None:
         self.clients = writers.clients
         self.count = 0
         self.holders: dict[int, str] = {}
@@ -74,8 +74,8 @@ class Blocks:
     ) -> Blocks:
         """Connect to a namespace, until the stack ends."""
         zones = tuple(sorted({member.zone for member in cluster.members}))
-        reach = Reach(endpoints=cluster.endpoints, zones=zones, run=RUN)
-        writers = Writers(reach, name, policy, CALL_S)
+        reach = ClientFactory(endpoints=cluster.endpoints, zones=zones, run=RUN)
+        writers = ZoneClients(reach, name, policy, CALL_S)
         stack.push_async_callback(writers.close)
         await writers.start(PATIENCE_S)
         return cls(writers, size_bytes)

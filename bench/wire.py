@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from bench.wire_client import BulkClient, RawClient
 from bench.wire_server import UNIX_SEND_BYTES
-from kvorum.cli.tables import Table
+from kvorum.cli.output import Table
 
 MIB: Final = 1 << 20
 CASES: Final = ((MIB, 1), (4 * MIB, 1), (16 * MIB, 1), (65_536, 256))

@@ -20,7 +20,7 @@ from typing import Any
 from bench.scale.costs import Costs
 from bench.scale.model import Row, check, row
 from bench.scale.zone import outage
-from kvorum.cli.tables import Table
+from kvorum.cli.output import Table
 
 
 def simulate(sizes: Sequence[int], zone_nodes: int, seed: int) -> dict[str, Any]:

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from kvorum.cli.chaos.disk import fill
-from kvorum.cli.chaos.harm import leader_of
+from kvorum.cli.chaos.faults.disk_full import fill
+from kvorum.cli.chaos.scenarios import leader_of
 from kvorum.client import AsyncClient
 from tests.chaos.network import CLIENTS, Network
 from tests.chaos.probes import Probes

@@ -7,8 +7,8 @@ import itertools
 import time
 from pathlib import Path
 
-from kvorum.cli.chaos.actor import Actor, Tally
-from kvorum.cli.chaos.reach import Reach
+from kvorum.cli.chaos.workloads.clients import ClientFactory
+from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
 
 
 class Probes:
@@ -20,9 +20,9 @@ class Probes:
         tally: where they count.
     """
 
-    def __init__(self, reach: Reach, folder: Path, tally: Tally) -> None:
+    def __init__(self, reach: ClientFactory, folder: Path, tally: StrongCounters) -> None:
         self._probers = {
-            zone: Actor(reach, zone, folder / f"probe-{zone}.jsonl", tally, 0)
+            zone: StrongClient(reach, zone, folder / f"probe-{zone}.jsonl", tally, 0)
             for zone in reach.zones
         }
         self._numbers = itertools.count()

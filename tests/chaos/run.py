@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvorum.cli.chaos.actor import NAMESPACE, Tally
-from kvorum.cli.chaos.judging import invented, judge
-from kvorum.cli.chaos.reach import Reach
-from kvorum.cli.chaos.strongload import Load
+from kvorum.cli.chaos.checks import check_histories, invented
+from kvorum.cli.chaos.workloads.clients import ClientFactory
+from kvorum.cli.chaos.workloads.strong import NAMESPACE, StrongCounters, StrongWorkload
 from kvorum.client import NamespacePolicy
 from kvorum.client.history import Report
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
@@ -35,7 +34,7 @@ class Outcome:
     """
 
     nemesis: Nemesis
-    tally: Tally
+    tally: StrongCounters
     report: Report
     lost: Report
     histories: list[Path]
@@ -87,8 +86,8 @@ async def run(
         kinds: of faults; none for all.
     """
     with Network(ZONES) as network, ChaosCluster(folder, network, shards) as cluster:
-        reach = Reach(endpoints=cluster.endpoints, zones=ZONES, tls=cluster.tls)
-        load = Load(reach, folder, seed)
+        reach = ClientFactory(endpoints=cluster.endpoints, zones=ZONES, tls=cluster.tls)
+        load = StrongWorkload(reach, folder, seed)
         probes = Probes(reach, folder, load.tally)
         watcher = reach.client(NAMESPACE, NamespacePolicy(tier="strong"), "", None, SERVES_AGAIN_S)
         await watcher.connect(SERVES_AGAIN_S)
@@ -107,5 +106,5 @@ async def run(
             await probes.close()
             await watcher.close()
     histories = [*load.histories, *probes.histories]
-    report, lost = judge(histories, load.auditor.history)
+    report, lost = check_histories(histories, load.auditor.history)
     return Outcome(nemesis, load.tally, report, lost, histories, took_s)

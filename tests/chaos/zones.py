@@ -15,7 +15,7 @@ from typing import Final, Self
 
 import trustme
 
-from kvorum.cli.member_process import MemberProcess
+from kvorum.cli.local.node_process import NodeProcess
 from kvorum.client import Tls
 from kvorum.placement import SECRET_BYTES, ClusterFile, Member
 from tests.chaos.network import Network
@@ -35,7 +35,7 @@ class Host:
     """One node: who it is, its process, its disk, and what is told to it."""
 
     member: Member
-    process: MemberProcess
+    process: NodeProcess
     disk: Path
     shim: Shim
 
@@ -127,7 +127,7 @@ class ChaosCluster:
         command += ["-m", "kvorum.cli.main", "node"]
         command += [f"--{name}={value}" for name, value in flags.items()]
         log = self._folder / f"{member.name}.log"
-        return Host(member, MemberProcess(member.name, command, log), disk, shim)
+        return Host(member, NodeProcess(member.name, command, log), disk, shim)
 
     def _certify(self, authority: trustme.CA, name: str, *identities: str) -> Tls:
         leaf = authority.issue_cert(*identities)

@@ -11,7 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from kvorum.cli.local_cluster import LocalCluster, LocalSettings  # noqa: E402
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings  # noqa: E402
 from kvorum.client import Client, ClientSettings, Fingerprint  # noqa: E402
 
 PATIENT: Final = ClientSettings(lookup_budget_s=10.0)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.demo import model as demo_model
-from kvorum.cli.local_cluster import LocalCluster
+from kvorum.cli.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(300)]
 

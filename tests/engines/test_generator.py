@@ -14,9 +14,9 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from kvorum.cli.demo import vocabulary  # noqa: E402
-from kvorum.cli.local_cluster import LocalCluster  # noqa: E402
-from kvorum.cli.ports import free_ports  # noqa: E402
+from kvorum.cli.demo import model as vocabulary  # noqa: E402
+from kvorum.cli.local.cluster import LocalCluster  # noqa: E402
+from kvorum.cli.local.ports import free_ports  # noqa: E402
 from kvorum.client import ClientSettings, MissReason  # noqa: E402
 from kvorum.client.engines.transformers import (  # noqa: E402
     CachedGenerator,

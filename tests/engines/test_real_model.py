@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from kvorum.cli.demo import model as demo_model  # noqa: E402
-from kvorum.cli.demo import script  # noqa: E402
+from kvorum.cli.demo import prompts  # noqa: E402
 from kvorum.client.engines import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
 from tests.engines.conftest import OpenClient  # noqa: E402
@@ -27,7 +27,7 @@ SHARED = 4 * BLOCK_TOKENS
 
 def tokens_of(tokenizer: Any, question: str) -> Any:
     """Return about 550 tokens: the beginning of the knowledge, and a question."""
-    head = tokenizer(script.KNOWLEDGE)["input_ids"][: SHARED + 20]
+    head = tokenizer(prompts.KNOWLEDGE)["input_ids"][: SHARED + 20]
     return torch.tensor(head + tokenizer("\n\n" + question)["input_ids"])
 
 
@@ -35,7 +35,7 @@ def tokens_of(tokenizer: Any, question: str) -> Any:
 def test_a_real_model_goes_on_bit_for_bit(open_client: OpenClient, dtype: Any) -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(demo_model.REAL)
     model = transformers.AutoModelForCausalLM.from_pretrained(demo_model.REAL, dtype=dtype)
-    tokens = tokens_of(tokenizer, script.QUESTIONS[0])
+    tokens = tokens_of(tokenizer, prompts.QUESTIONS[0])
     fingerprint = fingerprint_of(model, tokenizer)
     client = open_client(fingerprint)
     live = prefill(model, tokens[:SHARED])

@@ -16,7 +16,7 @@ import pytest
 import redis
 from moto.server import ThreadedMotoServer
 
-from kvorum.cli.ports import free_ports, taken_ports
+from kvorum.cli.local.ports import free_ports, taken_ports
 
 _START_S = 20.0
 _SLOTS = 16_384

@@ -9,14 +9,13 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.cli.local_cluster import LocalCluster
-    from kvorum.cli.local_settings import LocalSettings
+    from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 
 __all__ = ["LocalCluster", "LocalSettings"]
 
 _MODULES: Final = {
-    "LocalCluster": "kvorum.cli.local_cluster",
-    "LocalSettings": "kvorum.cli.local_settings",
+    "LocalCluster": "kvorum.cli.local.cluster",
+    "LocalSettings": "kvorum.cli.local.cluster",
 }
 
 

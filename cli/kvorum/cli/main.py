@@ -11,28 +11,34 @@ from typing import Final, NoReturn
 
 import click
 
-from kvorum.cli.exits import ExitCode
+from kvorum.cli.errors import ExitCode
 from kvorum.cli.output import report
 
 # Loaded when used: a node must not carry the demo's tensors, nor `version` a gRPC stack.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
-    "up": ("kvorum.cli.up", "Start a cluster on this machine, one process a node"),
-    "node": ("kvorum.cli.node", "Run one cache node"),
-    "status": ("kvorum.cli.status", "Show zones, shards, health, fill and hit ratio"),
+    "up": ("kvorum.cli.commands.up", "Start a cluster on this machine, one process a node"),
+    "node": ("kvorum.cli.commands.node", "Run one cache node"),
+    "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
     "demo": ("kvorum.cli.demo", "Serve a real model's KV from a three-zone cluster"),
-    "put": ("kvorum.cli.put", "Store a file under a name or a token list"),
-    "get": ("kvorum.cli.get", "Read a file back, verified"),
-    "lookup": ("kvorum.cli.lookup", "Say what is stored under a name or a token list"),
-    "named": ("kvorum.cli.named", "Read, write and watch named values"),
-    "namespace": ("kvorum.cli.namespace", "List, change, invalidate and delete namespaces"),
-    "quota": ("kvorum.cli.quota", "Show and set what tenants may hold"),
-    "shards": ("kvorum.cli.shards", "List shards, and move slots between them"),
-    "drain": ("kvorum.cli.drain", "Take a node out of service"),
-    "readmit": ("kvorum.cli.readmit", "Let a node that lost its disk back into its groups"),
+    "put": ("kvorum.cli.commands.put", "Store a file under a name or a token list"),
+    "get": ("kvorum.cli.commands.get", "Read a file back, verified"),
+    "lookup": ("kvorum.cli.commands.lookup", "Say what is stored under a name or a token list"),
+    "named": ("kvorum.cli.commands.named", "Read, write and watch named values"),
+    "namespace": (
+        "kvorum.cli.commands.namespace",
+        "List, change, invalidate and delete namespaces",
+    ),
+    "quota": ("kvorum.cli.commands.quota", "Show and set what tenants may hold"),
+    "shards": ("kvorum.cli.commands.shards", "List shards, and move slots between them"),
+    "drain": ("kvorum.cli.commands.drain", "Take a node out of service"),
+    "readmit": (
+        "kvorum.cli.commands.readmit",
+        "Let a node that lost its disk back into its groups",
+    ),
     "bench": ("kvorum.cli.bench", "Measure put, get and lookup next to other systems"),
     "chaos": ("kvorum.cli.chaos.command", "Hurt a cluster while clients work, and judge it"),
-    "check": ("kvorum.cli.check", "Say whether recorded histories can have happened"),
-    "version": ("kvorum.cli.version", "Show versions of Kvorum and what it runs on"),
+    "check": ("kvorum.cli.commands.check", "Say whether recorded histories can have happened"),
+    "version": ("kvorum.cli.commands.version", "Show versions of Kvorum and what it runs on"),
 }
 """Every command: the module that has it as `command`, and its line in the help."""
 

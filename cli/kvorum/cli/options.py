@@ -1,22 +1,31 @@
-"""Flags that several commands share, and the connection that they describe."""
+"""Flags that several commands share, and the connection that they describe.
+
+What the commands of operators share: a client for operators, and the operator's token.
+
+Flags and arguments that are sizes, such as 512MiB.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import socket
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import click
 
-from kvorum.cli import filechain
-from kvorum.cli.exits import FileError
-from kvorum.cli.flags import FunctionT, common_options
-from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
+from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.files import block_format
+from kvorum.cli.output import FunctionT, common_options
+from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.core.errors import UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
+from kvorum.node.settings import parse_size
+from kvorum.placement import ClusterFile
 
 __all__ = [
     "ENDPOINTS_DEFAULT",
@@ -32,6 +41,8 @@ ENDPOINTS_DEFAULT: Final = ",".join(f"127.0.0.1:{PORT_DEFAULT + zone}" for zone 
 
 _LISTENS_S: Final = 1.0
 _PATH: Final = click.Path(path_type=Path)
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,13 +87,13 @@ class Connection:
 
     def observer(self) -> Client:
         """Return a client that asks about nodes and opens no namespace."""
-        return self._client("none", filechain.FINGERPRINT, NamespacePolicy(), create=False)
+        return self._client("none", block_format.FINGERPRINT, NamespacePolicy(), create=False)
 
     def files(
         self, namespace: str, *, create: bool, policy: NamespacePolicy | None = None
     ) -> Client:
         """Return a connected client of a namespace of files; see `opened`."""
-        return self.opened(namespace, filechain.FINGERPRINT, create=create, policy=policy)
+        return self.opened(namespace, block_format.FINGERPRINT, create=create, policy=policy)
 
     def opened(
         self,
@@ -187,3 +198,79 @@ def _listens(node: str) -> bool:
     with socket.socket() as probe:
         probe.settimeout(_LISTENS_S)
         return probe.connect_ex((host, int(port))) == 0
+
+
+def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]) -> T:
+    """Do some work with a client for operators; return what it returns.
+
+    Raises:
+        KvorumError: whatever the work raises.
+    """
+
+    async def run() -> T:
+        async with AsyncAdmin(
+            connection.endpoints,
+            token=connection.token,
+            tls=connection.tls(),
+            timeout_s=connection.timeout_s,
+        ) as admin:
+            return await work(admin)
+
+    return asyncio.run(run())
+
+
+def admin_options(function: FunctionT) -> FunctionT:
+    """Add `--admin-token` and `--cluster`; `connection` then has the operator's token."""
+
+    @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The operator's token.")
+    @click.option(
+        "--cluster",
+        envvar="KVORUM_CLUSTER",
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="The cluster file, which has that token.",
+    )
+    @functools.wraps(function)
+    def wrapped(
+        admin_token: str | None, cluster: Path | None, connection: Connection, **flags: object
+    ) -> object:
+        token = admin_token or _token_of(cluster)
+        result: object = function(connection=replace(connection, token=token), **flags)
+        return result
+
+    return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
+
+
+def _token_of(cluster: Path | None) -> str:
+    if cluster is None:
+        raise UsageError(
+            "this needs the operator's token; --cluster FILE has it, which "
+            "`kvorum up --cluster-file FILE` writes",
+            field="--admin-token",
+        )
+    return read_cluster_file(cluster).admin_token
+
+
+def read_cluster_file(path: Path) -> ClusterFile:
+    """Return what the file that `--cluster` names says.
+
+    Raises:
+        FileError: it cannot be read.
+        InvalidArgumentError: it is no cluster file.
+    """
+    try:
+        text = path.read_text(encoding="utf-8")
+    except OSError as error:
+        raise FileError(f"{path} cannot be read: {error.strerror}", field="--cluster") from error
+    except UnicodeDecodeError as error:
+        raise FileError(f"{path} is no text in UTF-8", field="--cluster") from error
+    return ClusterFile.parse(text)
+
+
+def parse_size_option(_: click.Context, param: click.Parameter, value: str | None) -> int | None:
+    """Return the bytes that a flag names, as its `callback`; None if it was not given.
+
+    Raises:
+        InvalidArgumentError: it is no size.
+    """
+    return None if value is None else parse_size(value, param.opts[0])

@@ -2,6 +2,15 @@
 
 Three forms: `--json` (one object a line), a terminal (rich tables and progress), and plain text
 otherwise, so that pipes and logs carry no escape codes.
+
+Tables: in colour on a terminal, the same as plain text elsewhere.
+
+Counts as people read them: 512.0 MiB, 1 block, 2 blocks.
+
+Flags that every command has.
+
+Apart from `options`, which needs the client: `kvorum node` runs as long as the node does, and would
+carry it along.
 """
 
 from __future__ import annotations
@@ -9,15 +18,26 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import click
 
-from kvorum.cli.exits import CommandError, ExitCode, NotFoundError, UsageError, exit_code_of
+from kvorum.cli.errors import CommandError, ExitCode, NotFoundError, UsageError, exit_code_for
 from kvorum.core.errors import KvorumError
 
+if TYPE_CHECKING:
+    import rich.table
+
 JsonObject = Mapping[str, Any]
+
+
+_PARTS: Final = ("field", "limit", "reason")
+
+_PADDING = 3
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
 def print_json(value: JsonObject) -> None:
@@ -67,7 +87,7 @@ def describe(error: Exception) -> tuple[dict[str, Any], ExitCode]:
         case KvorumError():
             return _value(
                 error.code.name, error.message, error.field, error.limit, error.retryable
-            ), exit_code_of(error)
+            ), exit_code_for(error)
         case CommandError():
             value = _value(error.code, error.message, error.field, error.limit, retryable=False)
             if isinstance(error, NotFoundError):
@@ -108,11 +128,112 @@ def _value(code: str, message: str, field: str, limit: str, retryable: bool) -> 
     }
 
 
-_PARTS: Final = ("field", "limit", "reason")
-
-
 def _line(value: Mapping[str, Any]) -> str:
     """Return an error as one line, however many its message has."""
     message = " | ".join(str(value["message"]).splitlines())
     details = [f"{part}: {value[part]}" for part in _PARTS if value.get(part)]
     return "; ".join([f"kvorum: {value['code']}: {message}", *details])
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table of text.
+
+    Attributes:
+        title: what it shows.
+        columns: names of the columns.
+        rows: as many cells in each as there are columns.
+        left: columns whose cells begin at the left; the others are numbers and end at the right.
+    """
+
+    title: str
+    columns: tuple[str, ...]
+    rows: list[tuple[str, ...]]
+    left: Collection[str] = ()
+
+    @property
+    def widths(self) -> list[int]:
+        """Characters that each column takes."""
+        cells = [self.columns, *self.rows]
+        return [max(len(row[at]) for row in cells) for at in range(len(self.columns))]
+
+    def without(self, column: str) -> Table:
+        """Return the table without one of its columns."""
+        at = self.columns.index(column)
+        rows = [row[:at] + row[at + 1 :] for row in self.rows]
+        return Table(self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left)
+
+    def fitted(self, width: int, dispensable: Collection[str]) -> Table:
+        """Return the table without those dispensable columns that do not fit into `width`.
+
+        They go in the order given.
+        """
+        table = self
+        for column in dispensable:
+            if sum(table.widths) + _PADDING * len(table.columns) + 1 <= width:
+                break
+            if column in table.columns:
+                table = table.without(column)
+        return table
+
+    def plain(self) -> str:
+        """Return the table as lines of aligned columns, without its title."""
+        widths = self.widths
+        lines = []
+        for row in (self.columns, *self.rows):
+            cells = [
+                cell.ljust(width) if column in self.left else cell.rjust(width)
+                for cell, width, column in zip(row, widths, self.columns, strict=True)
+            ]
+            lines.append("  ".join(cells).rstrip())
+        return "\n".join(lines)
+
+    def rich(self, styles: Mapping[str, str]) -> rich.table.Table:
+        """Return the table as rich renders it; a cell that `styles` names is drawn so."""
+        import rich.box  # noqa: PLC0415  # only a terminal needs rich
+        import rich.table  # noqa: PLC0415  # likewise
+        import rich.text  # noqa: PLC0415  # likewise
+
+        table = rich.table.Table(
+            title=self.title,
+            title_justify="left",
+            title_style="bold",
+            box=rich.box.SIMPLE_HEAD,
+        )
+        for column in self.columns:
+            side: Literal["left", "right"] = "left" if column in self.left else "right"
+            table.add_column(column, justify=side, no_wrap=True)
+        for row in self.rows:
+            table.add_row(*(rich.text.Text(cell, style=styles.get(cell, "")) for cell in row))
+        return table
+
+
+def format_size(count: float) -> str:
+    """Return `count` bytes with a binary unit and one decimal."""
+    value = float(count)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
+
+
+def format_count(count: int, word: str) -> str:
+    """Return `count` with its word, which takes an "s" unless there is one."""
+    return f"{count} {word}{'' if count == 1 else 's'}"
+
+
+def common_options(function: FunctionT) -> FunctionT:
+    """Add `--json` (as `as_json`), and `--debug`, which `kvorum.cli.main` alone looks at."""
+    flags = (
+        click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line."),
+        click.option(
+            "--debug",
+            is_flag=True,
+            expose_value=False,
+            help="Log everything, and show tracebacks.",
+        ),
+    )
+    for flag in reversed(flags):
+        function = flag(function)
+    return function

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvorum.cli.exits import ExitCode
+from kvorum.cli.errors import ExitCode
 from tests.integration.cli.commands import environment
 
 pytestmark = pytest.mark.slow

@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.exits import FileError
-from kvorum.cli.member_process import CancelledError
+from kvorum.cli.errors import FileError
+from kvorum.cli.local.node_process import CancelledError
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import ClusterFile
 from tests.integration.cli.commands import MIB, SMALL, environment, gone, nodes_of

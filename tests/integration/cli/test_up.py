@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.ports import free_ports
+from kvorum.cli.local.ports import free_ports
 from kvorum.placement import ClusterFile
 from tests.integration.cli.commands import Kvorum, call, command, environment, gone, nodes_of
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import trustme
 
-from kvorum.cli.ports import free_ports
+from kvorum.cli.local.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
 NAMES = ("n0", "n1", "n2")

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 import grpc.aio
 
-from kvorum.cli.ports import free_ports
+from kvorum.cli.local.ports import free_ports
 from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError

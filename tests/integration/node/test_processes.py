@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvorum.cli.exits import ExitCode
+from kvorum.cli.errors import ExitCode
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node import Node
 from kvorum.node.clock import Clock

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.member_process import MemberProcess
-from kvorum.cli.ports import free_ports
+from kvorum.cli.local.node_process import NodeProcess
+from kvorum.cli.local.ports import free_ports
 from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member
 from tests.integration.support.proxy import FaultProxy, Proxies
 
@@ -47,7 +47,7 @@ class ProxiedCluster:
 
     file: ClusterFile
     proxies: dict[str, FaultProxy]
-    processes: dict[str, MemberProcess]
+    processes: dict[str, NodeProcess]
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -87,7 +87,7 @@ def new_file(zones: int, ports: list[int]) -> ClusterFile:
 @contextmanager
 def node_process(
     name: str, cluster_file: Path, *, memory_bytes: int, listen: str = ""
-) -> Iterator[MemberProcess]:
+) -> Iterator[NodeProcess]:
     """Run one node of a cluster file until the end of the context; it is not waited for."""
     flags = {
         "cluster": str(cluster_file),
@@ -101,7 +101,7 @@ def node_process(
         flags["listen"] = listen
     command = [sys.executable, "-m", "kvorum.cli.main", "node"]
     command += [f"--{flag}={value}" for flag, value in flags.items()]
-    process = MemberProcess(name, command, cluster_file.with_name(f"{name}.log"))
+    process = NodeProcess(name, command, cluster_file.with_name(f"{name}.log"))
     process.start()
     try:
         yield process

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 import pytest
 
+from kvorum.cli.commands.node import descriptions, environment_of, flag_of
 from kvorum.cli.main import COMMANDS
-from kvorum.cli.node_flags import descriptions, environment_of, flag_of
 from kvorum.node.config import NodeConfig
 
 TEXT = (Path(__file__).parents[3] / "docs" / "cli.md").read_text()

@@ -7,9 +7,9 @@ import socket
 import pytest
 
 from kvorum.cli import options
-from kvorum.cli.exits import ExitCode
+from kvorum.cli.commands.namespace import update
+from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
-from kvorum.cli.namespace import update
 from kvorum.cli.options import Connection
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from kvorum.cli.exits import ConflictError, ExitCode, NotFoundError
+from kvorum.cli.errors import ConflictError, ExitCode, NotFoundError
 from kvorum.cli.main import COMMANDS, run
 from kvorum.cli.output import report
 from kvorum.core.errors import ArenaFullError, TooLargeError

@@ -71,7 +71,7 @@ def test_any_flipped_bit_is_found_and_the_frame_named(
     broken = bytearray(data)
     broken[at] ^= 1 << bit
     frame = next(i for i in range(len(sizes)) if at < sum(sizes[: i + 1]))
-    with pytest.raises(ChecksumError, match=f"frame {frame} of {len(sizes)} ") as caught:
+    with pytest.raises(ChecksumError, match=f"frame {frame} of {len(sizes)}:") as caught:
         verify(memoryview(broken), sizes, checksums)
     assert caught.value.field == "payload"
 

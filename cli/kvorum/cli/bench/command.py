@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvorum.cli.bench.cells import CLIENTS_MAX, SHAPES, SIZES, Cell, Load, block_label
-from kvorum.cli.exits import ExitCode, UsageError
+from kvorum.cli.bench.results import CLIENTS_MAX, SHAPES, SIZES, Cell, Load, block_label
+from kvorum.cli.errors import ExitCode, UsageError
 from kvorum.cli.options import common_options
 from kvorum.cli.output import is_terminal, print_json
 
 if TYPE_CHECKING:
-    from kvorum.cli.bench.bench import Run
-    from kvorum.cli.bench.check import Verdict
-    from kvorum.cli.tables import Table
+    from kvorum.cli.bench.runner import BenchResult
+    from kvorum.cli.bench.targets import TargetResult
+    from kvorum.cli.output import Table
 
 ROUNDS_DEFAULT: Final = 5
 ROUNDS_MAX: Final = 1_000
@@ -94,26 +94,28 @@ def command(  # noqa: PLR0913  # as many flags
     Redis, memcached, Mooncake and plain memcpy. Each round measures every cell with all of them,
     one after the other; medians are shown. docs/benchmark.md tells what is measured.
     """
-    from kvorum.cli.bench import plot as picture  # noqa: PLC0415  # only this command needs it
-    from kvorum.cli.bench.bench import Bench  # noqa: PLC0415  # it starts processes
-    from kvorum.cli.bench.check import judge  # noqa: PLC0415  # as above
-    from kvorum.cli.bench.rounds import Plan  # noqa: PLC0415  # as above
+    from kvorum.cli.bench import report as picture  # noqa: PLC0415  # only this command needs it
+    from kvorum.cli.bench.runner import (
+        Benchmark,  # it starts processes
+        BenchPlan,  # as above
+    )
+    from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
 
     if plot is not None:
         picture.check_path(plot)
     wanted = sorted(set(clients)) or list(range(1, CLIENTS_MAX + 1))
-    plan = Plan(
+    plan = BenchPlan(
         cells=_cells(sizes, wanted, _CRC[crc], quick=quick),
         lookups=wanted,
         rounds=rounds,
         quick=quick,
         load=Load.CONTROL if control_load else Load.NONE,
     )
-    bench = Bench(systems or SYSTEMS, paths, _tell, is_separated=not shared_cores)
+    bench = Benchmark(systems or SYSTEMS, paths, _tell, is_separated=not shared_cores)
     run = bench.run(plan)
     if not run.subjects:
         raise UsageError(_why_nothing(run), field="--system")
-    judged = judge(run.rows, run.absent) if check else []
+    judged = check_targets(run.rows, run.absent) if check else []
     if plot is not None:
         picture.draw(run.rows, run.subjects, plot)
     if as_json:
@@ -149,25 +151,25 @@ def _tell(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _why_nothing(run: Run) -> str:
+def _why_nothing(run: BenchResult) -> str:
     reasons = "; ".join(f"{each.system} {each.path}: {each.reason}" for each in run.skipped)
     return f"nothing to measure: {reasons or 'no system has such a path'}"
 
 
-def _show(run: Run, judged: Sequence[Verdict]) -> None:
-    from kvorum.cli.bench import view  # noqa: PLC0415  # not needed for JSON
+def _show(run: BenchResult, judged: Sequence[TargetResult]) -> None:
+    from kvorum.cli.bench import report  # noqa: PLC0415  # not needed for JSON
 
-    others = [view.lookups(run.rows), *([view.verdicts(judged)] if judged else [])]
+    others = [report.lookups(run.rows), *([report.verdicts(judged)] if judged else [])]
     if is_terminal():
         from rich.console import Console  # noqa: PLC0415  # only a terminal needs rich
 
         console = Console(highlight=False)
-        styles = {view.BROKEN: "bold red", view.NOT_MEASURED: "red", view.HOLDS: "green"}
-        groups = view.groups(run.subjects, console.width)
-        for table in _filled([*(view.rates(run.rows, group) for group in groups), *others]):
-            console.print(table.fitted(console.width, view.DISPENSABLE).rich(styles))
+        styles = {report.BROKEN: "bold red", report.NOT_MEASURED: "red", report.HOLDS: "green"}
+        groups = report.groups(run.subjects, console.width)
+        for table in _filled([*(report.rates(run.rows, group) for group in groups), *others]):
+            console.print(table.fitted(console.width, report.DISPENSABLE).rich(styles))
     else:
-        for table in _filled([view.rates(run.rows, run.subjects), *others]):
+        for table in _filled([report.rates(run.rows, run.subjects), *others]):
             print(f"{table.title}\n{table.plain()}\n")
     for each in run.skipped:
         print(f"skipped {each.system} {each.path}: {each.reason}")

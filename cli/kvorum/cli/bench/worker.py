@@ -22,8 +22,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvorum.cli.bench.cells import Cell
-from kvorum.cli.bench.lanes.lane import Buffers, Lane, WrongBytesError, cut, make
+from kvorum.cli.bench.clients.base import BenchClient, Buffers, WrongBytesError, create_client, cut
+from kvorum.cli.bench.results import Cell
 
 TARGET_BYTES: Final = 16 << 20
 _PAUSE_S: Final = 0.01
@@ -35,7 +35,7 @@ class Worker:
 
     def __init__(self, orders: socket.socket) -> None:
         self._orders = orders
-        self._lane: Lane
+        self._lane: BenchClient
         self._buffers: Buffers
         self._cell = Cell(size_bytes=1, count=1)
         self._slots: list[list[memoryview]] = []
@@ -49,7 +49,7 @@ class Worker:
         into = np.zeros(TARGET_BYTES, dtype=np.uint8)
         into.fill(1)
         self._buffers = Buffers(memoryview(shared), into.data)
-        self._lane = make(system, path, client, target, self._buffers)
+        self._lane = create_client(system, path, client, target, self._buffers)
 
     def open(self, cell: Mapping[str, Any], turn: int) -> None:
         """Get ready for a cell; which bytes a slot has depends on the turn."""

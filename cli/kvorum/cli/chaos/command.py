@@ -1,30 +1,59 @@
-"""`kvorum chaos`: lists scenarios, and runs one."""
+"""`kvorum chaos`: lists scenarios, and runs one.
+
+Durations on the command line: 90s, 5m, 1h.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from kvorum.cli.bench.plot import check_path
-from kvorum.cli.chaos.crowd import BLOCKS_MAX
-from kvorum.cli.chaos.duration import parse_duration
-from kvorum.cli.chaos.ground import Ground, missing
-from kvorum.cli.chaos.outcome import TROUBLES_MAX, Outcome
-from kvorum.cli.chaos.run import Plan
+from kvorum.cli.bench.report import check_path
+from kvorum.cli.chaos.report import TROUBLES_MAX, ChaosReport
+from kvorum.cli.chaos.runner import (
+    RunPlan,
+    check_machine,
+    output_directory,
+    run_on_existing_cluster,
+    run_on_local_cluster,
+)
 from kvorum.cli.chaos.scenarios import SCENARIOS, Scenario
-from kvorum.cli.chaos.stage import check_machine, folder_of, on_given, on_own
-from kvorum.cli.exits import ExitCode, FileError, UsageError
+from kvorum.cli.chaos.target_cluster import TargetCluster, missing
+from kvorum.cli.chaos.workloads.eventual import BLOCKS_MAX
+from kvorum.cli.errors import ExitCode, FileError, UsageError
 from kvorum.cli.options import common_options
-from kvorum.cli.output import is_terminal, print_json, print_result
-from kvorum.cli.tables import Table
+from kvorum.cli.output import Table, is_terminal, print_json, print_result
+
+DURATION_S_MIN: Final = 5.0
+DURATION_S_MAX: Final = 3_600.0
+_TEXT: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)\s*(s|m|h)?", re.ASCII)
+_UNITS: Final = {None: 1, "s": 1, "m": 60, "h": 3_600}
 
 _BUSY: Final = 2.0
 """Tasks for each core from which on a machine is too busy for its times to mean much."""
 _STYLES: Final = {"holds": "green", "DOES NOT HOLD": "bold red"}
+
+
+def parse_duration(text: str, field: str = "--duration") -> float:
+    """Return the seconds that `text` names.
+
+    Raises:
+        UsageError: it names none, or too few or too many.
+    """
+    match = _TEXT.fullmatch(text.strip())
+    seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
+    if not DURATION_S_MIN <= seconds <= DURATION_S_MAX:
+        raise UsageError(
+            f"{text!r:.50} is no length of time for a run",
+            field=field,
+            limit=f"{DURATION_S_MIN:g}s to {DURATION_S_MAX:g}s, such as 90s or 5m",
+        )
+    return seconds
 
 
 @click.group("chaos")
@@ -128,16 +157,16 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
             limit="--permit-faults",
         )
     check_machine(chosen)
-    with folder_of(log_dir) as folder:
-        plan = Plan(duration_s, seed, folder, _tell, fault_s, blocks)
+    with output_directory(log_dir) as folder:
+        plan = RunPlan(duration_s, seed, folder, _tell, fault_s, blocks)
         if cluster is None:
-            outcome = on_own(chosen, plan, shards)
+            outcome = run_on_local_cluster(chosen, plan, shards)
         else:
-            outcome = on_given(chosen, plan, cluster, token)
+            outcome = run_on_existing_cluster(chosen, plan, cluster, token)
     if report is not None:
         _write(report, outcome)
     if plot is not None:
-        from kvorum.cli.chaos import plot as picture  # noqa: PLC0415  # an extra
+        from kvorum.cli.chaos import report as picture  # noqa: PLC0415  # an extra
 
         picture.draw(outcome, plot)
     if as_json:
@@ -152,7 +181,7 @@ def _described(scenario: Scenario) -> dict[str, Any]:
     return {
         "scenario": scenario.name,
         "summary": scenario.summary,
-        "given": scenario.needs <= Ground.abilities,
+        "given": scenario.needs <= TargetCluster.abilities,
         "missing": reasons[0] if reasons else None,
     }
 
@@ -177,14 +206,14 @@ def _tell(what: str) -> None:
         print(what, file=sys.stderr, flush=True)
 
 
-def _write(path: Path, outcome: Outcome) -> None:
+def _write(path: Path, outcome: ChaosReport) -> None:
     try:
         path.write_text(json.dumps(outcome.as_json(), indent=2) + "\n", encoding="utf-8")
     except OSError as error:
         raise FileError(f"{path} cannot be written: {error.strerror}", field="--report") from error
 
 
-def _show(outcome: Outcome) -> None:
+def _show(outcome: ChaosReport) -> None:
     tables = (outcome.phases(), outcome.verdicts())
     if is_terminal():
         from rich.console import Console  # noqa: PLC0415  # only a terminal needs rich

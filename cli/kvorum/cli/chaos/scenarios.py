@@ -1,19 +1,285 @@
-"""The scenarios of `kvorum chaos`: what each does, needs, and must keep to beyond the usual."""
+"""The scenarios of `kvorum chaos`: what each does, needs, and must keep to beyond the usual.
+
+Harm: what each scenario does to a cluster, and undoes. Each is one function of a `FaultInjector`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+import random
+import signal
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.cli.chaos import harm
-from kvorum.cli.chaos.ground import Ability
-from kvorum.cli.chaos.harm import Harm
+from kvorum.cli.chaos.faults.partition import Link
+from kvorum.cli.chaos.faults.processes import is_stopped, send
+from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster, TargetCluster
+from kvorum.cli.errors import UnsupportedError
+from kvorum.client import AsyncClient, NodeStatus
+from kvorum.core.errors import DeadlineError
+
+SLOW_SHARE: Final = 0.1
+"""Share of the time that a slow node gets."""
+_SLOW_TURN_S: Final = 0.1
+_FLAP_S: Final = 0.5
+_SKEW_S: Final = 3_600.0
+_LEADER_S: Final = 60.0
+_NOTICE_S: Final = 30.0
+_POLL_S: Final = 0.1
 
 _HITS: Final = {"hit_ratio_dip": 0.02}
 _QUICK: Final = {**_HITS, "stale_window_s": 1.0, "strong_silence_s": 10.0}
 _KEPT: Final = {"blocks_lost": 0, "values_unsettled": 0}
 """Where nobody dies, nothing that was acknowledged is gone, on the eventual tier either."""
+
+
+@dataclass(slots=True)
+class FaultInjector:
+    """What a scenario acts with.
+
+    Attributes:
+        ground: the cluster.
+        watcher: a client that tells who leads.
+        marker: what every block of the run's prompts begins with.
+        span_s: seconds that the fault lasts.
+        restored: waits until every block has all its copies again.
+        draw: whom it hits.
+        begin: is told of every single harm when it begins.
+        down: is entered for as long as some nodes cannot answer.
+        prove: is told of it once it was seen to have happened.
+    """
+
+    ground: TargetCluster
+    watcher: AsyncClient
+    marker: bytes
+    span_s: float
+    restored: Callable[[], Awaitable[object]]
+    draw: random.Random
+    begin: Callable[[], None]
+    down: Callable[[Collection[str]], AbstractContextManager[None]]
+    prove: Callable[[], None]
+
+    @property
+    def local(self) -> LocalTargetCluster:
+        """The cluster, if it was started for the run."""
+        if not isinstance(self.ground, LocalTargetCluster):
+            raise UnsupportedError("this needs a cluster of its own", limit="no --cluster")
+        return self.ground
+
+    def zone(self) -> list[str]:
+        """Return the nodes of some zone."""
+        return self.of_zone(self.draw.choice(self.ground.members).zone)
+
+    def of_zone(self, zone: str) -> list[str]:
+        """Return the nodes of a zone."""
+        return [member.name for member in self.ground.members if member.zone == zone]
+
+    def others(self, names: Collection[str]) -> list[str]:
+        """Return all other nodes."""
+        return [member.name for member in self.ground.members if member.name not in names]
+
+    async def last(self) -> None:
+        """Let the fault last."""
+        await asyncio.sleep(self.span_s)
+
+    async def kill(self, names: Iterable[str]) -> None:
+        """End nodes at once."""
+        kill = self.local.cluster.kill
+        self.begin()
+        await asyncio.gather(*(asyncio.to_thread(kill, name) for name in names))
+        self.prove()
+
+    async def restart(self, names: Iterable[str]) -> None:
+        """Start nodes again, after asking those that run to end."""
+        restart = self.local.cluster.restart
+        await asyncio.gather(*(asyncio.to_thread(restart, name) for name in names))
+
+
+async def zone_kill(harm: FaultInjector) -> None:
+    """End all nodes of a zone."""
+    await _kill_for_a_while(harm, harm.zone())
+
+
+async def leader_kill(harm: FaultInjector) -> None:
+    """End the node that leads the first shard's group."""
+    await _kill_for_a_while(harm, [await leader_of(harm.watcher, "shard-0")])
+
+
+async def all_at_once(harm: FaultInjector) -> None:
+    """End all nodes, and start them again at once."""
+    names = harm.others(())
+    with harm.down(names):
+        await harm.kill(names)
+        await harm.restart(names)
+
+
+async def rolling_restart(harm: FaultInjector) -> None:
+    """Start each node again, one after the other, as an operator does who waits for the copies."""
+    for name in harm.others(()):
+        harm.begin()
+        with harm.down([name]):
+            await harm.restart([name])
+        harm.prove()
+        await harm.restored()
+
+
+async def pause(harm: FaultInjector) -> None:
+    """Stop all processes of a zone: connections stay open, and nothing answers."""
+    names = harm.zone()
+    harm.begin()
+    with harm.down(names):
+        try:
+            _send(harm, names, signal.SIGSTOP)
+            await harm.last()
+            if all(is_stopped(harm.ground.pid(name)) for name in names):
+                harm.prove()
+        finally:
+            _send(harm, names, signal.SIGCONT)
+
+
+async def slow_node(harm: FaultInjector) -> None:
+    """Let a node run a tenth of the time."""
+    name = harm.draw.choice(harm.ground.members).name
+    pid, end_s = harm.ground.pid(name), time.monotonic() + harm.span_s
+    stopped = False
+    harm.begin()
+    try:
+        while time.monotonic() < end_s:
+            send(pid, signal.SIGSTOP)
+            await asyncio.sleep(_SLOW_TURN_S * (1 - SLOW_SHARE))
+            stopped |= is_stopped(pid)
+            send(pid, signal.SIGCONT)
+            await asyncio.sleep(_SLOW_TURN_S * SLOW_SHARE)
+        if stopped:
+            harm.prove()
+    finally:
+        send(pid, signal.SIGCONT)
+
+
+async def partition(harm: FaultInjector) -> None:
+    """Let a zone and the others no longer reach each other."""
+    names = harm.zone()
+    there = _between(names, harm.others(names))
+    await _cut(harm, there + [link[::-1] for link in there])
+
+
+async def one_way_partition(harm: FaultInjector) -> None:
+    """Let a zone hear the others and no longer be heard."""
+    names = harm.zone()
+    await _cut(harm, _between(names, harm.others(names)))
+
+
+async def flapping(harm: FaultInjector) -> None:
+    """Cut a zone off and let it come back, again and again."""
+    names = harm.zone()
+    there = _between(names, harm.others(names))
+    links, rest_s = there + [link[::-1] for link in there], harm.span_s
+    while rest_s > 0:
+        await _cut(harm, links, _FLAP_S)
+        await asyncio.sleep(_FLAP_S)
+        rest_s -= 2 * _FLAP_S
+
+
+async def disk_full(harm: FaultInjector) -> None:
+    """Leave no byte free on a node's disk; then make room and start the node again."""
+    disk, name = harm.local.disk, harm.local.odd
+    harm.begin()
+    try:
+        await asyncio.to_thread(disk.fill)
+        await harm.last()
+        if await _told(harm, name, lambda node: any(group.halted for group in node.groups)):
+            harm.prove()
+    finally:
+        disk.free()
+    with harm.down([name]):
+        await harm.restart([name])
+
+
+async def clock_skew(harm: FaultInjector) -> None:
+    """Let a node's clock be an hour fast."""
+    dial = harm.local.dial
+    harm.begin()
+    try:
+        dial.turn(_SKEW_S)
+        await harm.last()
+    finally:
+        dial.turn(0.0)
+    if dial.misread:
+        harm.prove()
+
+
+async def bit_flip(harm: FaultInjector) -> None:
+    """Flip a bit in every block that a node holds in memory."""
+    name = harm.draw.choice(harm.ground.members).name
+    (before,) = (_damaged(node) for node in await harm.watcher.status() if node.info.name == name)
+    harm.begin()
+    flipped = await harm.ground.flip(name, harm.marker)
+    await harm.last()
+    if flipped and await _told(harm, name, lambda node: _damaged(node) > before):
+        harm.prove()
+
+
+async def leader_of(watcher: AsyncClient, group: str) -> str:
+    """Return the node that leads a group, once there is one.
+
+    Raises:
+        DeadlineError: there is none.
+    """
+    end_s = time.monotonic() + _LEADER_S
+    while time.monotonic() < end_s:
+        for node in await watcher.status():
+            if any(one.group == group and one.role == "leader" for one in node.groups):
+                return node.info.name
+        await asyncio.sleep(_POLL_S)
+    raise DeadlineError(f"nobody leads {group}", limit=f"{_LEADER_S:g} s")
+
+
+async def _told(harm: FaultInjector, name: str, of: Callable[[NodeStatus], bool]) -> bool:
+    """Return whether a node tells of something, within some time: clients have to come upon it."""
+    end_s = time.monotonic() + _NOTICE_S
+    while time.monotonic() < end_s:
+        if any(node.info.name == name and of(node) for node in await harm.watcher.status()):
+            return True
+        await asyncio.sleep(_POLL_S)
+    return False
+
+
+def _damaged(node: NodeStatus) -> int:
+    """Return how many damaged blocks a node has noticed."""
+    return node.counters.get("corrupt_blocks", 0) + node.counters.get("mended_blocks", 0)
+
+
+async def _kill_for_a_while(harm: FaultInjector, names: Collection[str]) -> None:
+    with harm.down(names):
+        await harm.kill(names)
+        await harm.last()
+        await harm.restart(names)
+
+
+async def _cut(harm: FaultInjector, cut: Collection[Link], seconds: float | None = None) -> None:
+    links, held = harm.local.links, harm.local.links.held
+    harm.begin()
+    if not links.carried >= set(cut):
+        raise UnsupportedError("the nodes do not speak over the links that were to be cut")
+    try:
+        links.cut(cut)
+        await asyncio.sleep(harm.span_s if seconds is None else seconds)
+    finally:
+        links.heal()
+    if links.held > held:
+        harm.prove()
+
+
+def _between(sources: Iterable[str], targets: Collection[str]) -> list[Link]:
+    return [(source, target) for source in sources for target in targets]
+
+
+def _send(harm: FaultInjector, names: Iterable[str], number: signal.Signals) -> None:
+    for name in names:
+        send(harm.ground.pid(name), number)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +294,8 @@ class Scenario:
     """
 
     name: str
-    act: Callable[[Harm], Awaitable[None]]
-    needs: frozenset[Ability]
+    act: Callable[[FaultInjector], Awaitable[None]]
+    needs: frozenset[Capability]
     limits: Mapping[str, float] = field(default_factory=dict)
 
     @property
@@ -39,7 +305,7 @@ class Scenario:
 
 
 def _scenario(
-    act: Callable[[Harm], Awaitable[None]], limits: Mapping[str, float], *needs: Ability
+    act: Callable[[FaultInjector], Awaitable[None]], limits: Mapping[str, float], *needs: Capability
 ) -> Scenario:
     return Scenario(act.__name__.replace("_", "-"), act, frozenset(needs), limits)
 
@@ -47,18 +313,18 @@ def _scenario(
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     one.name: one
     for one in (
-        _scenario(harm.zone_kill, _QUICK, Ability.RESTARTS),
-        _scenario(harm.leader_kill, _QUICK, Ability.RESTARTS),
-        _scenario(harm.pause, {**_QUICK, **_KEPT}, Ability.SIGNALS),
-        _scenario(harm.partition, {**_QUICK, **_KEPT}, Ability.LINKS),
-        _scenario(harm.one_way_partition, {**_QUICK, **_KEPT}, Ability.LINKS),
-        _scenario(harm.flapping, {**_QUICK, **_KEPT}, Ability.LINKS),
-        _scenario(harm.slow_node, {**_QUICK, **_KEPT}, Ability.SIGNALS),
-        _scenario(harm.disk_full, _QUICK, Ability.DISKS, Ability.RESTARTS),
-        _scenario(harm.bit_flip, {**_HITS, **_KEPT}, Ability.MEMORY),
-        _scenario(harm.clock_skew, {**_QUICK, **_KEPT}, Ability.CLOCKS),
-        _scenario(harm.rolling_restart, {**_QUICK, **_KEPT}, Ability.RESTARTS),
-        _scenario(harm.all_at_once, {}, Ability.RESTARTS),
+        _scenario(zone_kill, _QUICK, Capability.RESTARTS),
+        _scenario(leader_kill, _QUICK, Capability.RESTARTS),
+        _scenario(pause, {**_QUICK, **_KEPT}, Capability.SIGNALS),
+        _scenario(partition, {**_QUICK, **_KEPT}, Capability.LINKS),
+        _scenario(one_way_partition, {**_QUICK, **_KEPT}, Capability.LINKS),
+        _scenario(flapping, {**_QUICK, **_KEPT}, Capability.LINKS),
+        _scenario(slow_node, {**_QUICK, **_KEPT}, Capability.SIGNALS),
+        _scenario(disk_full, _QUICK, Capability.DISKS, Capability.RESTARTS),
+        _scenario(bit_flip, {**_HITS, **_KEPT}, Capability.MEMORY),
+        _scenario(clock_skew, {**_QUICK, **_KEPT}, Capability.CLOCKS),
+        _scenario(rolling_restart, {**_QUICK, **_KEPT}, Capability.RESTARTS),
+        _scenario(all_at_once, {}, Capability.RESTARTS),
     )
 }
 """All of them, by name, in the order of the list."""

@@ -7,8 +7,8 @@ import sys
 import click
 
 from kvorum.cli.demo import model
-from kvorum.cli.demo.view import plain_view, rich_view
-from kvorum.cli.exits import ExitCode
+from kvorum.cli.demo.report import plain_view, rich_view
+from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import common_options
 from kvorum.cli.output import is_terminal, print_json
 from kvorum.core.limits import CALL_S_MAX
@@ -56,7 +56,7 @@ def command(
     generated plainly and with the cache; the output must be the same. Exits with 1 if it is not,
     or if too few tokens came from the cache. Timings do not affect the exit code.
     """
-    from kvorum.cli.demo.play import DemoOptions, run_demo  # starts processes
+    from kvorum.cli.demo.runner import DemoOptions, run_demo  # starts processes
 
     options = DemoOptions(model=model_name, short=short, seed=seed, lookup_budget_s=lookup_budget_s)
     report = run_demo(options, progress=lambda line: print(line, file=sys.stderr, flush=True))

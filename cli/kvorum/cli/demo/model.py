@@ -1,15 +1,34 @@
-"""Loads the demo's model: from the Hugging Face Hub, from a directory, or a tiny random one."""
+"""Loads the demo's model: from the Hugging Face Hub, from a directory, or a tiny random one.
+
+Vocabulary of the tiny model: the words and marks of the demo's own text, one token each.
+"""
 
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
+import re
 import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.cli.demo import vocabulary
-from kvorum.cli.exits import UsageError
+from kvorum.cli.demo import prompts
+from kvorum.cli.errors import UsageError
+
+UNKNOWN: Final = "<unk>"
+START: Final = "<start>"
+END: Final = "<end>"
+
+CHAT_TEMPLATE: Final = (
+    "{% for message in messages %}"
+    "<start>{{ message['role'] }} {{ message['content'] }}<end>"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}<start>assistant {% endif %}"
+)
+
+_PIECES: Final = re.compile(r"\w+|[^\w\s]+")
+_ROLES: Final = "system user assistant"
 
 REAL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TINY: Final = "tiny"
@@ -17,6 +36,41 @@ ALIASES: Final = {"smollm2": REAL}
 
 _TINY_SEED: Final = 2009
 _FLOAT32_BYTES: Final = 4
+
+
+def words() -> list[str]:
+    """Return every token in the order of its id, the special ones first."""
+    text = " ".join((_ROLES, prompts.KNOWLEDGE, *prompts.QUESTIONS))
+    return [UNKNOWN, START, END, *sorted(set(_PIECES.findall(text)))]
+
+
+def tokenizer_json() -> str:
+    """Return the definition of the tokenizer in the format of the `tokenizers` library."""
+    ids = {word: index for index, word in enumerate(words())}
+    special = [
+        {
+            "id": ids[word],
+            "content": word,
+            "single_word": False,
+            "lstrip": False,
+            "rstrip": False,
+            "normalized": False,
+            "special": True,
+        }
+        for word in (UNKNOWN, START, END)
+    ]
+    definition = {
+        "version": "1.0",
+        "truncation": None,
+        "padding": None,
+        "added_tokens": special,
+        "normalizer": None,
+        "pre_tokenizer": {"type": "Whitespace"},
+        "post_processor": None,
+        "decoder": None,
+        "model": {"type": "WordLevel", "vocab": ids, "unk_token": UNKNOWN},
+    }
+    return json.dumps(definition, ensure_ascii=False)
 
 
 def check_installed() -> None:
@@ -83,13 +137,13 @@ def _build_tiny() -> tuple[Any, Any]:
 
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "tokenizer.json")
-        file.write_text(vocabulary.tokenizer_json())
+        file.write_text(tokenizer_json())
         tokenizer = PreTrainedTokenizerFast(
             tokenizer_file=str(file),
-            unk_token=vocabulary.UNKNOWN,
-            eos_token=vocabulary.END,
-            pad_token=vocabulary.END,
-            chat_template=vocabulary.CHAT_TEMPLATE,
+            unk_token=UNKNOWN,
+            eos_token=END,
+            pad_token=END,
+            chat_template=CHAT_TEMPLATE,
         )
     torch.manual_seed(_TINY_SEED)
     config = LlamaConfig(

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.cli.bench.cells import MIB, Load, Op
-from kvorum.cli.bench.results import Key, Sample, Samples, percentile, sample_of
+from kvorum.cli.bench.results import MIB, Load, Op, RowKey, Sample, Samples, percentile, sample_of
 
-KEY = Key("redis", "tcp", Op.GET, MIB, 1, 2, crc=True)
+KEY = RowKey("redis", "tcp", Op.GET, MIB, 1, 2, crc=True)
 
 
 def test_a_rate_is_all_bytes_from_the_first_begin_to_the_last_end() -> None:
@@ -52,7 +51,7 @@ def test_rows_are_medians_and_have_the_documented_keys() -> None:
 def test_a_subject_that_failed_leaves_no_row() -> None:
     samples = Samples()
     samples.add(KEY, Sample(1.0, 1.0, 1.0))
-    other = Key("socket", "tcp", Op.LOOKUP, MIB, 1, 1, crc=True, load=Load.BULK)
+    other = RowKey("socket", "tcp", Op.LOOKUP, MIB, 1, 1, crc=True, load=Load.BULK)
     samples.add(other, Sample(None, 1.0, 1.0))
     samples.drop("redis", "tcp")
     assert [row.key for row in samples.rows()] == [other]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvorum.cli.chaos.ground import Ground
 from kvorum.cli.chaos.scenarios import SCENARIOS
+from kvorum.cli.chaos.target_cluster import TargetCluster
 
 
 def test_all_scenarios_are_there_and_say_what_they_do() -> None:
@@ -15,5 +15,5 @@ def test_all_scenarios_are_there_and_say_what_they_do() -> None:
 
 
 def test_a_given_cluster_is_spared_what_could_not_be_undone() -> None:
-    given = {name for name, one in SCENARIOS.items() if one.needs <= Ground.abilities}
+    given = {name for name, one in SCENARIOS.items() if one.needs <= TargetCluster.abilities}
     assert given == {"pause", "slow-node", "bit-flip"}

@@ -4,9 +4,10 @@ import importlib.util
 
 import pytest
 
-from kvorum.cli.demo import model, script
-from kvorum.cli.demo.play import DemoOptions
-from kvorum.cli.exits import UsageError
+from kvorum.cli.demo import model
+from kvorum.cli.demo import prompts as script
+from kvorum.cli.demo.runner import DemoOptions
+from kvorum.cli.errors import UsageError
 
 
 def test_model_names():

@@ -13,8 +13,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from kvorum.cli.demo.report import DemoReport, Row
-from kvorum.cli.demo.view import facts, plain_view, rich_view
+from kvorum.cli.demo.report import DemoReport, Row, facts, plain_view, rich_view
 
 
 def row(number: int, **changes: Any) -> Row:

@@ -12,10 +12,10 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from kvorum.cli.demo import messages, workers
-from kvorum.cli.demo.messages import WorkerSpec
-from kvorum.cli.demo.workers import Worker
-from kvorum.cli.exits import CommandError
+from kvorum.cli.demo import workers
+from kvorum.cli.demo import workers as messages
+from kvorum.cli.demo.workers import Worker, WorkerSpec
+from kvorum.cli.errors import CommandError
 
 WAIT_S = 60.0
 
@@ -51,7 +51,7 @@ def obey(pipe: Connection, _: WorkerSpec) -> None:
     try:
         while True:
             request = pipe.recv()
-            pipe.send(messages.Replicas(request.zones))
+            pipe.send(messages.ReplicaCount(request.zones))
     except EOFError:
         return
 

@@ -1,0 +1,160 @@
+"""Kvorum, through its client: one chain of blocks for each call."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from kvorum.cli.bench.clients.base import Blocks, Buffers, cut
+from kvorum.cli.bench.results import Cell
+from kvorum.client import Client, ClientSettings, Fingerprint, Hit, KvView, NamespacePolicy
+
+BLOCK_TOKENS: Final = 16
+FINGERPRINT: Final = Fingerprint(
+    model="kvorum/bench",
+    weights_revision="1",
+    tokenizer="none",
+    adapter="none",
+    kv_dtype="uint8",
+    layout="opaque",
+    layers=1,
+    kv_heads=1,
+    head_size=1,
+    rope="none",
+    tp_size=1,
+    pp_size=1,
+    cp_size=1,
+    block_tokens=BLOCK_TOKENS,
+    codec_class="lossless",
+)
+TRANSPORTS: Final = {
+    "grpc": "grpc",
+    "tcp": "tcp",
+    "unix": "unix",
+    "shm_copy": "shm",
+    "shm_view": "shm",
+}
+"""The client's name of each path."""
+_CALL_S: Final = 30.0
+_LEASE_S: Final = 10.0
+
+Chain = np.ndarray[tuple[int, ...], np.dtype[np.uint32]]
+
+
+class KvorumClient:
+    """One client. Chains are new in every round: a block that is there would not be moved."""
+
+    def __init__(self, path: str, client: Client) -> None:
+        self._transport = TRANSPORTS[path]
+        self._client = client
+        self._cell = Cell(size_bytes=1, count=1)
+        self._slots: Sequence[Blocks] = ()
+        self._chains: list[Chain] = []
+        self._hits: list[Hit] = []
+
+    def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
+        """Delete the last chains and draw new ones.
+
+        Deleted, because the node's policy may well keep older blocks that were read, and evict new
+        ones that nobody has asked for yet.
+        """
+        for chain in self._chains:
+            self._client.delete(chain)
+        self._cell, self._slots = cell, slots
+        self._chains = [
+            np.frombuffer(secrets.token_bytes(4 * BLOCK_TOKENS * cell.count), dtype=np.uint32)
+            for _ in slots
+        ]
+        self._hits = []
+
+    def put(self, slot: int) -> None:
+        """Store the blocks."""
+        result = self._client.store(self._chains[slot], self._slots[slot], deadline_s=_CALL_S)
+        if result.stored != self._cell.count:
+            raise RuntimeError(f"{result.stored} of {self._cell.count} stored: {result.errors}")
+
+    def locate(self) -> None:
+        """Look every chain up, without leases: they would keep old blocks from making room."""
+        self._hits = [self._found(slot) for slot in range(len(self._chains))]
+
+    def get(self, slot: int, into: memoryview) -> Blocks:
+        """Read the blocks into the caller's buffer, and see that they came the way they should."""
+        fetched = self._client.fetch(self._hits[slot], into=into, deadline_s=_CALL_S)
+        if fetched.tokens != BLOCK_TOKENS * self._cell.count:
+            raise RuntimeError(f"{fetched!r} of {self._cell.count} blocks")
+        if set(fetched.bytes_by_transport) != {self._transport}:
+            raise RuntimeError(f"came by {fetched.bytes_by_transport}, not {self._transport}")
+        return cut(into, self._cell.size_bytes)
+
+    def look(self, slot: int) -> None:
+        """Look up the chain of a slot."""
+        self._found(slot)
+
+    def load(self) -> None:
+        """Ask every node for its status, and for blocks that nobody has."""
+        self._client.status()
+        nowhere = np.frombuffer(secrets.token_bytes(4 * BLOCK_TOKENS * 16), dtype=np.uint32)
+        self._client.lookup(nowhere, budget_s=_CALL_S, lease_s=0.0)
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._client.close()
+
+    def _found(self, slot: int, lease_s: float = 0.0) -> Hit:
+        hit = self._client.lookup(self._chains[slot], budget_s=_CALL_S, lease_s=lease_s)
+        if hit.tokens != BLOCK_TOKENS * self._cell.count:
+            found = f"{hit.tokens // BLOCK_TOKENS} of {self._cell.count} stored blocks"
+            raise RuntimeError(f"{found} were found in slot {slot}: {hit.reason!r}")
+        return hit
+
+
+class KvorumViewClient(KvorumClient):
+    """The same client, which is shown blocks where they lie instead of reading them."""
+
+    def __init__(self, path: str, client: Client) -> None:
+        super().__init__(path, client)
+        self._view: KvView | None = None
+
+    def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
+        """Give the last view back, and draw new chains."""
+        self._give_back()
+        super().open(cell, slots)
+
+    def locate(self) -> None:
+        """Look every chain up, with leases: they keep what is shown."""
+        self._hits = [self._found(slot, _LEASE_S) for slot in range(len(self._chains))]
+
+    def get(self, slot: int, into: memoryview) -> Blocks:  # noqa: ARG002  # nothing is copied
+        """Give the last view back and take one of a slot, which lasts until the next."""
+        self._give_back()
+        view = self._view = self._client.view(self._hits[slot], verify=self._cell.crc)
+        if view.tokens != BLOCK_TOKENS * self._cell.count or not view.shared:
+            raise RuntimeError(f"{view!r} of {self._cell.count} blocks")
+        view.check()
+        return [block.reshape(-1).view(np.uint8).data for block in view.blocks]
+
+    def close(self) -> None:
+        """Give the last view back and disconnect."""
+        self._give_back()
+        super().close()
+
+    def _give_back(self) -> None:
+        if self._view is not None:
+            self._view.close()
+            self._view = None
+
+
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # as every lane's
+    """Connect over the transport of a path."""
+    made = Client(
+        target["endpoints"],
+        namespace="bench",
+        fingerprint=FINGERPRINT,
+        policy=NamespacePolicy(replicas=1),
+        settings=ClientSettings(transport=TRANSPORTS[path]),
+    )
+    made.connect()
+    return KvorumViewClient(path, made) if path == "shm_view" else KvorumClient(path, made)

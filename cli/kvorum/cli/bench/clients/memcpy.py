@@ -1,0 +1,69 @@
+"""memcpy: the bytes are there and are copied once, which nothing that moves them can beat."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from kvorum.cli.bench.clients.base import Blocks, Buffers, Checksums, cut
+from kvorum.cli.bench.results import Cell
+
+
+class MemcpyClient:
+    """Copies a slot from, or to, memory that is touched already."""
+
+    def __init__(self, store: memoryview) -> None:
+        self._store = store
+        self._cell = Cell(size_bytes=1, count=1)
+        self._slots: Sequence[Blocks] = ()
+        self._checksums = Checksums()
+
+    def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
+        """Remember the blocks."""
+        self._cell, self._slots = cell, slots
+
+    def put(self, slot: int) -> None:
+        """Copy the blocks to where they stay."""
+        for kept, block in zip(self._kept(slot), self._slots[slot], strict=True):
+            _copy(kept, block)
+        if self._cell.crc:
+            self._checksums.note(slot, self._slots[slot])
+
+    def locate(self) -> None:
+        """Do nothing."""
+
+    def get(self, slot: int, into: memoryview) -> Blocks:
+        """Copy the blocks into the caller's buffer."""
+        blocks = cut(into, self._cell.size_bytes)
+        for kept, block in zip(self._kept(slot), blocks, strict=True):
+            _copy(block, kept)
+        if self._cell.crc:
+            self._checksums.check(slot, blocks)
+        return blocks
+
+    def look(self, slot: int) -> None:
+        """Nobody has to be asked."""
+        self._kept(slot)
+
+    def load(self) -> None:
+        """Do nothing."""
+
+    def close(self) -> None:
+        """Do nothing."""
+
+    def _kept(self, slot: int) -> list[memoryview]:
+        size = self._cell.call_bytes
+        return cut(self._store[slot * size : (slot + 1) * size], self._cell.size_bytes)
+
+
+def _copy(target: memoryview, source: memoryview) -> None:
+    np.copyto(np.frombuffer(target, dtype=np.uint8), np.frombuffer(source, dtype=np.uint8))
+
+
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> MemcpyClient:  # noqa: ARG001  # as every lane's
+    """Set memory aside, and touch it."""
+    store = np.zeros(buffers.source.nbytes, dtype=np.uint8)
+    store.fill(1)
+    return MemcpyClient(store.data)

@@ -1,0 +1,157 @@
+"""A run as tables: rates, times of lookups, and whether the promises hold.
+
+A run as a picture: rates of gets and puts of one client, checked by the reader.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.bench.results import SHAPES, Load, Op, ResultRow, RowKey, block_label
+from kvorum.cli.bench.targets import TargetResult
+from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.output import Table
+from kvorum.core.errors import install_hint
+
+HOLDS: Final = "holds"
+BROKEN: Final = "BROKEN"
+NOT_MEASURED: Final = "not measured"
+OPEN: Final = "open"
+"""There is nothing here to compare with."""
+DISPENSABLE: Final = ("decided by",)
+"""Columns that a narrow terminal need not show."""
+
+_SUBJECT_CHARS: Final = 15
+_CELL_CHARS: Final = 40
+_LOADS: Final = {Load.NONE: "", Load.BULK: "bulk", Load.CONTROL: "control"}
+
+ENDINGS: Final = (".png", ".svg")
+_WIDTH: Final = 0.85
+
+
+def groups(subjects: Sequence[str], width: int) -> list[Sequence[str]]:
+    """Cut subjects into groups that are as many columns as fit beside those that name a cell."""
+    count = max((width - _CELL_CHARS) // (_SUBJECT_CHARS + 3), 1)
+    return [subjects[start : start + count] for start in range(0, len(subjects), count)]
+
+
+def rates(rows: Sequence[ResultRow], subjects: Sequence[str]) -> Table:
+    """Return GB/s, a line for each cell and a column for each subject."""
+    found = {row.key: row for row in rows if row.key.op is not Op.LOOKUP}
+    cells = sorted({_cell(key) for key in found})
+    lines = [
+        (
+            block_label(size, count),
+            op,
+            str(clients),
+            "yes" if crc else "no",
+            *(_rate(found, (size, count, op, clients, crc), name) for name in subjects),
+        )
+        for size, count, op, clients, crc in cells
+    ]
+    columns = ("blocks", "op", "clients", "crc", *subjects)
+    return Table("GB/s, medians", columns, lines, left=("blocks", "op"))
+
+
+def lookups(rows: Sequence[ResultRow]) -> Table:
+    """Return microseconds of lookups, a line for each subject."""
+    lines: list[tuple[str, ...]] = [
+        (
+            row.key.subject,
+            str(row.key.clients),
+            _LOADS[row.key.load],
+            f"{row.sample.p50_us:.0f}",
+            f"{row.sample.p99_us:.0f}",
+        )
+        for row in rows
+        if row.key.op is Op.LOOKUP
+    ]
+    columns = ("subject", "clients", "beside", "p50", "p99")
+    return Table("lookups, us, medians", columns, lines, left=("subject", "beside"))
+
+
+def verdicts(judged: Sequence[TargetResult]) -> Table:
+    """Return what is promised and what was measured."""
+    lines: list[tuple[str, ...]] = [
+        (
+            verdict.name,
+            verdict.wanted,
+            "-" if verdict.measured is None else f"{verdict.measured:.2f}",
+            _word(verdict),
+            verdict.worst,
+        )
+        for verdict in judged
+    ]
+    columns = ("promise", "wanted", "measured", "verdict", "decided by")
+    return Table("promises", columns, lines, left=("promise", "wanted", "verdict", "decided by"))
+
+
+def _word(verdict: TargetResult) -> str:
+    if verdict.holds is None:
+        return f"{OPEN}: no {verdict.against}"
+    if verdict.measured is None:
+        return NOT_MEASURED
+    return HOLDS if verdict.holds else BROKEN
+
+
+def _cell(key: RowKey) -> tuple[int, int, str, int, bool]:
+    return key.size_bytes, key.count, key.op.value, key.clients, key.crc
+
+
+def _rate(
+    found: dict[RowKey, ResultRow], cell: tuple[int, int, str, int, bool], subject: str
+) -> str:
+    for key, row in found.items():
+        if key.subject == subject and _cell(key) == cell and row.sample.gb_s is not None:
+            return f"{row.sample.gb_s:.2f}"
+    return "-"
+
+
+def check_path(path: Path) -> None:
+    """Find out before a long run whether its picture can be drawn.
+
+    Raises:
+        UsageError: the ending is neither .svg nor .png, or matplotlib is missing.
+    """
+    if path.suffix not in ENDINGS:
+        raise UsageError(f"{path.name} is no picture", field="--plot", limit=", ".join(ENDINGS))
+    if importlib.util.find_spec("matplotlib") is None:
+        raise UsageError(
+            f"pictures need matplotlib; {install_hint('bench')}",
+            field="--plot",
+        )
+
+
+def draw(rows: Sequence[ResultRow], subjects: Sequence[str], path: Path) -> None:
+    """Write the picture.
+
+    Raises:
+        FileError: the file cannot be written.
+    """
+    from matplotlib.figure import Figure  # noqa: PLC0415  # an extra
+
+    rates = {
+        (row.key.subject, row.key.op, row.key.size_bytes, row.key.count): row.sample.gb_s
+        for row in rows
+        if row.key.clients == 1 and row.key.crc
+    }
+    figure = Figure(figsize=(12, 7), layout="constrained")
+    for axes, op in zip(figure.subplots(2, 1, sharex=True), (Op.GET, Op.PUT), strict=True):
+        for at, subject in enumerate(subjects):
+            step = _WIDTH / len(subjects)
+            places = [shape + at * step - _WIDTH / 2 for shape in range(len(SHAPES))]
+            heights = [rates.get((subject, op, *shape)) or 0.0 for shape in SHAPES]
+            axes.bar(places, heights, step, label=subject, align="edge")
+        axes.set_ylabel(f"{op}, GB/s")
+        axes.set_yscale("symlog", linthresh=1.0)
+        axes.grid(axis="y", alpha=0.3)
+        axes.set_xticks(range(len(SHAPES)), [block_label(*shape) for shape in SHAPES])
+    figure.axes[0].legend(ncols=4, fontsize="small")
+    figure.suptitle("One client, loopback, CRC-32C verified at the reader; medians")
+    try:
+        figure.savefig(path)
+    except OSError as error:
+        raise FileError(f"{path} cannot be written: {error.strerror}", field="--plot") from error

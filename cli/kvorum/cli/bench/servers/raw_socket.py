@@ -1,0 +1,84 @@
+"""The server of `lanes.socket_lane`, as a program: a thread and a buffer for each connection.
+
+    python -m kvorum.cli.bench.servers.raw_socket UNIX_PATH READY_FILE
+
+It writes its TCP port to the ready file, and serves both kinds of socket alike.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.bench.clients import raw_socket as lane
+from kvorum.cli.bench.results import SOURCE_BYTES
+from kvorum.cli.local.ports import LOOPBACK
+from kvorum.core.checksum import crc32c
+
+_CONNECTIONS_MAX: Final = 8
+
+
+class Connection:
+    """One client, with memory of its own, touched before the first request."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._buffer = memoryview(bytearray(b"\1") * SOURCE_BYTES)
+        self._checksums: dict[int, memoryview] = {}
+
+    def serve(self) -> None:
+        """Answer until the client goes."""
+        head = memoryview(bytearray(lane.REQUEST.size))
+        with self._connection:
+            while lane.receive(self._connection, head):
+                operation, count, offset, size = lane.REQUEST.unpack(head)
+                data = self._buffer[offset : offset + count * size]
+                if operation == lane.LOOK:
+                    self._connection.sendall(lane.DONE)
+                elif operation in (lane.PUT, lane.PUT_CHECKED):
+                    self._put(data, offset, size, checked=operation == lane.PUT_CHECKED)
+                else:
+                    self._get(data, offset, checked=operation == lane.GET_CHECKED)
+
+    def _put(self, data: memoryview, offset: int, size: int, *, checked: bool) -> None:
+        answer = lane.DONE
+        if checked:
+            checksums = memoryview(bytearray(4 * (data.nbytes // size))).cast("I")
+            lane.receive(self._connection, checksums.cast("B"))
+            lane.receive(self._connection, data)
+            for at, wanted in enumerate(checksums):
+                if crc32c(data[at * size : (at + 1) * size]) != wanted:
+                    answer = lane.CORRUPT
+            self._checksums[offset] = checksums.cast("B")
+        else:
+            lane.receive(self._connection, data)
+        self._connection.sendall(answer)
+
+    def _get(self, data: memoryview, offset: int, *, checked: bool) -> None:
+        lane.send(self._connection, [self._checksums[offset], data] if checked else [data])
+
+
+def _accept(listener: socket.socket) -> None:
+    while True:
+        connection, _ = listener.accept()
+        if connection.family == socket.AF_INET:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        threading.Thread(target=Connection(connection).serve, daemon=True).start()
+
+
+def main(unix_path: str, ready: str) -> None:
+    """Serve until killed."""
+    unix = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    unix.bind(unix_path)
+    unix.listen(_CONNECTIONS_MAX)
+    tcp = socket.create_server((LOOPBACK, 0), backlog=_CONNECTIONS_MAX)
+    threading.Thread(target=_accept, args=(unix,), daemon=True).start()
+    Path(ready).write_text(f"{tcp.getsockname()[1]}\n")
+    _accept(tcp)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,224 @@
+"""Crew: the workers of each subject, as the one that gives the orders sees them.
+
+Which cores do what: the clients on one, the servers on the others.
+
+Left to itself the scheduler often puts a client and the server that it wakes on one core, where
+they take turns instead of working side by side. That halves the rate of a subject that computes on
+both sides, by chance, and is no property of what is measured. So all subjects get the same cores.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.cli.bench.results import CLIENTS_MAX
+from kvorum.cli.bench.servers.launch import Server
+
+ANSWER_S: Final = 180.0
+_END_S: Final = 10.0
+
+
+def separate(client_pids: Iterable[int], server_pids: Iterable[int]) -> bool:
+    """Give the clients the first core and the servers all others; return whether it was done.
+
+    It is not where there is one core only, or no Linux.
+    """
+    if not hasattr(os, "sched_getaffinity"):
+        return False
+    first, *others = sorted(os.sched_getaffinity(0))
+    if not others:
+        return False
+    for pid in client_pids:
+        _place(pid, {first})
+    for pid in server_pids:
+        for member in family(pid):
+            _place(member, set(others))
+    return True
+
+
+def family(pid: int) -> Iterator[int]:
+    """Yield a process and all that it started, and that they did."""
+    yield pid
+    with contextlib.suppress(OSError):  # it has just ended
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            for child in (task / "children").read_text().split():
+                yield from family(int(child))
+
+
+def cpu_ns(pids: Iterable[int]) -> int:
+    """Return the nanoseconds that processes, and what they started, have spent on any core."""
+    total = 0
+    for pid in pids:
+        for member in family(pid):
+            with contextlib.suppress(OSError):  # it, or a thread of it, has just ended
+                for task in Path(f"/proc/{member}/task").iterdir():
+                    total += int((task / "schedstat").read_text().split()[0])
+    return total
+
+
+def _place(pid: int, cores: set[int]) -> None:
+    """Move every thread of a process; threads that they start later follow."""
+    with contextlib.suppress(OSError):  # it, or a thread of it, has just ended
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            os.sched_setaffinity(int(task.name), cores)
+
+
+class SubjectError(Exception):
+    """A worker could not do what it was told.
+
+    Attributes:
+        is_wrong: whether other bytes came back than were put.
+    """
+
+    def __init__(self, message: str, *, is_wrong: bool = False) -> None:
+        super().__init__(message)
+        self.is_wrong = is_wrong
+
+
+class WorkerProcess:
+    """One worker process."""
+
+    def __init__(self, name: str, scratch: Path) -> None:
+        ours, theirs = socket.socketpair()
+        ours.settimeout(ANSWER_S)
+        self._orders = ours
+        self._answers = ours.makefile("rb")
+        command = [sys.executable, "-m", "kvorum.cli.bench.worker", str(theirs.fileno())]
+        self._log = scratch / f"{name}.log"
+        with theirs, self._log.open("wb") as log:
+            self._process = subprocess.Popen(  # noqa: S603  # ourselves, with our own arguments
+                command, pass_fds=[theirs.fileno()], stdout=log, stderr=log, cwd=scratch
+            )
+
+    @property
+    def pid(self) -> int:
+        """Its process."""
+        return self._process.pid
+
+    def order(self, do: str, **arguments: Any) -> None:  # noqa: ANN401  # JSON
+        """Tell it what to do; `answer` must follow.
+
+        Raises:
+            SubjectError: it is gone.
+        """
+        try:
+            self._orders.sendall(json.dumps({"do": do, "with": arguments}).encode() + b"\n")
+        except OSError as error:
+            raise SubjectError(f"a worker is gone: {error}; see {self._log}") from error
+
+    def answer(self) -> Any:  # noqa: ANN401  # JSON
+        """Wait for what it answers.
+
+        Raises:
+            SubjectError: it could not do it, did not in time, or is gone.
+        """
+        try:
+            line = self._answers.readline()
+        except TimeoutError as error:
+            raise SubjectError(f"a worker did not answer within {ANSWER_S:g} s") from error
+        except OSError as error:
+            raise SubjectError(f"a worker is gone: {error}; see {self._log}") from error
+        if not line:
+            raise SubjectError(f"a worker ended with status {self._process.wait(_END_S)}")
+        answer = json.loads(line)
+        if "error" in answer:
+            raise SubjectError(answer["error"], is_wrong=answer["is_wrong"])
+        return answer["value"]
+
+    def ask(self, do: str, **arguments: Any) -> Any:  # noqa: ANN401  # JSON
+        """Tell it what to do and wait until it is done."""
+        self.order(do, **arguments)
+        return self.answer()
+
+    def end(self) -> None:
+        """Let it end, or end it."""
+        self._answers.close()
+        self._orders.close()
+        try:
+            self._process.wait(_END_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+
+@dataclass(slots=True)
+class Subject:
+    """One way to one system, with its clients.
+
+    Attributes:
+        system: name of the system.
+        path: way to it.
+        server_pids: processes of the system.
+        hands: its clients.
+    """
+
+    system: str
+    path: str
+    server_pids: tuple[int, ...] = ()
+    hands: list[WorkerProcess] = field(default_factory=list)
+
+    @property
+    def name(self) -> str:
+        """Name in the table."""
+        return f"{self.system} {self.path}"
+
+    @property
+    def puts(self) -> bool:
+        """Whether its puts are a row of their own: a view only reads."""
+        return self.path != "shm_view"
+
+    def supports(self, *, crc: bool) -> bool:
+        """Return whether it can be measured so: Kvorum's readers check always, but for views."""
+        return crc or self.system != "kvorum" or self.path == "shm_view"
+
+    def timed(self, clients: int, do: str, **arguments: Any) -> tuple[list[Any], int]:  # noqa: ANN401  # JSON
+        """Do as `ask`, and return the nanoseconds of CPU that the system's processes took."""
+        before = cpu_ns(self.server_pids)
+        answers = self.ask(clients, do, **arguments)
+        return answers, cpu_ns(self.server_pids) - before
+
+    def ask(self, clients: int, do: str, **arguments: Any) -> list[Any]:  # noqa: ANN401  # JSON
+        """Tell so many clients at once, and wait until all are done."""
+        hands = self.hands[:clients]
+        for hand in hands:
+            hand.order(do, **arguments)
+        return [hand.answer() for hand in hands]
+
+
+@contextlib.contextmanager
+def start_workers(
+    system: str, path: str, server: Server, source: Path, scratch: Path
+) -> Iterator[Subject]:
+    """Start and connect the clients of one subject.
+
+    Raises:
+        SubjectError: one does not connect.
+    """
+    subject = Subject(system, path, server.pids)
+    try:
+        for client in range(CLIENTS_MAX):
+            subject.hands.append(WorkerProcess(f"worker-{system}-{path}-{client}", scratch))
+        for client, hand in enumerate(subject.hands):
+            hand.order(
+                "connect",
+                system=system,
+                path=path,
+                client=client,
+                target=dict(server.target),
+                source=str(source),
+            )
+        for hand in subject.hands:
+            hand.answer()
+        yield subject
+    finally:
+        for hand in subject.hands:
+            hand.end()

@@ -1,0 +1,175 @@
+"""Judging: what the histories of a run say, by the same checks as `kvorum check`.
+
+Replicas: whether nodes that should hold the same blocks do, by the sums that they compare.
+
+Pipes: how full the bounded queues between the nodes became, as the nodes tell.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Self
+
+import grpc.aio
+
+from kvorum.cli.commands.check import judge as judged
+from kvorum.client import AsyncClient, NodeStatus
+from kvorum.client.history import Kind, Operation, Report, check, read_histories
+from kvorum.client.history.check import NEVER_WRITTEN
+from kvorum.client.history.search import STEPS_MAX
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.auth import credentials
+from kvorum.node.engine.comparison import BUCKETS
+from kvorum.placement import ClusterFile, Member
+from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
+
+_CALL_S: Final = 5.0
+
+Sums = Mapping[str, tuple[int, ...]]
+"""The sums of a namespace's buckets by node; those that do not answer are missing."""
+
+Place = tuple[int, int]
+"""A shard, and one of its buckets of slots."""
+
+_PERIOD_S: Final = 1.0
+
+
+def check_histories(histories: Sequence[Path], audit: Path) -> tuple[Report, Report]:
+    """Check all histories, and the writes with the auditor's reads alone.
+
+    The second finds keys whose acknowledged writes are gone, not reads that are out of order.
+    """
+    history = read_histories(histories)
+    audited = read_histories([audit]).by_key
+    last = {key: [*_writes(history.by_key[key]), *_reads(audited[key])] for key in audited}
+    return judged(history, STEPS_MAX), check(last)
+
+
+def invented(report: Report) -> int:
+    """Return how many keys had a value that nobody wrote."""
+    return sum(violation.kind == NEVER_WRITTEN for violation in report.violations)
+
+
+def _writes(operations: Sequence[Operation]) -> list[Operation]:
+    return [one for one in operations if one.writes]
+
+
+def _reads(operations: Sequence[Operation]) -> list[Operation]:
+    return [one for one in operations if one.op is Kind.GET]
+
+
+class ReplicaComparer:
+    """Asks all nodes for their sums, as they ask one another.
+
+    Args:
+        file: the cluster; its peer token opens the call.
+        namespace: which blocks.
+        replicas: how many zones hold each.
+        tenant: whose they are.
+    """
+
+    def __init__(self, file: ClusterFile, namespace: str, replicas: int, tenant: str) -> None:
+        self._map = file.map
+        self._replicas = replicas
+        self._metadata = credentials(file.peer_token)
+        self._request = replication_pb2.DigestRequest(
+            context=common_pb2.RequestContext(
+                protocol_version=limits.PROTOCOL_VERSION, map_digest=file.digest()
+            ),
+            tenant=tenant,
+            namespace=namespace,
+        )
+        self._channels: dict[str, grpc.aio.Channel] = {}
+
+    async def __aenter__(self) -> Self:
+        options = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
+        for member in self._map.members:
+            channel = grpc.aio.insecure_channel(member.address, options=options)
+            self._channels[member.name] = channel
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        for channel in self._channels.values():
+            await channel.close()
+
+    async def sums(self, names: Collection[str] | None = None) -> Sums:
+        """Return the sums of some nodes, or of all."""
+        members = [one for one in self._map.members if names is None or one.name in names]
+        answers = await asyncio.gather(*map(self._sums, members))
+        return {name: found for name, found in answers if found}
+
+    async def are_alike(self) -> bool:
+        """Return whether all places are alike."""
+        return await self.alike() == self.places
+
+    async def alike(self) -> frozenset[Place]:
+        """Return where all nodes that should hold the same blocks do so now."""
+        sums = await self.sums()
+        return frozenset(place for place in self.places if self._agree(place, sums))
+
+    @property
+    def places(self) -> frozenset[Place]:
+        """All places."""
+        shards = {member.shard for member in self._map.members}
+        return frozenset((shard, bucket) for shard in shards for bucket in range(BUCKETS))
+
+    def _agree(self, place: Place, sums: Sums) -> bool:
+        shard, bucket = place
+        homes = self._map.homes(shard, bucket, self._replicas)
+        found = {sums[home.name][bucket] if home.name in sums else None for home in homes}
+        return len(found) == 1 and None not in found
+
+    async def _sums(self, member: Member) -> tuple[str, tuple[int, ...]]:
+        stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
+            replication_pb2_grpc.ReplicationServiceStub(self._channels[member.name])
+        )
+        try:
+            answer = await stub.Digest(self._request, timeout=_CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError:
+            return member.name, ()  # it is gone, or does not know the namespace yet
+        return member.name, tuple(answer.sums)
+
+
+class QueueMonitor:
+    """Looks at all of them once a second.
+
+    Attributes:
+        fill: the greatest share of its bounds that any pipe had taken; None before the first look.
+
+    Args:
+        watcher: a client that tells how the nodes are.
+    """
+
+    def __init__(self, watcher: AsyncClient) -> None:
+        self.fill: float | None = None
+        self._watcher = watcher
+        self._overflowed: dict[tuple[str, int, str], int] = {}
+
+    @property
+    def overflows(self) -> int:
+        """Entries that pipes had to let go, for repair to find."""
+        return sum(self._overflowed.values())
+
+    async def watch(self, over: asyncio.Event) -> None:
+        """Look until it is over."""
+        while not over.is_set():
+            with contextlib.suppress(KvorumError):  # a scenario may have ended all nodes
+                self._look(await self._watcher.status())
+            await asyncio.sleep(_PERIOD_S)
+
+    def _look(self, nodes: Sequence[NodeStatus]) -> None:
+        for node in nodes:
+            for peer in node.peers:
+                self.fill = max(self.fill or 0.0, peer.fill)
+                life = node.info.name, node.info.incarnation, peer.node
+                self._overflowed[life] = peer.overflowed_entries

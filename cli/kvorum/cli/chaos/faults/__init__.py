@@ -1,0 +1,1 @@
+"""Fault injection mechanisms: signals, partitions, full disks and clock skew."""

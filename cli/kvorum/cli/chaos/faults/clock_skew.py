@@ -1,0 +1,69 @@
+"""A wall clock that someone else sets, for one Python program.
+
+`python -m kvorum.cli.chaos.faults.clock_skew FILE python -m MODULE ARGUMENT...` runs the module in this
+process. The file says by how much the clock is wrong, from one moment to the next; `ClockOffset` writes
+it. What libraries in C read is the true time.
+"""
+
+from __future__ import annotations
+
+import mmap
+import runpy
+import struct
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+_FIELDS: Final = struct.Struct("=2q")
+"""Nanoseconds to add, and how often a wrong time was read."""
+
+
+class ClockOffset:
+    """Sets the clock of one process.
+
+    Args:
+        path: the file.
+        create: whether to make it anew.
+    """
+
+    def __init__(self, path: Path, *, create: bool = False) -> None:
+        self.path = path
+        if create:
+            path.write_bytes(bytes(mmap.PAGESIZE))
+        with path.open("r+b") as file:
+            self._map = mmap.mmap(file.fileno(), mmap.PAGESIZE)
+
+    @property
+    def misread(self) -> int:
+        """How often a wrong time was read."""
+        return int(_FIELDS.unpack_from(self._map)[1])
+
+    def turn(self, by_s: float) -> None:
+        """Make the clock wrong by so many seconds."""
+        struct.pack_into("=q", self._map, 0, round(by_s * 1e9))
+
+    def skew_ns(self) -> int:
+        """Return what to add to the true time, and count if that is anything."""
+        skew_ns, misread = _FIELDS.unpack_from(self._map)
+        if skew_ns:
+            struct.pack_into("=q", self._map, 8, misread + 1)
+        return int(skew_ns)
+
+
+def main() -> None:
+    """Run a module with a wrong clock."""
+    _, file, _python, _flag, module, *arguments = sys.argv
+    dial, true_ns = ClockOffset(Path(file)), time.time_ns
+
+    def time_ns() -> int:
+        return true_ns() + dial.skew_ns()
+
+    time.time_ns = time_ns
+    time.time = lambda: time_ns() / 1e9
+    sys.argv = [module, *arguments]
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

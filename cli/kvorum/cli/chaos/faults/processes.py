@@ -1,0 +1,120 @@
+"""Processes: what can be done from outside to nodes of this user on this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.errors import UnsupportedError
+
+_LISTEN: Final = "0A"
+_SCAN_BYTES: Final = 16 << 20
+
+
+def family(pid: int) -> list[int]:
+    """Return a process and its children: a node is two processes."""
+    children = []
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):  # a thread that ended
+            children += path.read_text().split()
+    return [pid, *map(int, children)]
+
+
+def send(pid: int, number: signal.Signals) -> None:
+    """Send a signal to both processes of a node; what is gone is passed over."""
+    for one in family(pid):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(one, number)
+
+
+def is_stopped(pid: int) -> bool:
+    """Whether a process exists and stands still."""
+    try:
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return False
+    return state == "T"
+
+
+def server_at(port: int) -> int:
+    """Return the process that listens on a TCP port of this machine.
+
+    Raises:
+        UnsupportedError: none does, or it is another user's.
+    """
+    sockets = {f"socket:[{inode}]" for inode in _listening(port)}
+    for process in Path("/proc").iterdir():
+        if process.name.isdigit() and sockets & _open(process):
+            return int(process.name)
+    raise UnsupportedError(
+        f"no process of yours listens on port {port} of this machine",
+        limit="nodes on this machine that you may send signals to",
+    )
+
+
+def _listening(port: int) -> Iterator[str]:
+    for name in ("tcp", "tcp6"):
+        with contextlib.suppress(FileNotFoundError):
+            for line in Path("/proc/net", name).read_text().splitlines()[1:]:
+                _, local, _, state, *rest = line.split()
+                if state == _LISTEN and int(local.rpartition(":")[2], 16) == port:
+                    yield rest[5]
+
+
+def _open(process: Path) -> set[str]:
+    found = set()
+    with contextlib.suppress(OSError):  # it is gone, or not ours
+        for descriptor in (process / "fd").iterdir():
+            with contextlib.suppress(OSError):
+                found.add(str(descriptor.readlink()))
+    return found
+
+
+def flip_in_arena(pid: int, marker: bytes) -> int:
+    """Flip one bit of every `marker` in the shared memory of a process; return how many.
+
+    A failing memory chip would do the same. The process keeps running meanwhile.
+
+    Raises:
+        UnsupportedError: its memory may not be written.
+    """
+    flipped = 0
+    try:
+        with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
+            for start, end in _shared_ranges(pid):
+                for address in _find(memory.fileno(), start, end, marker):
+                    memory.seek(address)
+                    first = memory.read(1)
+                    memory.seek(address)
+                    memory.write(bytes((first[0] ^ 1,)))
+                    flipped += 1
+    except PermissionError as error:
+        raise UnsupportedError(f"the memory of {pid} may not be written: {error}") from error
+    return flipped
+
+
+def _shared_ranges(pid: int) -> list[tuple[int, int]]:
+    """Return the writable shared mappings: the arena is one."""
+    ranges = []
+    for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
+        span, mode, *_ = line.split()
+        if mode.startswith("rw") and mode.endswith("s"):
+            start, end = span.split("-")
+            ranges.append((int(start, 16), int(end, 16)))
+    return ranges
+
+
+def _find(memory: int, start: int, end: int, marker: bytes) -> list[int]:
+    found = []
+    overlap = len(marker) - 1
+    for begin in range(start, end, _SCAN_BYTES):
+        window = os.pread(memory, min(_SCAN_BYTES + overlap, end - begin), begin)
+        at = window.find(marker)
+        while at >= 0:
+            found.append(begin + at)
+            at = window.find(marker, at + 1)
+    return found

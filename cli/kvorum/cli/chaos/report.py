@@ -1,0 +1,273 @@
+"""Outcome: what a run came to, as numbers, as JSON and in words.
+
+Criteria: what must have been measured for a scenario to pass. Pure.
+
+A run as a picture: hit ratio, latency and the strong tier's answers over time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from kvorum.cli.chaos.timeline import Phase, ReadSample, Timeline, hit_ratio
+from kvorum.cli.errors import FileError
+from kvorum.cli.output import Table
+
+CHECKED: Final[Mapping[str, float]] = {
+    "faults": 1,
+    "prompts_read": 1,
+    "operations_checked": 1,
+    "keys_audited": 1,
+    "keys_contested": 1,
+}
+"""Least numbers, of every scenario: who looked at nothing has seen nothing.
+
+`prompts_read` is that of the phase in which fewest were read.
+"""
+
+ALWAYS: Final[Mapping[str, float]] = {
+    "acked_lost": 0,
+    "wrong_bytes": 0,
+    "impossible_keys": 0,
+    "undecided_keys": 0,
+    "unread_keys": 0,
+    "blocks_split": 0,
+    "deletes_undone": 0,
+    "pipe_fill": 1.0,
+    "serves_again_s": 60.0,
+    "replication_restored_s": 60.0,
+    "digests_equal_s": 30.0,
+}
+"""Greatest numbers, of every scenario."""
+
+TROUBLES_MAX: Final = 10
+_SHOWN: Final = (
+    "stale_window_s",
+    "strong_silence_s",
+    "serves_again_s",
+    "replication_restored_s",
+    "digests_equal_s",
+    "acked_lost",
+    "blocks_lost",
+    "blocks_stored",
+    "values_unsettled",
+    "pipe_overflows",
+    "wrong_bytes",
+)
+"""Numbers that are in the JSON whether the scenario has a criterion of them or not."""
+
+T = TypeVar("T")
+
+_BINS: Final = 120
+_BIN_S_MIN: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Criterion:
+    """One thing that must hold.
+
+    Attributes:
+        name: what is measured.
+        limit: the bound, itself allowed.
+        measured: what was; None if it could not be, which is no pass.
+        at_least: whether the bound is a lower one.
+    """
+
+    name: str
+    limit: float
+    measured: float | None
+    at_least: bool = False
+
+    @property
+    def passed(self) -> bool:
+        """Whether it holds."""
+        if self.measured is None:
+            return False
+        if self.at_least:
+            return self.measured >= self.limit
+        return self.measured <= self.limit
+
+    def as_json(self) -> dict[str, Any]:
+        """Return it as JSON values."""
+        return {
+            "name": self.name,
+            "bound": "min" if self.at_least else "max",
+            "limit": self.limit,
+            "measured": None if self.measured is None else round(self.measured, 4),
+            "passed": self.passed,
+        }
+
+
+def evaluate_criteria(
+    measured: Mapping[str, float | None], own: Mapping[str, float]
+) -> list[Criterion]:
+    """Return what is to hold of a scenario, with what was measured.
+
+    Args:
+        measured: numbers by name.
+        own: further greatest numbers of the scenario.
+    """
+    least = [Criterion(name, limit, measured.get(name), True) for name, limit in CHECKED.items()]
+    greatest = {**ALWAYS, **own}
+    return least + [Criterion(name, limit, measured.get(name)) for name, limit in greatest.items()]
+
+
+@dataclass(frozen=True, slots=True)
+class ChaosReport:
+    """What a run came to.
+
+    Attributes:
+        scenario: which.
+        limits: its own, besides those of every scenario.
+        measured: numbers by name; None for what could not be measured.
+        journal: what clients met.
+        errors: how often they were told what, by type.
+        troubles: what no client may ever see, in words.
+        load_per_core: tasks that ran or wanted to at the end, for each of the machine's cores.
+    """
+
+    scenario: str
+    limits: Mapping[str, float]
+    measured: Mapping[str, float | None]
+    journal: Timeline
+    errors: Mapping[str, int]
+    troubles: Sequence[str]
+    load_per_core: float
+
+    @property
+    def criteria(self) -> list[Criterion]:
+        """What had to hold."""
+        return evaluate_criteria(self.measured, self.limits)
+
+    @property
+    def passed(self) -> bool:
+        """Whether all of it does."""
+        return all(criterion.passed for criterion in self.criteria)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return it as documented."""
+        return {
+            "scenario": self.scenario,
+            "passed": self.passed,
+            "criteria": [criterion.as_json() for criterion in self.criteria],
+            **{f"hit_ratio_{phase}": _rounded(self.journal.hit_ratio(phase)) for phase in Phase},
+            **{f"p99_ms_{phase}": _rounded(self._took_ms(phase, 0.99)) for phase in Phase},
+            **{name: _rounded(self.measured[name]) for name in _SHOWN},
+            "errors": dict(self.errors),
+            "troubles": list(self.troubles[:TROUBLES_MAX]),
+            "load_per_core": _rounded(self.load_per_core),
+        }
+
+    def phases(self) -> Table:
+        """Return what clients of the eventual tier met in each phase."""
+        rows: list[tuple[str, ...]] = []
+        for phase in Phase:
+            begin, end = self.journal.span(phase)
+            rows.append(
+                (
+                    phase.value,
+                    f"{end - begin:.1f}",
+                    str(len(self.journal.read_in(phase))),
+                    _text(self.journal.hit_ratio(phase)),
+                    *(_text(self._took_ms(phase, share)) for share in (0.5, 0.99)),
+                )
+            )
+        columns = ("phase", "s", "prompts", "hit ratio", "p50 ms", "p99 ms")
+        return Table(f"{self.scenario}: prompts", columns, rows, left=("phase",))
+
+    def _took_ms(self, phase: Phase, share: float) -> float | None:
+        return took_ms(share, self.journal.read_in(phase))
+
+    def verdicts(self) -> Table:
+        """Return the criteria."""
+        rows: list[tuple[str, ...]] = [
+            (
+                criterion.name,
+                f"{'>=' if criterion.at_least else '<='} {criterion.limit:g}",
+                _text(criterion.measured),
+                "holds" if criterion.passed else "DOES NOT HOLD",
+            )
+            for criterion in self.criteria
+        ]
+        columns = ("criterion", "limit", "measured", "verdict")
+        return Table(f"{self.scenario}: criteria", columns, rows, left=("criterion", "verdict"))
+
+
+def took_ms(share: float, readings: Sequence[ReadSample]) -> float | None:
+    """Return how long so large a share of lookups and fetches took at most; None of none."""
+    took = sorted(1_000 * one.took_s for one in readings)
+    return took[min(int(len(took) * share), len(took) - 1)] if took else None
+
+
+def _rounded(number: float | None) -> float | None:
+    return None if number is None else round(number, 4)
+
+
+def _text(number: float | None) -> str:
+    return "never" if number is None else f"{number:.3f}".rstrip("0").rstrip(".")
+
+
+def draw(outcome: ChaosReport, path: Path) -> None:
+    """Write the picture.
+
+    Raises:
+        FileError: the file cannot be written.
+    """
+    from matplotlib.figure import Figure  # noqa: PLC0415  # an extra
+    from matplotlib.ticker import LogFormatter  # noqa: PLC0415  # as above
+
+    journal = outcome.journal
+    step_s = max(journal.end_s / _BINS, _BIN_S_MIN)
+    bins = binned([one.at_s for one in journal.readings], journal.readings, journal.end_s, step_s)
+    middles = [(at + 0.5) * step_s for at in range(len(bins))]
+    figure = Figure(figsize=(11, 7), layout="constrained")
+    hits, latency, strong = figure.subplots(3, 1, sharex=True)
+
+    def line(of: Callable[[Sequence[ReadSample]], float | None]) -> list[float]:
+        found = [of(readings) for readings in bins]
+        return [float("nan") if value is None else value for value in found]
+
+    hits.plot(middles, line(hit_ratio), ".-", markersize=3, color="tab:green")
+    hits.set_ylabel("hit ratio")
+    hits.set_ylim(-0.03, 1.03)
+    for share, name in ((0.5, "p50"), (0.99, "p99")):
+        latency.plot(middles, line(partial(took_ms, share)), ".-", markersize=3, label=name)
+    latency.set_ylabel("lookup and fetch, ms")
+    latency.set_yscale("log")
+    latency.yaxis.set_major_formatter("{x:g}")
+    latency.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(2, 0.5)))
+    latency.legend(loc="upper left", fontsize="small")
+    times = [one.at_s for one in journal.answers]
+    rates = [len(found) / step_s for found in binned(times, times, journal.end_s, step_s)]
+    strong.plot(middles, rates, color="tab:purple")
+    strong.set_ylabel("strong tier, answers/s")
+    strong.set_ylim(bottom=0)
+    strong.set_xlabel("s")
+    for axes in figure.axes:
+        axes.axvspan(journal.fault_s, journal.healed_s, color="tab:red", alpha=0.12, lw=0)
+        for harm in journal.harms:
+            axes.axvline(harm, color="tab:red", lw=0.8)
+        axes.grid(alpha=0.3)
+    hits.legend(
+        hits.patches, ["harm under way; a line for each"], loc="lower left", fontsize="small"
+    )
+    figure.suptitle(f"{outcome.scenario}: {'passed' if outcome.passed else 'FAILED'}")
+    try:
+        figure.savefig(path)
+    except OSError as error:
+        raise FileError(f"{path} cannot be written: {error.strerror}", field="--plot") from error
+
+
+def binned(
+    times: Sequence[float], things: Sequence[T], end_s: float, step_s: float
+) -> list[list[T]]:
+    """Return things by the span of time that each falls into; what is past the end is left out."""
+    bins: list[list[T]] = [[] for _ in range(max(int(end_s / step_s), 1))]
+    for at_s, thing in zip(times, things, strict=True):
+        if 0 <= at_s < len(bins) * step_s:
+            bins[int(at_s / step_s)].append(thing)
+    return bins

@@ -1,0 +1,422 @@
+"""One run of a scenario: clients at work, the fault, what comes after it, and the judgement.
+
+Stage: where a run takes place, a cluster of its own or a given one, and what is left of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import random
+import secrets
+import shutil
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.chaos.checks import QueueMonitor, ReplicaComparer, check_histories, invented
+from kvorum.cli.chaos.report import ChaosReport
+from kvorum.cli.chaos.scenarios import FaultInjector, Scenario
+from kvorum.cli.chaos.target_cluster import LocalTargetCluster, TargetCluster, missing
+from kvorum.cli.chaos.timeline import Outage, Phase, StrongResponse, Timeline
+from kvorum.cli.chaos.workloads.clients import ClientFactory, RetryWindow, ZoneClients
+from kvorum.cli.chaos.workloads.conflicts import ConflictWorkload
+from kvorum.cli.chaos.workloads.eventual import (
+    ARENA_BYTES_EACH,
+    REPLICAS,
+    BurstWorkload,
+    EventualWorkload,
+    policy_of,
+)
+from kvorum.cli.chaos.workloads.eventual import NAMESPACE as PROMPTS
+from kvorum.cli.chaos.workloads.strong import NAMESPACE as STRONG
+from kvorum.cli.chaos.workloads.strong import StrongWorkload
+from kvorum.cli.errors import FileError, UnsupportedError, UsageError
+from kvorum.cli.local.cluster import LocalSettings
+from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
+from kvorum.cli.options import read_cluster_file
+from kvorum.client import AsyncAdmin, NamespacePolicy
+from kvorum.core.errors import DeadlineError
+from kvorum.placement import DEFAULT_TENANT, ClusterFile
+
+NAMESPACES: Final = (STRONG, PROMPTS)
+"""What a run makes."""
+
+CONNECT_S: Final = 60.0
+SETTLE_S: Final = 90.0
+"""Seconds to wait at most for what should happen by itself; longer than any criterion allows."""
+
+_BEFORE: Final = 0.25
+_DURING: Final = 0.35
+_AFTER: Final = 0.4
+_STRONG_REST_S: Final = 0.05
+_POLL_S: Final = 0.5
+_WRITE_S: Final = 5.0
+
+_MEMORY_BYTES: Final = 128 << 20
+_START_S: Final = 180.0
+"""Long: nodes start beside clients that work."""
+_NAME_BYTES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class RunPlan:
+    """How a run goes.
+
+    Attributes:
+        duration_s: seconds that the clients work; longer if the fault takes longer.
+        seed: whom it hits, and what clients do. Real processes do not repeat a run exactly.
+        folder: where histories go.
+        tell: is told how far it is.
+        fault_s: seconds that the fault lasts; None for a third of the duration.
+        blocks: small blocks that clients store during the fault, besides.
+    """
+
+    duration_s: float
+    seed: int
+    folder: Path
+    tell: Callable[[str], None] = lambda _: None
+    fault_s: float | None = None
+    blocks: int = 0
+
+    @property
+    def span_s(self) -> float:
+        """Seconds that the fault lasts."""
+        return self.duration_s * _DURING if self.fault_s is None else self.fault_s
+
+    @property
+    def whole_s(self) -> float:
+        """Seconds that the clients work, unless the fault takes longer than it should."""
+        return self.duration_s * (_BEFORE + _AFTER) + self.span_s
+
+
+class ScenarioRun:
+    """Runs one scenario once.
+
+    Args:
+        scenario: which.
+        ground: the cluster.
+        reach: the same for its clients.
+        plan: how.
+    """
+
+    def __init__(
+        self, scenario: Scenario, ground: TargetCluster, reach: ClientFactory, plan: RunPlan
+    ) -> None:
+        self._scenario = scenario
+        self._ground = ground
+        self._plan = plan
+        self._zones = reach.zones
+        self._begun = 0.0
+        self._journal = Timeline()
+        self._strong = StrongWorkload(
+            reach, plan.folder, plan.seed, per_zone=1, rest_s=_STRONG_REST_S
+        )
+        self._strong.tally.on_done = self._answered
+        self._prompts = EventualWorkload(reach, plan.folder, self._journal, self._now_s, plan.seed)
+        self._replicas = ReplicaComparer(
+            ground.file, reach.name(PROMPTS), min(REPLICAS, len(reach.zones)), reach.tenant
+        )
+        self._writers = ZoneClients(reach, PROMPTS, policy_of(reach), _WRITE_S)
+        self._rivals = ConflictWorkload(self._writers, self._prompts.marker)
+        self._crowd = BurstWorkload(self._writers, plan.blocks)
+        policy = NamespacePolicy(tier="strong")
+        self._watcher = reach.client(STRONG, policy, "", None, CONNECT_S)
+        self._pipes = QueueMonitor(self._watcher)
+
+    async def run(self) -> ChaosReport:
+        """Do it all.
+
+        Raises:
+            KvorumError: the cluster does not serve before the fault, or not at all after it.
+            UnsupportedError: the cluster or this machine does not let it happen.
+        """
+        async with self._replicas:
+            try:
+                self._plan.tell("clients connect, and store what they will read")
+                await self._watcher.connect(CONNECT_S)
+                await self._strong.start(CONNECT_S)
+                await self._prompts.start(CONNECT_S)
+                await self._writers.start(CONNECT_S)
+                if await self._restored() is None:
+                    raise DeadlineError("the replicas were not alike before the fault")
+                return await self._work()
+            finally:
+                await self._writers.close()
+                await self._prompts.close()
+                await self._strong.close()
+                await self._watcher.close()
+
+    def _answered(self, zone: str) -> None:
+        self._journal.answers.append(StrongResponse(self._now_s(), zone))
+
+    @contextmanager
+    def _down(self, names: Collection[str]) -> Iterator[None]:
+        outage = Outage(frozenset(names), self._now_s())
+        self._journal.outages.append(outage)
+        try:
+            yield
+        finally:
+            outage.end_s = self._now_s()
+
+    def _proven(self) -> None:
+        self._journal.proven += 1
+
+    def _now_s(self) -> float:
+        return time.monotonic() - self._begun
+
+    async def _work(self) -> ChaosReport:
+        over, journal = asyncio.Event(), self._journal
+        journal.errors.clear()
+        self._begun = time.monotonic()
+        async with asyncio.TaskGroup() as group:
+            strong = group.create_task(self._strong.run(over))
+            others = [
+                group.create_task(self._prompts.run(over, self._plan.whole_s)),
+                group.create_task(self._rivals.run(over, self._plan.whole_s)),
+                group.create_task(self._pipes.watch(over)),
+            ]
+            try:
+                restored_s = await self._hurt()
+                least_s = journal.healed_s + self._plan.duration_s * _AFTER
+                await asyncio.sleep(max(self._plan.whole_s, least_s) - self._now_s())
+            finally:
+                journal.end_s = self._now_s()
+                over.set()
+            self._plan.tell("clients stop; everything is read once more, and checked")
+            await asyncio.gather(*others)
+            equal_s = await self._wait(self._replicas.are_alike)
+            kept = await self._audit()
+            await strong
+        await self._strong.close()
+        await self._prompts.close()
+        return await self._judged(
+            {
+                "serves_again_s": journal.serves_again_s(self._zones),
+                "replication_restored_s": restored_s,
+                "digests_equal_s": equal_s,
+                **kept,
+            }
+        )
+
+    async def _audit(self) -> dict[str, float | None]:
+        """Read everything of the eventual tier that was acknowledged."""
+        patience = RetryWindow(self._now_s, self._now_s() + SETTLE_S)
+        lost = await self._prompts.audit(SETTLE_S) + await self._crowd.audit(patience)
+        rivals = await self._rivals.audit(patience)
+        self._journal.wrong += rivals.wrong
+        return {
+            "blocks_lost": lost + rivals.lost,
+            "blocks_stored": self._prompts.stored + self._crowd.stored + rivals.keys,
+            "keys_contested": rivals.keys,
+            "blocks_split": rivals.split,
+            "deletes_undone": rivals.returned,
+            "values_unsettled": rivals.unsettled,
+            "pipe_fill": self._pipes.fill,
+            "pipe_overflows": self._pipes.overflows,
+        }
+
+    async def _hurt(self) -> float | None:
+        """Let the fault happen; return how long after it all copies were there."""
+        journal, plan = self._journal, self._plan
+        plan.tell("clients work")
+        await asyncio.sleep(plan.duration_s * _BEFORE)
+        plan.tell(f"the fault begins: {self._scenario.summary}")
+        harm = FaultInjector(
+            ground=self._ground,
+            watcher=self._watcher,
+            marker=self._prompts.marker,
+            span_s=plan.span_s,
+            restored=self._restored,
+            draw=random.Random(plan.seed),  # noqa: S311  # no secret
+            begin=lambda: journal.harms.append(self._now_s()),
+            down=self._down,
+            prove=self._proven,
+        )
+        journal.fault_s = self._now_s()
+        crowd = asyncio.create_task(self._crowd.run(plan.span_s))
+        try:
+            await self._scenario.act(harm)
+            journal.healed_s = self._now_s()
+            plan.tell("the fault is over, and the cluster mends itself")
+            restored_s = await self._restored()
+        finally:
+            await crowd  # a busy machine may not store them all while the fault lasts
+        await self._wait(self._serves)
+        return restored_s
+
+    async def _serves(self) -> bool:
+        return self._journal.serves_again_s(self._zones) is not None
+
+    async def _restored(self) -> float | None:
+        """Return the seconds until each place was seen alike, and no strong block lacks a copy.
+
+        Clients store all the time, so that at any moment some place may not be alike.
+        """
+        missing = set(self._replicas.places)
+
+        async def whole() -> bool:
+            missing.difference_update(await self._replicas.alike())
+            return not missing and not await self._under_replicated()
+
+        return await self._wait(whole)
+
+    async def _under_replicated(self) -> int:
+        nodes = await self._watcher.status()
+        return sum(
+            1 if node.error else node.counters.get("strong_under_replicated", 0) for node in nodes
+        )
+
+    async def _wait(self, holds: Callable[[], Awaitable[bool]]) -> float | None:
+        """Return the seconds until something holds; None if it never does."""
+        begun = time.monotonic()
+        while not await holds():
+            if time.monotonic() - begun > SETTLE_S:
+                return None
+            await asyncio.sleep(_POLL_S)
+        return time.monotonic() - begun
+
+    async def _judged(self, measured: dict[str, float | None]) -> ChaosReport:
+        histories = [*self._strong.histories, *self._prompts.histories]
+        audit = self._strong.auditor.history
+        report, lost = await asyncio.to_thread(check_histories, histories, audit)
+        journal, tally = self._journal, self._strong.tally
+        errors = Counter({f"strong: {code}": count for code, count in tally.failed.items()})
+        before, during = (journal.hit_ratio(phase) for phase in (Phase.BEFORE, Phase.DURING))
+        measured |= {
+            "faults": journal.proven,
+            "prompts_read": min(len(journal.read_in(phase)) for phase in Phase),
+            "operations_checked": report.operations,
+            "keys_audited": lost.keys,
+            "acked_lost": lost.violated,
+            "wrong_bytes": invented(report) + journal.wrong + tally.wrong,
+            "impossible_keys": report.violated,
+            "undecided_keys": len(report.gave_up) + len(lost.gave_up),
+            "unread_keys": len(tally.defects),
+            "hit_ratio_dip": None if before is None or during is None else before - during,
+            "stale_window_s": journal.stale_window_s(),
+            "strong_silence_s": journal.silence_s(),
+        }
+        return ChaosReport(
+            scenario=self._scenario.name,
+            limits=self._scenario.limits,
+            measured=measured,
+            journal=journal,
+            errors=dict(sorted((errors + journal.errors).items())),
+            troubles=[
+                *tally.defects,
+                *(f"{one.key}: {one.kind}" for one in report.violations),
+            ],
+            load_per_core=os.getloadavg()[0] / (os.cpu_count() or 1),
+        )
+
+
+def check_machine(scenario: Scenario) -> None:
+    """Find out before anything starts whether this machine allows a scenario.
+
+    Raises:
+        UnsupportedError: it doesn't, and why.
+    """
+    for need in sorted(scenario.needs):
+        if why := missing(need):
+            raise UnsupportedError(f"{scenario.name} cannot run on this machine: {why}")
+
+
+def run_on_local_cluster(scenario: Scenario, plan: RunPlan, shards: int) -> ChaosReport:
+    """Run a scenario on a cluster that is started for it."""
+    settings = LocalSettings(
+        shards=shards,
+        memory_bytes=_MEMORY_BYTES + plan.blocks * ARENA_BYTES_EACH,
+        directory=plan.folder,
+        start_s=_START_S,
+    )
+    with LocalTargetCluster(settings, scenario.needs) as ground:
+        return _run(scenario, ground, plan, DEFAULT_TENANT, None)
+
+
+def run_on_existing_cluster(
+    scenario: Scenario, plan: RunPlan, path: Path, token: str | None
+) -> ChaosReport:
+    """Run a scenario on a cluster that somebody else started on this machine.
+
+    Raises:
+        UnsupportedError: the scenario needs a cluster of its own, or a node is out of reach.
+        UsageError: the token is none of a tenant.
+        FileError: the cluster file cannot be read.
+    """
+    if lacking := scenario.needs - TargetCluster.abilities:
+        raise UnsupportedError(
+            f"{scenario.name} needs a cluster of its own: nobody else's nodes can be given "
+            f"{', '.join(sorted(lacking))}",
+            field="--cluster",
+        )
+    file = read_cluster_file(path)
+    return _run(scenario, TargetCluster(file), plan, _tenant(file, token), token)
+
+
+def _run(
+    scenario: Scenario, ground: TargetCluster, plan: RunPlan, tenant: str, token: str | None
+) -> ChaosReport:
+    reach = ClientFactory(
+        endpoints=tuple(member.address for member in ground.members),
+        zones=tuple(sorted({member.zone for member in ground.members})),
+        run=f"chaos-{secrets.token_hex(_NAME_BYTES)}",
+        tenant=tenant,
+        token=token,
+    )
+
+    async def whole() -> ChaosReport:
+        try:
+            return await ScenarioRun(scenario, ground, reach, plan).run()
+        finally:
+            if not isinstance(ground, LocalTargetCluster):
+                await _clean(reach)
+
+    return asyncio.run(whole())
+
+
+async def _clean(reach: ClientFactory) -> None:
+    """Leave nothing behind in a cluster that goes on."""
+    async with AsyncAdmin(reach.endpoints, token=reach.token) as admin:
+        for namespace in NAMESPACES:
+            await admin.delete(reach.name(namespace))
+
+
+def _tenant(file: ClusterFile, token: str | None) -> str:
+    if file.is_open:
+        return DEFAULT_TENANT
+    digest = hashlib.sha256((token or "").encode()).hexdigest()
+    for tenant in file.tenants:
+        if tenant.token_sha256 == digest:
+            return tenant.name
+    raise UsageError("the cluster has tenants", field="--token", limit="the token of one")
+
+
+@contextmanager
+def output_directory(log_dir: Path | None) -> Iterator[Path]:
+    """Yield an empty folder for logs and histories; without `log_dir` it goes in the end.
+
+    Raises:
+        FileError: `log_dir` is not empty, or cannot be made.
+    """
+    if log_dir is None:
+        sweep()
+        scratch = ScratchDirectory()
+        try:
+            yield scratch.path
+        finally:
+            scratch.remove()
+        return
+    try:
+        log_dir.mkdir(parents=True, exist_ok=True)
+        if any(log_dir.iterdir()):
+            raise FileError(f"{log_dir} is not empty", field="--log-dir", limit="an empty folder")
+    except OSError as error:
+        raise FileError(f"{log_dir} cannot be made: {error.strerror}", field="--log-dir") from error
+    yield log_dir
+    shutil.rmtree(log_dir / "state", ignore_errors=True)

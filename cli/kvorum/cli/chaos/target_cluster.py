@@ -1,0 +1,189 @@
+"""Ground: the cluster of a run, and what can be done to it."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Self, TypeVar
+
+from kvorum.cli.chaos.faults import disk_full, processes
+from kvorum.cli.chaos.faults.clock_skew import ClockOffset
+from kvorum.cli.chaos.faults.disk_full import SmallDisk
+from kvorum.cli.chaos.faults.partition import PartitionProxy
+from kvorum.cli.errors import UnsupportedError
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.placement import ClusterFile, Member
+
+T = TypeVar("T")
+
+DISK_BYTES: Final = 512 << 20
+
+
+class Capability(enum.StrEnum):
+    """What a scenario may need."""
+
+    SIGNALS = "signals"
+    """To stop processes and let them go on."""
+    MEMORY = "memory"
+    """To write to a node's memory."""
+    RESTARTS = "restarts"
+    """To end nodes and start them again."""
+    LINKS = "links"
+    """To stand between the nodes."""
+    DISKS = "disks"
+    """To give a node a small disk."""
+    CLOCKS = "clocks"
+    """To set a node's clock."""
+
+
+class TargetCluster:
+    """A cluster whose nodes run on this machine, started by whoever did.
+
+    Attributes:
+        abilities: what can be done here.
+        file: its cluster file.
+
+    Args:
+        file: the same.
+
+    Raises:
+        UnsupportedError: a node is elsewhere, or another user's.
+    """
+
+    abilities: frozenset[Capability] = frozenset({Capability.SIGNALS, Capability.MEMORY})
+
+    def __init__(self, file: ClusterFile) -> None:
+        self.file = file
+        for member in self.members:
+            if not member.is_loopback:
+                raise UnsupportedError(
+                    f"{member.name} is at {member.address}", limit="nodes on this machine"
+                )
+            self.pid(member.name)
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """All nodes."""
+        return self.file.map.members
+
+    def pid(self, name: str) -> int:
+        """Return the process of a node."""
+        (member,) = (one for one in self.members if one.name == name)
+        return processes.server_at(int(member.address.rpartition(":")[2]))
+
+    async def flip(self, name: str, marker: bytes) -> int:
+        """Flip a bit of whatever begins with a marker in a node's memory; return how many."""
+        return await asyncio.to_thread(processes.flip_in_arena, self.pid(name), marker)
+
+
+class LocalTargetCluster(TargetCluster):
+    """A cluster that is started for the run, as a context manager.
+
+    One node, the *odd* one, has the small disk and the wrong clock, if they are needed.
+
+    Args:
+        settings: its shape; with a folder.
+        needs: what the scenario needs; everything else is as `kvorum up` has it.
+    """
+
+    abilities = frozenset(Capability)
+
+    def __init__(self, settings: LocalSettings, needs: frozenset[Capability]) -> None:
+        self._needs = needs
+        self._stack = ExitStack()
+        self._links: PartitionProxy | None = None
+        self._disk: SmallDisk | None = None
+        self._dial: ClockOffset | None = None
+        self._odd = ""
+        self.cluster = LocalCluster(replace(settings, wrap=self._wrapped))
+
+    def __enter__(self) -> Self:
+        folder = self.cluster.settings.directory
+        if folder is None:
+            raise UnsupportedError("a cluster without a folder of its own")
+        with ExitStack() as stack:
+            if Capability.LINKS in self._needs:
+                self._links = stack.enter_context(PartitionProxy(self._addresses))
+            if Capability.DISKS in self._needs:
+                self._disk = stack.enter_context(SmallDisk(folder / "disk", DISK_BYTES))
+            if Capability.CLOCKS in self._needs:
+                self._dial = ClockOffset(folder / "clock", create=True)
+            stack.enter_context(self.cluster)
+            super().__init__(ClusterFile.parse(self.cluster.cluster_file.read_text("utf-8")))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._stack.close()
+
+    @property
+    def odd(self) -> str:
+        """The node that has the small disk and the wrong clock."""
+        return self._odd
+
+    @property
+    def links(self) -> PartitionProxy:
+        """What stands between the nodes."""
+        return _there(self._links, Capability.LINKS)
+
+    @property
+    def disk(self) -> SmallDisk:
+        """The odd node's disk."""
+        return _there(self._disk, Capability.DISKS)
+
+    @property
+    def dial(self) -> ClockOffset:
+        """The odd node's clock."""
+        return _there(self._dial, Capability.CLOCKS)
+
+    def pid(self, name: str) -> int:
+        """Return the process of a node."""
+        pid = self.cluster.process(name).pid
+        if pid is None:
+            raise UnsupportedError(f"{name} was never started")
+        return pid
+
+    def _addresses(self) -> dict[str, str]:
+        return {member.address: member.name for member in self.cluster.members}
+
+    def _wrapped(self, name: str, command: list[str]) -> list[str]:
+        """Return how a node is started so that what is needed can be done to it."""
+        self._odd = self._odd or name
+        if self._links is not None:
+            command = ["env", *self._links.environment(name), *command]
+        if name == self._odd and self._dial is not None:
+            runner = [
+                sys.executable,
+                "-m",
+                "kvorum.cli.chaos.faults.clock_skew",
+                str(self._dial.path),
+            ]
+            command = [*runner, *command]
+        if name == self._odd and self._disk is not None:
+            command = [*self._disk.prefix, *command, f"--state-dir={self._disk.folder / name}"]
+        return command
+
+
+def _there(thing: T | None, ability: Capability) -> T:
+    if thing is None:
+        raise UnsupportedError(f"the cluster was started without {ability}")
+    return thing
+
+
+def missing(ability: Capability) -> str:
+    """Return why this machine lacks something; nothing if it has it."""
+    if ability is Capability.DISKS:
+        return disk_full.missing()
+    return (
+        "" if Path("/proc/self/maps").exists() else "nodes are looked at by /proc, as Linux has it"
+    )

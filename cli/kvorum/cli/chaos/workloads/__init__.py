@@ -1,0 +1,1 @@
+"""Client workloads that run during a chaos scenario."""

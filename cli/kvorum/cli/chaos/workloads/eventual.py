@@ -1,0 +1,265 @@
+"""PromptLoad: clients of every zone that use the eventual tier as inference engines do.
+
+Some prompts are stored before the run. They are looked up and fetched all the time, compared byte
+by byte, and stored again where they are missing, which is what a miss costs. Others are stored
+while the run goes on and read once at its end: whoever was told that a block is stored must find it
+then.
+
+Crowd: many small blocks that clients of all zones store while the fault lasts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import random
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.chaos.timeline import ReadSample, Timeline
+from kvorum.cli.chaos.workloads.clients import (
+    ClientFactory,
+    RetryingReader,
+    RetryWindow,
+    ZoneClients,
+)
+from kvorum.cli.files.block_format import BLOCK_TOKENS
+from kvorum.client import AsyncClient, Hit, MissReason, NamespacePolicy
+from kvorum.core.errors import UnavailableError
+
+NAMESPACE: Final = "prompts"
+REPLICAS: Final = 2
+PROMPTS: Final = 48
+FRESH_MAX: Final = 400
+"""Prompts that are stored during a run, at most: all of them together fit into a small arena."""
+
+_BLOCKS: Final = 4
+_BLOCK_BYTES: Final = 32 << 10
+_LANES: Final = 2
+_REST_S: Final = 0.03
+_FRESH_S: Final = 0.1
+_LOOKUP_S: Final = 2.0
+"""Long: whether a block is there is one question, how fast the answer comes another."""
+_FETCH_S: Final = 2.0
+_CALL_S: Final = 5.0
+_AUDIT_LANES: Final = 8
+_RETRY_S: Final = 0.2
+
+BLOCKS_MAX: Final = 1_000_000
+ARENA_BYTES_EACH: Final = 6 << 10
+"""What one takes of each node's arena, with room to spare: a full one would evict."""
+
+_PROMPT_BLOCKS: Final = 128
+_BURST_BLOCK_BYTES: Final = 256
+_FIRST: Final = 2_000_000
+"""The first token of the first prompt: no other client writes these."""
+_BURST_CALL_S: Final = 10.0
+_BURST_AUDIT_TASKS: Final = 4
+
+
+class EventualWorkload:
+    """All clients of the eventual tier.
+
+    Args:
+        reach: the cluster.
+        folder: where histories go.
+        journal: where it is written what they met.
+        now_s: the run's time.
+        seed: what is read when.
+    """
+
+    def __init__(
+        self,
+        reach: ClientFactory,
+        folder: Path,
+        journal: Timeline,
+        now_s: Callable[[], float],
+        seed: int,
+    ) -> None:
+        self.histories = [folder / f"prompts-{zone}.jsonl" for zone in reach.zones]
+        self.marker = hashlib.blake2b(reach.run.encode(), digest_size=32).digest()
+        self._filler = random.Random(seed).randbytes(_BLOCK_BYTES)  # noqa: S311  # no secret
+        self._draw = random.Random(seed)  # noqa: S311  # no secret
+        self._journal = journal
+        self._now_s = now_s
+        self._clients = [
+            reach.client(NAMESPACE, policy_of(reach), zone, path, _CALL_S)
+            for zone, path in zip(reach.zones, self.histories, strict=True)
+        ]
+        self._fresh: list[int] = []
+
+    async def start(self, patience_s: float) -> None:
+        """Connect all clients, and store the prompts that are read all the time.
+
+        Raises:
+            UnavailableError: they could not be stored.
+        """
+        for client in self._clients:
+            await client.connect(patience_s)
+        for number, client in zip(range(PROMPTS), itertools.cycle(self._clients), strict=False):
+            if not await self._store(client, number):
+                raise UnavailableError(
+                    f"the prompts could not be stored: {dict(self._journal.errors)}"
+                )
+
+    async def close(self) -> None:
+        """Disconnect all clients."""
+        for client in self._clients:
+            await client.close()
+
+    async def run(self, over: asyncio.Event, duration_s: float) -> None:
+        """Read and store until it is over."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._write(over, max(duration_s / FRESH_MAX, _FRESH_S)))
+            for client in self._clients:
+                for _ in range(_LANES):
+                    group.create_task(self._read(client, over))
+
+    async def _write(self, over: asyncio.Event, rest_s: float) -> None:
+        clients = itertools.cycle(self._clients)
+        for number in range(PROMPTS, PROMPTS + FRESH_MAX):
+            if over.is_set():
+                return
+            if await self._store(next(clients), number):
+                self._fresh.append(number)
+            await asyncio.sleep(rest_s)
+
+    async def _read(self, client: AsyncClient, over: asyncio.Event) -> None:
+        while not over.is_set():
+            number, begun_s = self._draw.randrange(PROMPTS), self._now_s()
+            hit = await client.lookup(tokens_of(number), budget_s=_LOOKUP_S)
+            fetched = await self._fetch(client, hit, number)
+            took_s = self._now_s() - begun_s
+            holders = hit.blocks[fetched].nodes if fetched < len(hit.blocks) else ()
+            self._journal.readings.append(
+                ReadSample(begun_s, took_s, _BLOCKS, len(hit.blocks), fetched, holders)
+            )
+            if fetched < _BLOCKS:
+                await self._store(client, number, fetched)
+            await asyncio.sleep(_REST_S)
+
+    async def _fetch(self, client: AsyncClient, hit: Hit, number: int) -> int:
+        """Return how many blocks arrived, all of them right."""
+        if len(hit.blocks) < _BLOCKS and hit.reason is not None:
+            self._journal.errors[f"miss: {hit.reason.name}"] += 1
+        if not hit:
+            return 0
+        fetched = await client.fetch(hit, deadline_s=_FETCH_S)
+        if fetched.reason is not None:
+            self._journal.errors[f"fetch: {fetched.reason.name}"] += 1
+        blocks = fetched.blocks if fetched else []
+        right = self.payloads(number)
+        self._journal.wrong += sum(a != b for a, b in zip(blocks, right, strict=False))
+        return len(blocks)
+
+    async def _store(self, client: AsyncClient, number: int, first: int = 0) -> bool:
+        """Store a prompt from some block on; return whether all of it was acknowledged."""
+        data = self.payloads(number)[first:]
+        result = await client.store(tokens_of(number), data, first_block=first, deadline_s=_CALL_S)
+        errors = [block.error for block in result.blocks if block.error is not None]
+        self._journal.errors.update(f"store: {error.code.name}" for error in errors)
+        return not errors
+
+    async def audit(self, patience_s: float) -> int:
+        """Return how many blocks are gone that were acknowledged during the run.
+
+        What made room for others is not gone but evicted.
+        """
+        end_s = self._now_s() + patience_s
+        waiting = iter(self._fresh)
+
+        async def lane() -> int:
+            return sum([await self._missing(number, end_s) for number in waiting])
+
+        return sum(await asyncio.gather(*(lane() for _ in range(_AUDIT_LANES))))
+
+    @property
+    def stored(self) -> int:
+        """Blocks that were acknowledged during the run."""
+        return len(self._fresh) * _BLOCKS
+
+    async def _missing(self, number: int, end_s: float) -> int:
+        client = self._clients[number % len(self._clients)]
+        while True:
+            hit = await client.lookup(tokens_of(number), budget_s=_LOOKUP_S)
+            fetched = await self._fetch(client, hit, number)
+            if fetched == _BLOCKS or hit.reason is MissReason.EVICTED:
+                return 0
+            if self._now_s() > end_s:
+                return _BLOCKS - fetched
+            await asyncio.sleep(_RETRY_S)
+
+    def payloads(self, number: int) -> Sequence[bytes]:
+        """Return what the blocks of a prompt are."""
+        heads = [b"%s%08d%08d" % (self.marker, number, at) for at in range(_BLOCKS)]
+        return [head + self._filler[len(head) :] for head in heads]
+
+
+def policy_of(reach: ClientFactory) -> NamespacePolicy:
+    """Return how prompts are kept."""
+    return NamespacePolicy(replicas=min(REPLICAS, len(reach.zones)))
+
+
+def tokens_of(number: int) -> list[int]:
+    """Return the tokens of a prompt."""
+    return [number] + [7] * (BLOCK_TOKENS * _BLOCKS - 1)
+
+
+class BurstWorkload:
+    """The blocks.
+
+    Args:
+        writers: the clients.
+        blocks: how many.
+    """
+
+    def __init__(self, writers: ZoneClients, blocks: int) -> None:
+        self._writers = writers
+        self._sizes = [
+            min(_PROMPT_BLOCKS, blocks - first) for first in range(0, blocks, _PROMPT_BLOCKS)
+        ]
+        self._stored: list[int] = []
+
+    @property
+    def stored(self) -> int:
+        """Blocks that were acknowledged."""
+        return sum(self._sizes[number] for number in self._stored)
+
+    async def run(self, span_s: float) -> None:
+        """Store all of them, evenly over some time, or as fast as it goes."""
+        begun_s, clients = time.monotonic(), itertools.cycle(self._writers.clients)
+        for number, size in enumerate(self._sizes):
+            due_s = begun_s + span_s * number / len(self._sizes)
+            await asyncio.sleep(max(due_s - time.monotonic(), 0))
+            data = [_payload(number, at) for at in range(size)]
+            if await next(clients).store(_tokens_of(number, size), data, deadline_s=_BURST_CALL_S):
+                self._stored.append(number)
+
+    async def audit(self, patience: RetryWindow) -> int:
+        """Return how many blocks are gone, or not what was stored."""
+        waiting = iter(self._stored)
+
+        async def lane(at: int) -> int:
+            reader = RetryingReader(
+                self._writers.clients[at % len(self._writers.clients)], patience
+            )
+            return sum([await self._missing(reader, number) for number in waiting])
+
+        return sum(await asyncio.gather(*(lane(at) for at in range(_BURST_AUDIT_TASKS))))
+
+    async def _missing(self, reader: RetryingReader, number: int) -> int:
+        size = self._sizes[number]
+        copy = await reader.read(_tokens_of(number, size), size)
+        right = sum(block == _payload(number, at) for at, block in enumerate(copy.blocks))
+        return size - right if copy.is_lost or right < len(copy.blocks) else 0
+
+
+def _tokens_of(number: int, blocks: int) -> list[int]:
+    return [_FIRST + number] + [7] * (BLOCK_TOKENS * blocks - 1)
+
+
+def _payload(number: int, at: int) -> bytes:
+    return b"%08d%08d" % (number, at) * (_BURST_BLOCK_BYTES // 16)

@@ -1,0 +1,306 @@
+"""Load: clients of every zone that read and write a few keys, and record what they are told.
+
+Keys live in rounds. While a round is on, everybody works on its keys. After it the auditor reads
+each of them once more and deletes it, so that disks stay small, and no history is too long to be
+searched.
+
+Actor: one client of the strong tier, what it does to named values and blocks, and its record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from kvorum.cli.chaos.workloads.clients import ClientFactory
+from kvorum.cli.files.block_format import BLOCK_TOKENS
+from kvorum.client import AsyncNamedValues, MissReason, NamespacePolicy
+from kvorum.client.history import Kind, Outcome, Recorder
+from kvorum.core.errors import ChecksumError, InternalError, KvorumError
+
+NAMESPACE: Final = "strong"
+VALUES: Final = 6
+BLOCKS: Final = 4
+CALL_S: Final = 4.0
+AUDIT_S: Final = 240.0
+"""Longer than a cluster may take to start on a busy machine: how soon it serves is judged apart."""
+_ABSENT: Final = frozenset(
+    {MissReason.NEVER_STORED, MissReason.EVICTED, MissReason.EXPIRED, MissReason.INVALIDATED}
+)
+"""What a node says of a block that is not there; anything else is about the node."""
+
+ROUND_S: Final = 8.0
+LANES: Final = 2
+
+
+@dataclass(slots=True)
+class StrongCounters:
+    """What the clients met.
+
+    Attributes:
+        done: operations that ended, by kind.
+        failed: errors, by code.
+        wrong: payloads that failed their checksum at the client.
+        defects: what no client may ever see.
+        on_done: is told the zone of whoever was answered.
+    """
+
+    done: Counter[str] = field(default_factory=Counter)
+    failed: Counter[str] = field(default_factory=Counter)
+    wrong: int = 0
+    defects: list[str] = field(default_factory=list)
+    on_done: Callable[[str], None] = lambda _: None
+
+    def count(self, kind: str, zone: str) -> None:
+        """Count an operation that ended."""
+        self.done[kind] += 1
+        self.on_done(zone)
+
+
+class StrongClient:
+    """One client, its history, and what it does.
+
+    Args:
+        reach: the cluster.
+        zone: where it is.
+        history: its history's file.
+        tally: where it counts.
+        seed: what it does.
+    """
+
+    def __init__(
+        self, reach: ClientFactory, zone: str, history: Path, tally: StrongCounters, seed: int
+    ) -> None:
+        self.history = history
+        self._zone = zone
+        self._draw = random.Random(seed)  # noqa: S311  # no secret
+        self._tally = tally
+        self._misses = Recorder(history, f"misses-{history.stem}")
+        policy = NamespacePolicy(tier="strong")
+        self._client = reach.client(NAMESPACE, policy, zone, history, CALL_S)
+        self._values = AsyncNamedValues(self._client)
+        self._versions: dict[str, int] = {}
+
+    async def start(self, patience_s: float) -> None:
+        """Connect."""
+        await self._client.connect(patience_s)
+
+    async def close(self) -> None:
+        """Write the history's end, and disconnect."""
+        await self._client.close()
+        self._misses.close()
+
+    async def work(self, number: Callable[[], int], over: asyncio.Event, rest_s: float) -> None:
+        """Work on the keys of whatever round is on, until it is over, with rests in between."""
+        while not over.is_set():
+            act = self._on_value if self._draw.random() < 0.75 else self._on_block
+            await self._try(act, number())
+            await asyncio.sleep(rest_s)
+
+    async def probe(self, name: str) -> bool:
+        """Write one value; return whether that was acknowledged."""
+        try:
+            return (await self._values.put(name, b"probe")).applied
+        except KvorumError:
+            return False
+
+    async def _try(self, act: Callable[[int], Awaitable[str]], number: int) -> None:
+        try:
+            if kind := await act(number):
+                self._tally.count(kind, self._zone)
+        except ChecksumError:
+            self._tally.wrong += 1
+        except KvorumError as error:
+            self._tally.failed[error.code.name] += 1
+            await asyncio.sleep(0.05)  # as a client that is not in a hurry would
+
+    async def _on_value(self, number: int) -> str:
+        draw, name = self._draw, f"{number}/{self._draw.randrange(VALUES)}"
+        kind = draw.choices(
+            ("get", "put", "put_if_absent", "put_if_version", "delete", "delete_if_version"),
+            (50, 16, 10, 16, 4, 4),
+        )[0]
+        known = self._versions.get(name, 0)
+        if kind == "get" or (kind.endswith("version") and not known):
+            found = await self._values.get(name)
+            self._versions[name] = 0 if found is None else found.version
+            return "get value"
+        if kind.startswith("delete"):
+            version = known if kind == "delete_if_version" else None
+            written = await self._values.delete(name, if_version=version)
+            self._versions[name] = 0 if written.applied else written.version
+            return kind
+        size = draw.choice((0, 16, 200, 4_000, 40_000))
+        written = await self._values.put(
+            name,
+            draw.randbytes(16) + bytes(size),
+            if_absent=kind == "put_if_absent",
+            if_version=known if kind == "put_if_version" else None,
+        )
+        self._versions[name] = written.version
+        return kind
+
+    async def _on_block(self, number: int) -> str:
+        """Do something to a block; return what, or nothing if a read had no answer."""
+        draw = self._draw
+        tokens = prompt(number, draw.randrange(BLOCKS))
+        share = draw.random()
+        if share < 0.6:
+            return "get block" if await self._read(tokens) else ""
+        if share < 0.65:
+            await self._client.delete(tokens)
+            return "delete block"
+        data = draw.randbytes(16) + bytes(draw.choice((1_000, 20_000, 300_000)))
+        overwrite = share < 0.85
+        result = await self._client.store(tokens, [data], overwrite=overwrite, deadline_s=CALL_S)
+        for block in result.blocks:
+            if block.error is not None:
+                raise block.error
+        return "overwrite block" if overwrite else "store block"
+
+    async def _read(self, tokens: Sequence[int]) -> bool:
+        """Read a block, and record if it is not there; return whether that is known now."""
+        begun_ns = self._misses.now_ns()
+        hit = await self._client.lookup(tokens, budget_s=CALL_S)
+        if hit:
+            fetched = await self._client.fetch(hit, deadline_s=CALL_S)
+            if fetched.reason is MissReason.CHECKSUM:
+                self._tally.wrong += 1
+            if not fetched.tokens and fetched.reason is not None:
+                self._tally.failed[f"fetch: {fetched.reason.name}"] += 1
+            return bool(fetched.tokens)
+        if hit.reason not in _ABSENT:
+            self._tally.failed[f"lookup: {hit.reason.name if hit.reason else None}"] += 1
+            await asyncio.sleep(0.05)
+            return False
+        view = self._client.use().view
+        if view is None:
+            raise InternalError("a cluster answered that nobody knows")
+        key = view.chain(np.asarray(tokens, dtype=np.uint32)).keys[0]
+        begun = self._misses.begin(Kind.GET, f"{key.hex()}/0", invoke_ns=begun_ns)
+        self._misses.end(begun, Outcome.OK)
+        return True
+
+    async def audit(self, number: int) -> None:
+        """Read every key of a round that is over, and delete it; patiently."""
+        end = time.monotonic() + AUDIT_S
+        for at in range(VALUES):
+            await self._surely(partial(self._values.get, f"{number}/{at}"), end)
+        for at in range(BLOCKS):
+            tokens = prompt(number, at)
+            while not await self._read(tokens):
+                if time.monotonic() > end:
+                    self._tally.defects.append(f"block {at} of round {number} could not be read")
+                    break
+        for at in range(VALUES):
+            await self._surely(partial(self._values.delete, f"{number}/{at}"), end)
+        for at in range(BLOCKS):
+            await self._surely(partial(self._client.delete, prompt(number, at)), end)
+
+    async def _surely(self, act: Callable[[], Awaitable[object]], end: float) -> None:
+        while True:
+            try:
+                await act()
+            except KvorumError as error:
+                if time.monotonic() > end:
+                    self._tally.defects.append(f"an audit ended after {AUDIT_S} s: {error}")
+                    return
+                await asyncio.sleep(0.1)
+            else:
+                return
+
+
+def prompt(number: int, at: int) -> list[int]:
+    """Return the tokens of one block of a round."""
+    return [number % 50_000, at] + [7] * (BLOCK_TOKENS - 2)
+
+
+class StrongWorkload:
+    """All clients.
+
+    Args:
+        reach: the cluster.
+        folder: where histories go.
+        seed: what the clients do.
+        per_zone: clients of each zone.
+        rest_s: seconds that a client rests between two operations.
+    """
+
+    def __init__(
+        self,
+        reach: ClientFactory,
+        folder: Path,
+        seed: int,
+        *,
+        per_zone: int = 2,
+        rest_s: float = 0.0,
+    ) -> None:
+        self.tally = StrongCounters()
+        self._rest_s = rest_s
+        zones = [zone for zone in reach.zones for _ in range(per_zone)]
+        self._actors = [
+            StrongClient(reach, zone, folder / f"client-{at}.jsonl", self.tally, seed + at)
+            for at, zone in enumerate(zones)
+        ]
+        self.auditor = StrongClient(reach, "", folder / "audit.jsonl", self.tally, seed - 1)
+        self._number = 0
+        self._auditing = asyncio.Lock()
+
+    @property
+    def histories(self) -> list[Path]:
+        """Where the histories are."""
+        return [actor.history for actor in (*self._actors, self.auditor)]
+
+    async def start(self, patience_s: float) -> None:
+        """Connect all clients."""
+        for actor in (*self._actors, self.auditor):
+            await actor.start(patience_s)
+
+    async def close(self) -> None:
+        """Disconnect all clients."""
+        for actor in (*self._actors, self.auditor):
+            await actor.close()
+
+    async def run(self, over: asyncio.Event) -> None:
+        """Work until it is over, round by round; then audit what is left."""
+        lanes = [
+            asyncio.ensure_future(actor.work(lambda: self._number, over, self._rest_s))
+            for actor in self._actors
+            for _ in range(LANES)
+        ]
+        audits: list[asyncio.Task[None]] = []
+        while not over.is_set():
+            await _either(over, ROUND_S)
+            if not over.is_set():
+                # What began in the round before ends within its deadline.
+                audits.append(asyncio.create_task(self._audit_later(self._number)))
+                self._number += 1
+        await asyncio.gather(*lanes)
+        await asyncio.gather(*audits, self._audit(self._number))
+
+    async def _audit_later(self, number: int) -> None:
+        await asyncio.sleep(2 * CALL_S)
+        await self._audit(number)
+
+    async def _audit(self, number: int) -> None:
+        # One by one: where a cluster is slow, audits that pile up would make it slower.
+        async with self._auditing:
+            await self.auditor.audit(number)
+
+
+async def _either(over: asyncio.Event, seconds: float) -> None:
+    """Wait until it is over, for some seconds at most."""
+    try:
+        async with asyncio.timeout(seconds):
+            await over.wait()
+    except TimeoutError:
+        return

@@ -1,0 +1,1 @@
+"""One module per `kvorum` subcommand; each defines `command`."""

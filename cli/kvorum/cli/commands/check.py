@@ -1,0 +1,73 @@
+"""`kvorum check`: say whether histories that clients recorded can have happened."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kvorum.cli.errors import ExitCode, FileError
+from kvorum.cli.options import common_options
+from kvorum.cli.output import format_count, print_result
+from kvorum.client.history import History, Report, check, read_histories
+from kvorum.client.history.search import STEPS_MAX
+
+
+@click.command("check")
+@click.argument(
+    "files",
+    nargs=-1,
+    required=True,
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    metavar="FILE...",
+)
+@click.option(
+    "--steps",
+    type=click.IntRange(1),
+    default=STEPS_MAX,
+    show_default=True,
+    help="Steps to search for an explanation of one key before giving up.",
+)
+@common_options
+def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
+    """Say whether histories that clients recorded can have happened.
+
+    Give the files of all clients of one run together: what one of them wrote, others read. Exits
+    with 0 only if every key was decided, and holds.
+    """
+    report = judge(_read(files), steps)
+    print_result(as_json, report.as_json(), _text(report))
+    return ExitCode.OK if report.ok else ExitCode.FAILURE
+
+
+def judge(history: History, steps: int) -> Report:
+    """Check a history; where a client's part of it is cut off, no key can be said to hold."""
+    undecided = [f"the history of {client} is cut off" for client in history.truncated]
+    return check(history.by_key, undecided=undecided, steps_max=steps)
+
+
+def _read(files: tuple[Path, ...]) -> History:
+    try:
+        return read_histories(files)
+    except OSError as error:
+        raise FileError(
+            f"{error.filename} cannot be read: {error.strerror}", field="FILE"
+        ) from error
+
+
+def _text(report: Report) -> str:
+    verdict = "holds" if report.ok else "does not hold" if report.violated else "is not decided"
+    done = format_count(report.operations, "operation")
+    lines = [f"{done} on {format_count(report.keys, 'key')}: the history {verdict}"]
+    for violation in report.violations:
+        lines.append(f"  {violation.key}: {violation.kind}")
+        for operation in violation.operations:
+            end = "" if operation.complete_ns is None else str(operation.complete_ns)
+            lines.append(
+                f"    {operation.client} {operation.invoke_ns}-{end} {operation.op} "
+                f"{operation.digest or '-'} version {operation.version} {operation.outcome}"
+            )
+    if report.violated > len(report.violations):
+        lines.append(f"  and {report.violated - len(report.violations)} more")
+    lines += [f"  {key}: gave up" for key in report.gave_up]
+    return "\n".join(lines)

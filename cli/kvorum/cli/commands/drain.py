@@ -1,0 +1,41 @@
+"""`kvorum drain`: take a node out of service."""
+
+from __future__ import annotations
+
+import click
+
+from kvorum.cli.errors import ExitCode
+from kvorum.cli.options import (
+    Connection,
+    admin_options,
+    common_options,
+    connection_options,
+    run_admin,
+)
+from kvorum.cli.output import print_result
+from kvorum.core.limits import CALL_S_MAX
+
+
+@click.command("drain")
+@click.argument("node")
+@click.option(
+    "--for",
+    "wait_s",
+    type=click.FloatRange(0, CALL_S_MAX),
+    default=0.0,
+    metavar="SECONDS",
+    help="What passing on to the peers may take; 0 for the node's own setting.",
+)
+@connection_options
+@admin_options
+@common_options
+def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) -> int:
+    """Let NODE refuse new work, hand leadership on, and pass on what its peers lack.
+
+    It stays so until it is started again. Exits with 1 if its peers still lack something.
+    """
+    remaining = run_admin(connection, lambda admin: admin.drain(node, timeout_s=wait_s))
+    lack = f"{remaining} entries" if remaining else "nothing"
+    text = f"{node} is drained: its peers lack {lack}"
+    print_result(as_json, {"node": node, "remaining_entries": remaining}, text)
+    return ExitCode.FAILURE if remaining else ExitCode.OK

@@ -1,0 +1,168 @@
+"""`kvorum named`: named values of a namespace of the strong tier."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+import click
+
+from kvorum.cli.errors import ConflictError, NotFoundError
+from kvorum.cli.files.block_format import FINGERPRINT
+from kvorum.cli.files.local_io import open_source, open_target
+from kvorum.cli.options import Connection, common_options, connection_options, run_admin
+from kvorum.cli.output import Table, format_size, print_json, print_result
+from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
+from kvorum.client.namedcalls import VALUE_BYTES_MAX
+from kvorum.core.errors import NamespaceNotFoundError
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
+
+NAMESPACE_DEFAULT: Final = "named"
+_POLICY: Final = NamespacePolicy(tier="strong")
+
+
+def _options(function: FunctionT) -> FunctionT:
+    decorate = click.option(
+        "--namespace",
+        envvar="KVORUM_NAMED_NAMESPACE",
+        default=NAMESPACE_DEFAULT,
+        show_default=True,
+        help="Namespace of the strong tier; a put makes it if there is none.",
+    )
+    return connection_options(common_options(decorate(function)))
+
+
+@click.group("named")
+def command() -> None:
+    """Read, write and watch named values: 0 bytes to 64 MiB each, linearizable."""
+
+
+@command.command("put")
+@click.argument("name")
+@click.argument("file", metavar="FILE")
+@click.option("--if-absent", is_flag=True, help="Only if nothing is there.")
+@click.option("--if-version", type=click.IntRange(1), metavar="N", help="Only if this is there.")
+@click.option("--ttl", "ttl_s", type=float, default=0.0, metavar="SECONDS", help="0 for never.")
+@_options
+def put(  # noqa: PLR0913  # click gives each flag as an argument
+    *,
+    name: str,
+    file: str,
+    if_absent: bool,
+    if_version: int | None,
+    ttl_s: float,
+    namespace: str,
+    connection: Connection,
+    as_json: bool,
+) -> None:
+    """Write FILE ("-" for stdin) as the value NAME. Exits with 1 if a condition does not hold."""
+    with open_source(file) as source:
+        value = source.read(VALUE_BYTES_MAX + 1)
+    with _client(connection, namespace, create=True) as client:
+        done = NamedValues(client).put(
+            name, value, if_absent=if_absent, if_version=if_version, ttl_s=ttl_s
+        )
+    if not done.applied:
+        raise ConflictError(f"{name} has the version {done.version}", field="NAME")
+    text = f"wrote {name}: {format_size(len(value))}, version {done.version}"
+    print_result(as_json, {"name": name, "version": done.version, "bytes": len(value)}, text)
+
+
+@command.command("get")
+@click.argument("name")
+@click.option("-o", "--output", default="-", metavar="FILE", help="Where to; stdout by default.")
+@click.option("--replica", is_flag=True, help="Also from a node that may be out of date.")
+@_options
+def get(
+    *, name: str, output: str, replica: bool, namespace: str, connection: Connection, as_json: bool
+) -> None:
+    """Write the value NAME to stdout or a file; with --json, say its version and size alone."""
+    with _client(connection, namespace) as client:
+        consistency = "replica" if replica else "linearizable"
+        found = NamedValues(client).get(name, consistency=consistency)
+    if found is None:
+        raise NotFoundError(f"there is no value {name}")
+    if as_json:
+        print_json(
+            {
+                "name": name,
+                "version": found.version,
+                "bytes": len(found.value),
+                "staleness_s": found.staleness_s,
+            }
+        )
+    if not as_json or output != "-":
+        with open_target(output) as target:
+            target.write(found.value)
+
+
+@command.command("delete")
+@click.argument("name")
+@click.option("--if-version", type=click.IntRange(1), metavar="N", help="Only if this is there.")
+@_options
+def delete(
+    *, name: str, if_version: int | None, namespace: str, connection: Connection, as_json: bool
+) -> None:
+    """Delete the value NAME. Exits with 3 if there is none, with 1 if a condition does not hold."""
+    with _client(connection, namespace) as client:
+        done = NamedValues(client).delete(name, if_version=if_version)
+    if not done.applied and done.version:
+        raise ConflictError(f"{name} has the version {done.version}", field="NAME")
+    if not done.applied:
+        raise NotFoundError(f"there is no value {name}")
+    print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
+
+
+@command.command("list")
+@click.argument("prefix", default="")
+@_options
+def list_all(*, prefix: str, namespace: str, connection: Connection, as_json: bool) -> None:
+    """List the values whose names begin with PREFIX."""
+    with _client(connection, namespace) as client:
+        found = NamedValues(client).list(prefix)
+    rows: list[tuple[str, ...]] = [
+        (one.name, str(one.version), format_size(one.size_bytes)) for one in found
+    ]
+    text = Table("Values", ("name", "version", "size"), rows, ("name",)).plain()
+    values = [{"name": one.name, "version": one.version, "bytes": one.size_bytes} for one in found]
+    print_result(as_json, {"values": values}, text if found else "there are no such values")
+
+
+@command.command("watch")
+@click.argument("prefix", default="")
+@_options
+def watch(*, prefix: str, namespace: str, connection: Connection, as_json: bool) -> None:
+    """Print every change of values whose names begin with PREFIX, until Ctrl-C."""
+    with _client(connection, namespace) as client, contextlib.suppress(KeyboardInterrupt):
+        client.run(_print_changes(client, prefix, as_json=as_json))
+
+
+async def _print_changes(client: Client, prefix: str, *, as_json: bool) -> None:
+    async for change in AsyncNamedValues(client.core).watch(prefix):
+        value = {"name": change.name, "version": change.version, "bytes": change.size_bytes}
+        if change.missed:
+            print_result(as_json, {"missed": True}, "changes were missed: list, and go on")
+        elif change.version:
+            size = format_size(change.size_bytes)
+            print_result(as_json, value, f"{change.name}: version {change.version}, {size}")
+        else:
+            print_result(as_json, value, f"{change.name}: gone")
+
+
+@contextlib.contextmanager
+def _client(connection: Connection, namespace: str, *, create: bool = False) -> Iterator[Client]:
+    """Connect to a namespace, whatever made its blocks.
+
+    Raises:
+        NamespaceNotFoundError: there is none, and none is to be made.
+    """
+    fingerprint = FINGERPRINT
+    try:
+        fingerprint = run_admin(connection, lambda admin: admin.namespace(namespace)).fingerprint
+    except NamespaceNotFoundError:
+        if not create:
+            raise
+    with connection.opened(namespace, fingerprint, create=create, policy=_POLICY) as client:
+        yield client

@@ -1,0 +1,169 @@
+"""`kvorum namespace`: list, show, change, invalidate and delete namespaces."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict, replace
+from typing import Any
+
+import click
+
+from kvorum.cli.errors import NotFoundError, UsageError
+from kvorum.cli.options import (
+    Connection,
+    common_options,
+    connection_options,
+    parse_size_option,
+    run_admin,
+)
+from kvorum.cli.output import Table, format_size, print_result
+from kvorum.client import AsyncAdmin, NamespaceInfo
+from kvorum.core.codec_policy import codec_policy_of
+from kvorum.core.limits import REPLICAS_MAX
+
+
+@click.group("namespace")
+def command() -> None:
+    """List, show, change, invalidate and delete the tenant's namespaces."""
+
+
+@command.command("list")
+@connection_options
+@common_options
+def list_all(*, connection: Connection, as_json: bool) -> None:
+    """List the tenant's namespaces."""
+    found = run_admin(connection, lambda admin: admin.namespaces())
+    table = Table(
+        "Namespaces",
+        ("namespace", "tier", "model", "dtype", "replicas", "ttl", "quota", "codec", "revision"),
+        [_row(one) for one in found],
+        ("namespace", "tier", "model", "dtype", "codec"),
+    )
+    text = table.plain() if found else "there are no namespaces"
+    print_result(as_json, {"namespaces": [_value(one) for one in found]}, text)
+
+
+@command.command("show")
+@click.argument("name")
+@connection_options
+@common_options
+def show(*, name: str, connection: Connection, as_json: bool) -> None:
+    """Show the namespace NAME: what made its blocks, and how they are kept."""
+    value = _value(run_admin(connection, lambda admin: admin.namespace(name)))
+    flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
+    lines = [f"{key}: {each}" for key, each in flat.items()]
+    for part in ("policy", "fingerprint"):
+        lines += [f"{part}.{key}: {each}" for key, each in value[part].items()]
+    print_result(as_json, value, "\n".join(lines))
+
+
+@command.command("update")
+@click.argument("name")
+@click.option("--replicas", type=click.IntRange(0, REPLICAS_MAX), help="Zones for each block.")
+@click.option("--ttl", "ttl_s", type=float, metavar="SECONDS", help="From a block's store.")
+@click.option(
+    "--idle-ttl", "idle_ttl_s", type=float, metavar="SECONDS", help="From its last use on."
+)
+@click.option(
+    "--quota",
+    "quota_bytes",
+    callback=parse_size_option,
+    metavar="SIZE",
+    help="On one node, such as 512MiB; 0 for none.",
+)
+@click.option("--codec", help="raw, lossless, auto, int8, mixed or fp8.")
+@click.option(
+    "--adaptive-ttl/--fixed-ttl", "adaptive_ttl", default=None, help="See docs/eviction.md."
+)
+@click.option(
+    "--locality",
+    type=click.Choice(("spread", "writer")),
+    help="Where copies lie: writer keeps the only one in its writer's zone.",
+)
+@connection_options
+@common_options
+def update(*, name: str, connection: Connection, as_json: bool, **changes: Any) -> None:  # noqa: ANN401  # click's types
+    """Change the policy of the namespace NAME; what is not named stays as it is."""
+    given = {key: value for key, value in changes.items() if value is not None}
+    if not given:
+        raise UsageError("nothing is to be changed", field="--ttl", limit="at least one change")
+
+    async def work(admin: AsyncAdmin) -> NamespaceInfo:
+        before = await admin.namespace(name)
+        policy = replace(before.policy, **given)
+        return await admin.update(name, policy, if_revision=before.revision)
+
+    after = run_admin(connection, work)
+    print_result(as_json, _value(after), f"{name} has the revision {after.revision} now")
+
+
+@command.command("invalidate")
+@click.argument("name")
+@click.option(
+    "--if-generation",
+    type=click.IntRange(0, 2**32 - 1),
+    default=0,
+    metavar="NUMBER",
+    help="Only if this is the current generation; 0 for any.",
+)
+@connection_options
+@common_options
+def invalidate(*, name: str, if_generation: int, connection: Connection, as_json: bool) -> None:
+    """Make everything that was stored in NAME before unreadable: new weights, a revoked adapter."""
+    done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
+    text = f"{name} is of generation {done.generation} now"
+    if done.behind:
+        text += f"; not reached yet: {', '.join(done.behind)}"
+    value = {"name": name, "generation": done.generation, "behind": list(done.behind)}
+    print_result(as_json, value, text)
+
+
+@command.command("delete")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do it without asking.")
+@connection_options
+@common_options
+def delete(*, name: str, yes: bool, connection: Connection, as_json: bool) -> None:
+    """Delete the namespace NAME with everything in it."""
+    if not yes and (as_json or not sys.stdin.isatty()):
+        raise UsageError(
+            f"nobody can be asked whether {name} may go with everything in it; --yes says so",
+            field="--yes",
+        )
+    if not yes:
+        click.confirm(f"Delete {name} with everything in it?", abort=True, err=True)
+    if not run_admin(connection, lambda admin: admin.delete(name)):
+        raise NotFoundError(f"there is no namespace {name}")
+    print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
+
+
+def _value(one: NamespaceInfo) -> dict[str, Any]:
+    policy = asdict(one.policy)
+    policy |= {"tier": str(one.policy.tier), "codec": _codec(one)}
+    return {
+        "name": one.name,
+        "tenant": one.tenant,
+        "revision": one.revision,
+        "created": one.created,
+        "policy": policy,
+        "fingerprint": asdict(one.fingerprint),
+    }
+
+
+def _codec(one: NamespaceInfo) -> str:
+    return codec_policy_of(one.policy.codec, "policy.codec").name.lower()
+
+
+def _row(one: NamespaceInfo) -> tuple[str, ...]:
+    policy = one.policy
+    return (
+        one.name,
+        str(policy.tier),
+        one.fingerprint.model,
+        one.fingerprint.kv_dtype,
+        str(policy.replicas or 2),
+        f"{policy.ttl_s:g} s" if policy.ttl_s else "never",
+        format_size(policy.quota_bytes) if policy.quota_bytes else "none",
+        _codec(one),
+        str(one.revision),
+    )

@@ -1,0 +1,143 @@
+"""`kvorum node`: one cache node, until SIGTERM or Ctrl-C.
+
+The flags of `kvorum node`: one for each setting of `NodeConfig`, by its name and text.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, Field, fields
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from kvorum.cli.errors import FileError
+from kvorum.cli.local.watchdog import start_watchdog
+from kvorum.cli.output import common_options, format_size, print_result
+from kvorum.node.config import NodeConfig
+from kvorum.node.main import run
+from kvorum.node.settings import ENVIRONMENT_PREFIX, SIZES, load_config
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+_METAVARS: Final = {"int": "NUMBER", "float": "SECONDS", "str": "TEXT", "bool": "BOOLEAN"}
+
+_LEVELS: Final = ("debug", "info", "warning", "error")
+_FILE: Final = click.Path(path_type=Path)
+
+
+def config_options(function: FunctionT) -> FunctionT:
+    """Add a flag for every setting; one that is not given is None."""
+    described = descriptions(NodeConfig)
+    for setting in reversed(fields(NodeConfig)):
+        function = click.option(
+            flag_of(setting.name),
+            setting.name,
+            metavar="SIZE" if setting.name in SIZES else _METAVARS[str(setting.type)],
+            help=_help(setting, described[setting.name]),
+        )(function)
+    return function
+
+
+def flag_of(name: str) -> str:
+    """Return the flag of the setting `name`."""
+    return "--" + name.replace("_", "-")
+
+
+def environment_of(name: str) -> str:
+    """Return the environment variable of the setting `name`."""
+    return ENVIRONMENT_PREFIX + name.upper()
+
+
+def descriptions(cls: type) -> Mapping[str, str]:
+    """Return what the docstring of `cls` says of each attribute, as one line."""
+    _, _, section = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")
+    section = section.partition("\n\n")[0]
+    entries = re.findall(r"^ {4}(\w+): (.+(?:\n {8}.+)*)", section, re.MULTILINE)
+    return {name: " ".join(text.split()) for name, text in entries}
+
+
+def _help(setting: Field[Any], description: str) -> str:
+    text = description[0].upper() + description[1:].removesuffix(".") + "."
+    if setting.default not in (MISSING, ""):
+        default = format_size(setting.default) if setting.name in SIZES else setting.default
+        if isinstance(default, bool):
+            default = str(default).lower()
+        text += f" Default: {default}."
+    return f"{text} [{environment_of(setting.name)}]"
+
+
+@click.command("node")
+@click.option(
+    "--cluster",
+    type=_FILE,
+    envvar="KVORUM_CLUSTER",
+    required=True,
+    metavar="FILE",
+    help="The cluster file that all members share. [KVORUM_CLUSTER]",
+)
+@click.option(
+    "--settings",
+    type=_FILE,
+    envvar="KVORUM_SETTINGS",
+    metavar="FILE",
+    help="A TOML file of the settings below. [KVORUM_SETTINGS]",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(_LEVELS),
+    envvar="KVORUM_LOG_LEVEL",
+    default="info",
+    show_default=True,
+    help="What to log on stderr. [KVORUM_LOG_LEVEL]",
+)
+@click.option(
+    "--parent-pid", type=int, help="End when this process is no longer the parent of the node."
+)
+@click.option(
+    "--log-bytes-max",
+    type=click.IntRange(min=1024),
+    help="Keep the log below this size, if stderr is a file opened for reading and appending.",
+)
+@config_options
+@common_options
+def command(
+    *,
+    cluster: Path,
+    settings: Path | None,
+    log_level: str,
+    parent_pid: int | None,
+    log_bytes_max: int | None,
+    as_json: bool,
+    **flags: str | None,
+) -> None:
+    """Run one cache node until SIGTERM or Ctrl-C, then drain it.
+
+    Prints one line when it serves: "ready NAME ADDRESS".
+    """
+    start_watchdog(parent_pid, log_bytes_max)
+    if not logging.getLogger().isEnabledFor(logging.DEBUG):
+        logging.getLogger().setLevel(log_level.upper())
+    cluster_text = _read(cluster, "--cluster")
+    settings_text = _read(settings, "--settings") if settings else ""
+    config = load_config(flags, os.environ, settings_text)
+
+    def ready(name: str, address: str) -> None:
+        value = {"ready": True, "name": name, "address": address}
+        print_result(as_json, value, f"ready {name} {address}")
+
+    run(config, cluster_text, ready=ready)
+
+
+def _read(path: Path, flag: str) -> str:
+    try:
+        return path.read_text(encoding="utf-8")
+    except OSError as error:
+        raise FileError(f"{path} cannot be read: {error.strerror}", field=flag) from error
+    except UnicodeDecodeError as error:
+        raise FileError(f"{path} is not UTF-8: {error}", field=flag) from error

@@ -1,0 +1,48 @@
+"""`kvorum quota`: what tenants may hold."""
+
+from __future__ import annotations
+
+import click
+
+from kvorum.cli.options import (
+    Connection,
+    admin_options,
+    common_options,
+    connection_options,
+    parse_size_option,
+    run_admin,
+)
+from kvorum.cli.output import format_size, print_result
+
+
+@click.group("quota")
+def command() -> None:
+    """Show and set what each tenant may hold on one node."""
+
+
+@command.command("list")
+@connection_options
+@admin_options
+@common_options
+def list_all(*, connection: Connection, as_json: bool) -> None:
+    """List the tenants that have a quota."""
+    quotas = run_admin(connection, lambda admin: admin.quotas())
+    lines = [f"{tenant}: {format_size(size)}" for tenant, size in quotas.items()]
+    print_result(as_json, {"quotas": quotas}, "\n".join(lines) or "no tenant has a quota")
+
+
+@command.command("set")
+@click.argument("tenant")
+@click.argument("quota_bytes", metavar="SIZE", callback=parse_size_option)
+@connection_options
+@admin_options
+@common_options
+def set_one(*, tenant: str, quota_bytes: int, connection: Connection, as_json: bool) -> None:
+    """Let TENANT hold at most SIZE on each node, such as 8GiB, in all its namespaces; 0 for any."""
+    behind = run_admin(connection, lambda admin: admin.set_quota(tenant, quota_bytes))
+    held = f"at most {format_size(quota_bytes)}" if quota_bytes else "any number of bytes"
+    text = f"{tenant} may hold {held} on each node"
+    if behind:
+        text += f"; not heard of it yet: {', '.join(behind)}"
+    value = {"tenant": tenant, "quota_bytes": quota_bytes, "behind": list(behind)}
+    print_result(as_json, value, text)

@@ -1,0 +1,234 @@
+"""`kvorum shards`: spread slots over shards while the cluster serves."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import Any, Final, TypeVar
+
+import click
+
+from kvorum.cli.errors import ExitCode, UsageError
+from kvorum.cli.options import (
+    Connection,
+    admin_options,
+    common_options,
+    connection_options,
+    run_admin,
+)
+from kvorum.cli.output import Table, format_count, format_size, print_result
+from kvorum.client import AsyncAdmin
+from kvorum.client.shards import Moves, PlannedMove
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.settings import parse_size
+
+LOOK_S: Final = 1.0
+"""Seconds between two looks at how far moves are."""
+SILENCE_S: Final = 60.0
+"""Seconds without an answer after which nobody waits any more; moves go on by themselves."""
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+_SHARD: Final = click.IntRange(0, limits.SHARDS_MAX - 1)
+
+
+@click.group("shards")
+def command() -> None:
+    """List shards, and move slots between them while the cluster serves."""
+
+
+def _plan_options(function: FunctionT) -> FunctionT:
+    """Add what all commands take that make a plan."""
+    options = (
+        click.option(
+            "--weight",
+            "weights",
+            multiple=True,
+            metavar="SHARD=SHARE",
+            help="Share of a shard, 1 by default, in this plan; as often as you like.",
+        ),
+        click.option(
+            "--throttle",
+            metavar="SIZE",
+            help="Bytes a second that all copies together may take, such as 64MiB.",
+        ),
+        click.option("--dry-run", is_flag=True, help="Show the plan, and do nothing."),
+        click.option("--wait", is_flag=True, help="Show progress until all is over."),
+        connection_options,
+        admin_options,
+        common_options,
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+@command.command("list")
+@connection_options
+@common_options
+def list_all(*, connection: Connection, as_json: bool) -> None:
+    """List the shards with the slots that they own."""
+    found = run_admin(connection, lambda admin: admin.shards.infos())
+    rows: list[tuple[str, ...]] = [
+        (str(one.shard), str(one.slots), f"{one.slots / limits.SLOTS:.1%}", ", ".join(one.nodes))
+        for one in found
+    ]
+    table = Table("Shards", ("shard", "slots", "share", "nodes"), rows, ("nodes",))
+    print_result(as_json, {"shards": [asdict(one) for one in found]}, table.plain())
+
+
+@command.command("add")
+@click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
+@_plan_options
+def add(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
+    """Give each SHARD, whose nodes run and own nothing yet, its share of the slots."""
+    return _rebalance(add=shards, **options)
+
+
+@command.command("remove")
+@click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
+@_plan_options
+def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
+    """Give the slots of each SHARD to the others, so that its nodes can go."""
+    return _rebalance(remove=shards, **options)
+
+
+@command.command("rebalance")
+@_plan_options
+def rebalance(**options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
+    """Spread the slots evenly, or by weight, over the shards that own any."""
+    return _rebalance(**options)
+
+
+@command.command("status")
+@click.option("--wait", is_flag=True, help="Show progress until all is over.")
+@connection_options
+@admin_options
+@common_options
+def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
+    """Show how far the latest plan is."""
+    moves = run_admin(connection, _followed if wait else lambda admin: admin.shards.moves())
+    print_result(as_json, asdict(moves), _described(moves))
+    return ExitCode.OK
+
+
+@command.command("throttle")
+@click.argument("size")
+@connection_options
+@admin_options
+@common_options
+def throttle(*, size: str, connection: Connection, as_json: bool) -> None:
+    """Let all copies together take SIZE bytes a second from now on, such as 64MiB."""
+    bytes_per_s = parse_size(size, "size")
+    run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
+    text = f"moves may copy {format_size(bytes_per_s)} a second"
+    print_result(as_json, {"bytes_per_s": bytes_per_s}, text)
+
+
+@command.command("cancel")
+@click.argument("batches", nargs=-1, type=click.IntRange(1), metavar="[BATCH...]")
+@connection_options
+@admin_options
+@common_options
+def cancel(*, batches: Sequence[int], connection: Connection, as_json: bool) -> None:
+    """Send slots back that have not changed their owner yet: each BATCH, or all."""
+    count = run_admin(connection, lambda admin: admin.shards.cancel(batches))
+    text = f"{count} {'batch' if count == 1 else 'batches'} sent back"
+    print_result(as_json, {"cancelled_batches": count}, text)
+
+
+def _rebalance(  # the commands' flags
+    *,
+    weights: Sequence[str],
+    throttle: str | None,
+    dry_run: bool,
+    wait: bool,
+    connection: Connection,
+    as_json: bool,
+    **shards: Sequence[int],
+) -> int:
+    bytes_per_s = parse_size(throttle, "throttle") if throttle else 0
+    shares = dict(map(_weight, weights))
+
+    async def work(admin: AsyncAdmin) -> tuple[list[PlannedMove], Moves | None]:
+        planned = await admin.shards.rebalance(
+            **shards, weights=shares, bytes_per_s=bytes_per_s, dry_run=dry_run
+        )
+        is_followed = wait and planned and not dry_run
+        if is_followed and not as_json:
+            print(_plan_text(planned), flush=True)
+        return planned, await _followed(admin) if is_followed else None
+
+    planned, moves = run_admin(connection, work)
+    value = {"moves": [asdict(one) for one in planned], "dry_run": dry_run}
+    if moves is None:
+        begun = "" if dry_run or not planned else "\n`kvorum shards status` shows how far it is"
+        print_result(as_json, value, _plan_text(planned) + begun)
+        return ExitCode.OK
+    print_result(as_json, value | {"status": asdict(moves)}, _described(moves))
+    return ExitCode.FAILURE if moves.cancelled else ExitCode.OK
+
+
+async def _followed(admin: AsyncAdmin) -> Moves:
+    """Show progress on stderr, if a person watches, until all is over; return the last state.
+
+    Raises:
+        KvorumError: the cluster refuses to tell, or has not answered for `SILENCE_S`.
+    """
+    shown, heard = "", time.monotonic()
+    while True:
+        try:
+            moves = await admin.shards.moves()
+        except KvorumError as error:
+            if not error.retryable or time.monotonic() - heard > SILENCE_S:
+                raise
+        else:
+            heard = time.monotonic()
+            text = _described(moves).partition("\n")[0]
+            if text != shown and sys.stderr.isatty():
+                print(text, file=sys.stderr, flush=True)
+                shown = text
+            if moves.is_over:
+                return moves
+        await asyncio.sleep(LOOK_S)
+
+
+def _weight(text: str) -> tuple[int, int]:
+    shard, _, share = text.partition("=")
+    if not (shard.isdecimal() and share.isdecimal()):
+        raise UsageError(f"{text!r} is no weight", field="--weight", limit="SHARD=SHARE")
+    return int(shard), int(share)
+
+
+def _plan_text(planned: Sequence[PlannedMove]) -> str:
+    if not planned:
+        return "the slots are balanced: nothing moves"
+    return "\n".join(
+        f"shard {one.source} -> {one.target}: {format_count(one.slots, 'slot')}" for one in planned
+    )
+
+
+def _described(moves: Moves) -> str:
+    """Return how far moves are: a line on the whole, and one on each batch that is under way."""
+    if not moves.slots:
+        return "no slots have moved"
+    parts = [f"{moves.moved} of {moves.slots} slots moved"]
+    if moves.cancelled:
+        parts.append(f"{moves.cancelled} sent back")
+    if moves.moved + moves.cancelled < moves.slots:
+        eta = "not known yet" if moves.eta_s is None else f"{moves.eta_s:.0f} s"
+        parts.append(f"time left: {eta}")
+        parts.append(f"at most {format_size(moves.bytes_per_s)} a second")
+    if not moves.is_over:
+        parts.append(f"driven by {moves.driver or 'nobody at present'}")
+    lines = [", ".join(parts)]
+    lines += [
+        f"batch {one.number}: shard {one.source} -> {one.target}, "
+        f"{format_count(one.slots, 'slot')}, {one.step} for {one.since_s:.0f} s"
+        for one in moves.batches
+        if one.step not in ("planned", "done")
+    ]
+    return "\n".join(lines)

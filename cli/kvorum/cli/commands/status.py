@@ -1,0 +1,476 @@
+"""`kvorum status`: zones, shards, health, fill, hit ratio and replication lag.
+
+What `kvorum status` reports, as values: every node, and the sums over zones and shards.
+
+How `kvorum status` looks to a person.
+"""
+
+from __future__ import annotations
+
+import enum
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import click
+
+from kvorum.cli.errors import ExitCode
+from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.output import Table, format_count, format_size, is_terminal, print_json
+from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
+from kvorum.core.errors import UnauthenticatedError
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+_GIB: Final = 1 << 30
+
+_STYLES: Final = {
+    "up": "green",
+    "ok": "green",
+    "draining": "yellow",
+    "degraded": "yellow",
+    "down": "bold red",
+}
+_LEFT: Final = frozenset(
+    {"node", "zone", "address", "state", "namespace", "behind", "group", "leader", "trouble"}
+)
+_DISPENSABLE: Final = ("address", "arena", "memory", "shard", "up for", "blocks", "log", "term")
+"""Columns that go, in this order, where a terminal is too narrow; `--json` has them all."""
+
+Look: TypeAlias = "Callable[[], dict[str, Any]]"
+
+
+class Health(enum.StrEnum):
+    """How the cluster is as a whole."""
+
+    OK = "ok"
+    """Every node is up."""
+    DEGRADED = "degraded"
+    """A node is missing or draining, or a replica of a consensus group stopped itself; every shard
+    has a node that is up."""
+    DOWN = "down"
+    """A shard has no node that is up: its blocks cannot be read."""
+
+
+def report(
+    topology: Topology, nodes: Sequence[NodeStatus], gib_price: float | None = None
+) -> dict[str, Any]:
+    """Return the report as the JSON object that `--json` prints; sizes in bytes, times in s.
+
+    Args:
+        topology: the cluster map.
+        nodes: the state of every node.
+        gib_price: what a GiB from one zone to another costs, in any currency; None if not known.
+    """
+    ordered = sorted(nodes, key=lambda node: (node.info.zone, node.info.shard))
+    shards = sorted({node.info.shard for node in nodes})
+    return {
+        "cluster": topology.cluster,
+        "health": health(nodes).value,
+        "epoch": topology.epoch,
+        "zones": [
+            {"zone": zone, **_sums(node for node in nodes if node.info.zone == zone)}
+            for zone in topology.zones
+        ],
+        "shards": [
+            {
+                "shard": shard,
+                "slots": topology.slots_by_shard.get(shard, 0),
+                "hot_slots": max(
+                    node.counters.get("spread_slots", 0)
+                    for node in nodes
+                    if node.info.shard == shard
+                ),
+                **_sums(node for node in nodes if node.info.shard == shard),
+            }
+            for shard in shards
+        ],
+        "nodes": [_node(node) for node in ordered],
+        "groups": _groups(ordered),
+        "namespaces": _namespaces(nodes, gib_price),
+        "total": _sums(nodes),
+    }
+
+
+def health(nodes: Iterable[NodeStatus]) -> Health:
+    """Judge the cluster by the nodes that answer."""
+    up_by_shard: dict[int, int] = {}
+    all_up = True
+    for node in nodes:
+        up = node.reachable and node.info.state is not NodeState.DRAINING
+        all_up &= up and not any(replica.halted for replica in node.groups)
+        up_by_shard[node.info.shard] = up_by_shard.get(node.info.shard, 0) + up
+    if not up_by_shard or not all(up_by_shard.values()):
+        return Health.DOWN
+    return Health.OK if all_up else Health.DEGRADED
+
+
+def state_of(node: NodeStatus) -> str:
+    """Return "up", "draining" or "down": what the node itself says, or that it does not answer."""
+    if not node.reachable:
+        return NodeState.DOWN.name.lower()
+    state = NodeState.DRAINING if node.info.state is NodeState.DRAINING else NodeState.UP
+    return state.name.lower()
+
+
+def ratio(part: int, rest: int) -> float | None:
+    """Return the share of `part` in the sum; None if there is nothing."""
+    return part / (part + rest) if part + rest else None
+
+
+def _sums(nodes: Iterable[NodeStatus]) -> dict[str, Any]:
+    members = list(nodes)
+    hits = sum(node.lookup_hits for node in members)
+    misses = sum(node.lookup_misses for node in members)
+    used = sum(node.used_bytes for node in members)
+    arena = sum(node.arena_bytes for node in members)
+    return {
+        "nodes": len(members),
+        "nodes_up": sum(state_of(node) == "up" for node in members),
+        "blocks": sum(node.blocks for node in members),
+        "used_bytes": used,
+        "arena_bytes": arena,
+        "fill": used / arena if arena else None,
+        "lookup_hits": hits,
+        "lookup_misses": misses,
+        "hit_ratio": ratio(hits, misses),
+    }
+
+
+def _node(node: NodeStatus) -> dict[str, Any]:
+    return {
+        "name": node.info.name,
+        "zone": node.info.zone,
+        "shard": node.info.shard,
+        "address": node.info.address,
+        "state": state_of(node),
+        "error": None if node.error is None else str(node.error),
+        "incarnation": node.info.incarnation,
+        "version": node.version,
+        "uptime_s": node.uptime_s,
+        "resident_bytes": node.resident_bytes,
+        "pinned_bytes": node.pinned_bytes,
+        "staged_bytes": node.staged_bytes,
+        **{name: value for name, value in _sums([node]).items() if "nodes" not in name},
+        "misses": dict(node.misses),
+        "counters": dict(node.counters),
+        "hot_slots": {str(slot): reads for slot, reads in sorted(node.hot_slots.items())},
+        "replication": [_peer(peer) for peer in node.peers],
+    }
+
+
+def _peer(peer: PeerLag) -> dict[str, Any]:
+    return {
+        "node": peer.node,
+        "zone": peer.zone,
+        "connected": peer.connected,
+        "lag_entries": peer.lag_entries,
+        "lag_bytes": peer.lag_bytes,
+        "lag_s": peer.lag_s,
+        "overflowed_entries": peer.overflowed_entries,
+        "payload_bytes": peer.payload_bytes,
+        "wire_bytes": peer.wire_bytes,
+    }
+
+
+def _groups(nodes: Iterable[NodeStatus]) -> list[dict[str, Any]]:
+    """Return every consensus group; who leads is what the replica of the highest term says."""
+    replicas: dict[str, list[tuple[str, GroupReplica]]] = {}
+    for node in nodes:
+        for replica in node.groups:
+            replicas.setdefault(replica.group, []).append((node.info.name, replica))
+    return [_group(name, found) for name, found in sorted(replicas.items())]
+
+
+def _group(name: str, replicas: Sequence[tuple[str, GroupReplica]]) -> dict[str, Any]:
+    latest = max((replica for _, replica in replicas), key=lambda one: (one.term, bool(one.leader)))
+    return {
+        "group": name,
+        "leader": latest.leader or None,
+        "term": latest.term,
+        "commit_index": max(replica.commit_index for _, replica in replicas),
+        "replicas": [
+            {
+                "node": node,
+                "role": replica.role,
+                "is_voter": replica.is_voter,
+                "applied_index": replica.applied_index,
+                "log_bytes": replica.log_bytes,
+                "halted": replica.halted or None,
+                "refused": dict(replica.refused),
+            }
+            for node, replica in replicas
+        ],
+    }
+
+
+def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[dict[str, Any]]:
+    sums: dict[str, Counter[str]] = {}
+    for node in nodes:
+        for use in node.namespaces:
+            sums.setdefault(use.name, Counter()).update(
+                blocks=use.blocks,
+                used_bytes=use.used_bytes,
+                lookup_hits=use.lookup_hits,
+                lookup_misses=use.lookup_misses,
+                cross_zone_bytes=use.cross_zone_bytes,
+            )
+    return [
+        {
+            "name": name,
+            **use,
+            "hit_ratio": ratio(use["lookup_hits"], use["lookup_misses"]),
+            "cross_zone_cost": None
+            if gib_price is None
+            else use["cross_zone_bytes"] / _GIB * gib_price,
+        }
+        for name, use in sorted(sums.items())
+    ]
+
+
+def headline(report: dict[str, Any]) -> str:
+    """Return the cluster in one line, but for its health."""
+    total = report["total"]
+    return (
+        f"cluster {report['cluster']}, epoch {report['epoch']}: "
+        f"{total['nodes_up']} of {total['nodes']} nodes up in "
+        f"{format_count(len(report['zones']), 'zone')} and "
+        f"{format_count(len(report['shards']), 'shard')}, hit ratio {_percent(total['hit_ratio'])}"
+    )
+
+
+def tables(report: dict[str, Any]) -> list[Table]:
+    """Return the tables of a report; one that would be empty is left out."""
+    nodes = Table(
+        "Nodes",
+        (
+            *("node", "zone", "shard", "address", "state", "up for", "fill", "arena", "blocks"),
+            *("hit ratio", "memory", "behind"),
+        ),
+        [_node_row(node) for node in report["nodes"]],
+        _LEFT,
+    )
+    zones = Table(
+        "Zones",
+        ("zone", "up", "blocks", "used", "hit ratio"),
+        [(zone["zone"], *_sum_cells(zone)) for zone in report["zones"]],
+        _LEFT,
+    )
+    shards = Table(
+        "Shards",
+        ("shard", "slots", "hot", "up", "blocks", "used", "hit ratio"),
+        [
+            (str(item["shard"]), str(item["slots"]), str(item["hot_slots"]), *_sum_cells(item))
+            for item in report["shards"]
+        ],
+    )
+    groups = Table(
+        "Consensus groups",
+        ("group", "leader", "term", "replicas", "committed", "applied behind", "log", "trouble"),
+        [_group_row(group) for group in report["groups"]],
+        _LEFT,
+    )
+    namespaces = Table(
+        "Namespaces",
+        ("namespace", "blocks", "used", "hit ratio", "to other zones"),
+        [_namespace_row(use) for use in report["namespaces"]],
+        _LEFT,
+    )
+    return [table for table in (nodes, zones, shards, groups, namespaces) if table.rows]
+
+
+def _sum_cells(sums: dict[str, Any]) -> tuple[str, ...]:
+    return (
+        f"{sums['nodes_up']}/{sums['nodes']}",
+        str(sums["blocks"]),
+        format_size(sums["used_bytes"]),
+        _percent(sums["hit_ratio"]),
+    )
+
+
+def _group_row(group: dict[str, Any]) -> tuple[str, ...]:
+    replicas = group["replicas"]
+    voters = sum(replica["is_voter"] for replica in replicas)
+    trouble = [f"{each['node']}: {each['halted']}" for each in replicas if each["halted"]]
+    trouble += [
+        f"{each['node']} refuses {other}: {why}"
+        for each in replicas
+        for other, why in each["refused"].items()
+    ]
+    return (
+        group["group"],
+        group["leader"] or "nobody",
+        str(group["term"]),
+        str(voters) if voters == len(replicas) else f"{voters} of {len(replicas)} vote",
+        str(group["commit_index"]),
+        str(group["commit_index"] - min(each["applied_index"] for each in replicas)),
+        format_size(max(each["log_bytes"] for each in replicas)),
+        "; ".join(trouble) or "none",
+    )
+
+
+def _namespace_row(use: dict[str, Any]) -> tuple[str, ...]:
+    cost = use["cross_zone_cost"]
+    return (
+        use["name"],
+        str(use["blocks"]),
+        format_size(use["used_bytes"]),
+        _percent(use["hit_ratio"]),
+        format_size(use["cross_zone_bytes"]) + ("" if cost is None else f", cost {cost:,.2f}"),
+    )
+
+
+def _node_row(node: dict[str, Any]) -> tuple[str, ...]:
+    head = (node["name"], node["zone"], str(node["shard"]), node["address"], node["state"])
+    if node["state"] == "down":
+        return (*head, *["-"] * 7)
+    return (
+        *head,
+        _duration(node["uptime_s"]),
+        _percent(node["fill"]),
+        format_size(node["arena_bytes"]),
+        str(node["blocks"]),
+        _percent(node["hit_ratio"]),
+        format_size(node["resident_bytes"]),
+        _behind(node["replication"]),
+    )
+
+
+def _behind(peers: Sequence[dict[str, Any]]) -> str:
+    """Return how far the peers are behind this node."""
+    if not peers:
+        return "no peers"
+    cut = sorted(peer["zone"] for peer in peers if not peer["connected"])
+    parts = [f"{', '.join(cut)} cut off"] if cut else []
+    if any(peer["lag_entries"] for peer in peers):
+        size = sum(peer["lag_bytes"] for peer in peers)
+        longest = max(peer["lag_s"] for peer in peers)
+        parts.append(f"{longest:.1f} s, {format_size(size)}")
+    return "; ".join(parts) or "0 s"
+
+
+def _percent(share: float | None) -> str:
+    return "-" if share is None else f"{share:.1%}"
+
+
+def _duration(seconds: float) -> str:
+    whole = int(seconds)
+    if whole < 60:
+        return f"{whole} s"
+    if whole < 3_600:
+        return f"{whole // 60} min"
+    hours = whole // 3_600
+    return f"{hours} h" if hours < 48 else f"{hours // 24} d"
+
+
+def plain(report: dict[str, Any]) -> str:
+    """Return the report as plain text."""
+    head = f"{headline(report)}, health {report['health']}"
+    return "\n\n".join([head, *(table.plain() for table in tables(report))])
+
+
+def rich_view(report: dict[str, Any], width: int) -> RenderableType:
+    """Return the report as rich renders it on a terminal of `width` characters."""
+    from rich.console import Group  # noqa: PLC0415  # only a terminal needs rich
+    from rich.text import Text  # noqa: PLC0415  # likewise
+
+    health = report["health"]
+    title = Text(f"{headline(report)}, health ")
+    title.append(health, style=_STYLES[health])
+    fitted = (table.fitted(width, _DISPENSABLE) for table in tables(report))
+    return Group(title, *(table.rich(_STYLES) for table in fitted))
+
+
+@click.command("status")
+@click.option("--watch", is_flag=True, help="Go on until Ctrl-C.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=click.FloatRange(0.1, 3_600),
+    default=2.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="With --watch: seconds between two looks.",
+)
+@click.option("--check", is_flag=True, help="Exit with 1 unless every node is up.")
+@click.option(
+    "--gib-price",
+    type=click.FloatRange(0),
+    envvar="KVORUM_GIB_PRICE",
+    show_envvar=True,
+    metavar="PRICE",
+    help="What a GiB from zone to zone costs, to show what replication came to.",
+)
+@connection_options
+@common_options
+def command(
+    *,
+    watch: bool,
+    interval_s: float,
+    check: bool,
+    gib_price: float | None,
+    connection: Connection,
+    as_json: bool,
+) -> int:
+    """Show zones, shards, health, fill, hit ratio and replication lag."""
+    with connection.observer() as client:
+
+        def look() -> dict[str, Any]:
+            topology, nodes = client.topology(), client.status()
+            check_admitted(nodes)
+            return report(topology, nodes, gib_price)
+
+        if watch:
+            _watch(look, interval_s, as_json)
+            return ExitCode.OK
+        value = look()
+        if as_json:
+            print_json(value)
+        elif is_terminal():
+            from rich.console import Console  # noqa: PLC0415  # only a terminal needs rich
+
+            console = Console()
+            console.print(rich_view(value, console.width))
+        else:
+            print(plain(value))
+        healthy = value["health"] == Health.OK
+        return ExitCode.FAILURE if check and not healthy else ExitCode.OK
+
+
+def check_admitted(nodes: Sequence[NodeStatus]) -> None:
+    """Check that nodes do not merely look dead because they refuse the caller's credentials.
+
+    Raises:
+        UnauthenticatedError: a node refused them, and none told its state.
+    """
+    if any(node.reachable for node in nodes):
+        return
+    for node in nodes:
+        if isinstance(node.error, UnauthenticatedError):
+            raise node.error
+
+
+def _watch(look: Look, interval_s: float, as_json: bool) -> None:
+    """Report again and again until interrupted, which is its normal end."""
+    try:
+        if as_json or not is_terminal():
+            _repeat(look, interval_s, print_json if as_json else lambda value: print(plain(value)))
+            return
+        from rich.live import Live  # noqa: PLC0415  # only a terminal needs rich
+
+        with Live(auto_refresh=False, screen=True) as live:
+
+            def show(value: dict[str, Any]) -> None:
+                live.update(rich_view(value, live.console.width), refresh=True)
+
+            _repeat(look, interval_s, show)
+    except KeyboardInterrupt:
+        return
+
+
+def _repeat(look: Look, interval_s: float, show: Callable[[dict[str, Any]], None]) -> None:
+    while True:
+        show(look())
+        time.sleep(interval_s)

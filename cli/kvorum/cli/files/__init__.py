@@ -1,0 +1,1 @@
+"""Stores ordinary files as block chains, for `kvorum put`, `get` and `lookup`."""

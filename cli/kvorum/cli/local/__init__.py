@@ -1,0 +1,1 @@
+"""Runs a cluster as child processes on this machine."""

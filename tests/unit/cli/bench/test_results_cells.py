@@ -1,0 +1,20 @@
+"""Cells: how much each moves, and how it is named."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.cli.bench.results import KIB, MIB, SHAPES, SOURCE_BYTES, Cell
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_no_cell_moves_more_than_its_client_has(quick: bool) -> None:
+    for size, count in SHAPES:
+        cell = Cell(size_bytes=size, count=count, quick=quick)
+        assert cell.calls >= 2
+        assert cell.calls * cell.call_bytes <= SOURCE_BYTES
+
+
+def test_names() -> None:
+    assert Cell(size_bytes=64 * KIB, count=256).label == "64 KiB x 256"
+    assert Cell(size_bytes=4 * MIB, count=1).label == "4 MiB"

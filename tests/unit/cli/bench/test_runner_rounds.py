@@ -1,0 +1,107 @@
+"""Rounds: subjects take turns, the first round does not count, and one that fails goes.
+
+Method: subjects that write down what they are told, without any process.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvorum.cli.bench.results import MIB, Cell, Load, Op
+from kvorum.cli.bench.runner import BenchPlan, measure
+from kvorum.cli.bench.worker_pool import Subject, SubjectError
+
+CELL = Cell(size_bytes=MIB, count=1)
+TOLD: list[tuple[str, str]] = []
+
+
+class FakeHand:
+    def __init__(self, subject: str, fails_at: str = "") -> None:
+        self._subject = subject
+        self._fails_at = fails_at
+        self._ordered: list[str] = []
+
+    def order(self, do: str, **_: Any) -> None:
+        TOLD.append((self._subject, do))
+        self._ordered.append(do)
+
+    def answer(self) -> Any:
+        do = self._ordered.pop(0)
+        if do == self._fails_at:
+            raise SubjectError("broken")
+        if do == "load":
+            return 1
+        return {"taken_ns": [1_000, 2_000], "begin_ns": 0, "end_ns": 3_000, "cpu_ns": 1}
+
+    def ask(self, do: str, **arguments: Any) -> Any:
+        self.order(do, **arguments)
+        return self.answer()
+
+
+def subject(system: str, path: str = "tcp", fails_at: str = "") -> Subject:
+    hands: Any = [FakeHand(system, fails_at) for _ in range(2)]
+    return Subject(system, path, (), hands)
+
+
+@pytest.fixture(autouse=True)
+def _nothing_told() -> None:
+    TOLD.clear()
+
+
+def never(failed: Subject, error: SubjectError) -> None:
+    raise AssertionError(failed, error)
+
+
+def test_subjects_take_turns_and_the_first_round_does_not_count() -> None:
+    plan = BenchPlan(cells=[CELL], lookups=[], rounds=2)
+    lines: list[str] = []
+    samples = measure([subject("a"), subject("b")], plan, lines.append, never)
+    assert [len(taken) for taken in samples.by_key.values()] == [2] * 4
+    puts = [who for who, what in TOLD if what == "put"]
+    assert puts == ["a", "b", "b", "a", "a", "b"]
+    assert lines[-1] == "round 2 of 2"
+
+
+def test_every_round_compares_bytes_with_what_was_put() -> None:
+    measure([subject("a")], BenchPlan(cells=[CELL], lookups=[], rounds=1), lambda _: None, never)
+    steps = [what for _, what in TOLD]
+    assert steps == ["open", "put", "locate", "get", "check"] * 2
+
+
+def test_one_that_fails_goes_and_the_others_go_on() -> None:
+    failed: list[str] = []
+    subjects = [subject("a", fails_at="get"), subject("b")]
+    samples = measure(
+        subjects,
+        BenchPlan(cells=[CELL], lookups=[1], rounds=1),
+        lambda _: None,
+        lambda who, _: failed.append(who.system),
+    )
+    assert failed == ["a"]
+    assert {key.system for key in samples.by_key} == {"b"}
+
+
+def test_kvorum_is_not_measured_without_checks_but_for_views_which_do_not_put() -> None:
+    plan = BenchPlan(cells=[Cell(size_bytes=MIB, count=1, crc=False)], lookups=[], rounds=1)
+    subjects = [subject("kvorum"), subject("kvorum", "shm_view")]
+    samples = measure(subjects, plan, lambda _: None, never)
+    assert [(key.path, key.op) for key in samples.by_key] == [("shm_view", Op.GET)]
+
+
+def test_lookups_are_measured_alone_and_beside_a_bulk_load() -> None:
+    plan = BenchPlan(cells=[], lookups=[1, 2], rounds=1)
+    samples = measure([subject("a")], plan, lambda _: None, never)
+    assert [(key.clients, key.load) for key in samples.by_key] == [
+        (1, Load.NONE),
+        (2, Load.NONE),
+        (1, Load.BULK),
+    ]
+
+
+def test_under_a_control_load_every_row_says_so() -> None:
+    plan = BenchPlan(cells=[CELL], lookups=[1], rounds=1, load=Load.CONTROL)
+    samples = measure([subject("a")], plan, lambda _: None, never)
+    assert {key.load for key in samples.by_key} == {Load.CONTROL}
+    assert len(samples.by_key) == 3

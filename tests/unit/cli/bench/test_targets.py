@@ -1,0 +1,118 @@
+"""check: every promise is judged by the rows that it is about, and a missing row keeps none."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvorum.cli.bench.results import MIB, PROBE, Load, Op, ResultRow, RowKey, Sample
+from kvorum.cli.bench.targets import TRANSFERS, check_targets
+
+RATES = {
+    ("socket", "tcp"): 3.0,
+    ("redis", "tcp"): 1.0,
+    ("mooncake", "tcp"): 1.3,
+    ("memcpy", "memory"): 8.0,
+    ("kvorum", "grpc"): 1.0,
+    ("kvorum", "tcp"): 2.5,
+    ("kvorum", "shm_copy"): 4.5,
+    ("kvorum", "shm_view"): 50.0,
+}
+LOOKUPS = {Load.NONE: Sample(None, 50.0, 300.0), Load.BULK: Sample(None, 900.0, 4_000.0)}
+
+
+def rows() -> dict[RowKey, ResultRow]:
+    """Rows of a run that keeps every promise."""
+    found = [
+        ResultRow(RowKey(system, path, op, *shape, 1, crc), Sample(rate, 1.0, 1.0), 5)
+        for (system, path), rate in RATES.items()
+        for op in (Op.GET, Op.PUT)
+        for shape in TRANSFERS
+        for crc in (True, False)
+    ]
+    for load, sample in LOOKUPS.items():
+        key = RowKey("kvorum", "shm_copy", Op.LOOKUP, PROBE.size_bytes, 1, 1, True, load)
+        found.append(ResultRow(key, sample, 5))
+    return {row.key: row for row in found}
+
+
+def broken(given: dict[RowKey, ResultRow]) -> set[str]:
+    return {verdict.name for verdict in check_targets(list(given.values())) if not verdict.holds}
+
+
+def changed(key: RowKey, factor: float) -> dict[RowKey, ResultRow]:
+    given = rows()
+    rate = given[key].sample.gb_s
+    assert rate is not None
+    given[key] = replace(given[key], sample=replace(given[key].sample, gb_s=rate * factor))
+    return given
+
+
+def test_a_run_that_keeps_all_is_told_so() -> None:
+    assert broken(rows()) == set()
+
+
+def test_nothing_measured_keeps_nothing() -> None:
+    verdicts = check_targets([])
+    assert not any(verdict.holds for verdict in verdicts)
+    assert {verdict.measured for verdict in verdicts} == {None}
+
+
+@pytest.mark.parametrize(
+    ("path", "op", "size", "factor", "names"),
+    [
+        ("tcp", Op.PUT, 16, 0.9, {"TCP / raw socket"}),
+        ("tcp", Op.GET, 1, 0.5, {"TCP / raw socket", "TCP / Redis, every cell"}),
+        ("shm_copy", Op.GET, 4, 0.8, {"one copy / memcpy"}),
+        ("shm_copy", Op.GET, 4, 0.4, {"one copy / memcpy", "one copy / Redis"}),
+        ("shm_copy", Op.PUT, 4, 0.1, set()),
+        ("shm_view", Op.GET, 16, 0.09, {"view / Redis"}),
+        ("grpc", Op.PUT, 4, 0.8, {"gRPC / Mooncake, 4 and 16 MiB"}),
+        ("grpc", Op.PUT, 1, 0.1, set()),
+    ],
+)
+def test_one_slow_cell_breaks_what_it_is_promised_for(
+    path: str, op: Op, size: int, factor: float, names: set[str]
+) -> None:
+    given = changed(RowKey("kvorum", path, op, size * MIB, 1, 1, crc=True), factor)
+    assert broken(given) - {"TCP / Mooncake, every cell"} == names
+
+
+def test_the_mean_is_over_all_cells() -> None:
+    given = rows()
+    for key in [key for key in given if (key.system, key.path) == ("kvorum", "tcp")]:
+        given[key] = replace(given[key], sample=Sample(2.0, 1.0, 1.0))
+    names = {"TCP / raw socket", "TCP / Redis, geometric mean", "TCP / Mooncake, geometric mean"}
+    assert broken(given) == names
+
+
+@pytest.mark.parametrize(("size", "factor"), [(1, 0.2), (4, 0.7)])
+def test_unverified_views_are_compared_with_unchecked_redis(size: int, factor: float) -> None:
+    given = changed(RowKey("kvorum", "shm_view", Op.GET, size * MIB, 1, 1, crc=False), factor)
+    assert broken(given) == {f"view, unverified / Redis, {size} MiB"}
+
+
+def test_a_missing_row_is_not_a_kept_promise() -> None:
+    given = rows()
+    del given[RowKey("kvorum", "tcp", Op.GET, MIB, 1, 1, crc=True)]
+    assert "TCP / raw socket" in broken(given)
+
+
+def test_what_is_promised_beside_an_absent_system_is_open() -> None:
+    given = [row for row in rows().values() if row.key.system != "mooncake"]
+    verdicts = check_targets(given, ["mooncake"])
+    assert {verdict.name for verdict in verdicts if verdict.holds is None} == {
+        "TCP / Mooncake, geometric mean",
+        "TCP / Mooncake, every cell",
+        "gRPC / Mooncake, 4 and 16 MiB",
+    }
+    assert all(verdict.holds is not False for verdict in verdicts)
+    assert any(verdict.holds is False for verdict in check_targets(given))  # nobody asked for it
+
+
+def test_lookups_have_two_bounds() -> None:
+    given = rows()
+    for key in [key for key in given if key.op is Op.LOOKUP]:
+        given[key] = replace(given[key], sample=Sample(None, 61.0, 5_001.0))
+    assert broken(given) == {"p50 of a lookup", "p99 of a lookup beside a bulk load"}

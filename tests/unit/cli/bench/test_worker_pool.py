@@ -1,0 +1,64 @@
+"""Crew: a worker process does what it is told, tells what fails, and its end is noticed."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.bench.results import KIB, Cell
+from kvorum.cli.bench.servers.launch import Server
+from kvorum.cli.bench.worker_pool import SubjectError, WorkerProcess, start_workers
+
+pytestmark = pytest.mark.slow
+
+CELL = Cell(size_bytes=64 * KIB, count=2, quick=True).to_json()
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    path = tmp_path / "source"
+    path.write_bytes(os.urandom(64 << 20))
+    return path
+
+
+def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
+    with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
+        assert len(subject.hands) == 2
+        subject.ask(2, "open", cell=CELL, turn=3)
+        for answer in subject.ask(2, "put") + subject.ask(2, "get"):
+            assert len(answer["taken_ns"]) == Cell(**CELL).calls
+            assert answer["begin_ns"] < answer["end_ns"]
+        subject.ask(2, "check", slots=4)
+        subject.hands[0].order("load", kind="bulk")
+        subject.hands[0].order("rest")
+        assert subject.hands[0].answer() >= 0
+        subject.hands[0].answer()
+    assert [hand._process.returncode for hand in subject.hands] == [0, 0]
+
+
+def test_wrong_bytes_are_told_as_such(tmp_path: Path, source: Path) -> None:
+    with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
+        subject.ask(1, "open", cell={**CELL, "crc": False}, turn=0)
+        with pytest.raises(SubjectError, match="other bytes came back") as caught:
+            subject.ask(1, "check", slots=1)  # nothing was put
+        assert caught.value.is_wrong
+
+
+def test_a_system_that_cannot_be_reached_is_an_error(tmp_path: Path, source: Path) -> None:
+    with (
+        pytest.raises(SubjectError, match="ConnectionRefusedError") as caught,
+        start_workers("socket", "tcp", Server((), {"port": 1}), source, tmp_path),
+    ):
+        pytest.fail("it connected")
+    assert not caught.value.is_wrong
+
+
+def test_a_worker_that_died_is_noticed(tmp_path: Path) -> None:
+    hand = WorkerProcess("worker", tmp_path)
+    os.kill(hand.pid, signal.SIGKILL)
+    with pytest.raises(SubjectError):
+        hand.ask("rest")
+    hand.end()

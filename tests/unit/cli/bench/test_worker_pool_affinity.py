@@ -1,0 +1,43 @@
+"""cores: clients on the first core, servers and all that they started on the others."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from kvorum.cli.bench.worker_pool import cpu_ns, family, separate
+
+CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'input()'])"
+
+
+def test_a_server_is_moved_with_what_it_started() -> None:
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("there is one core only")
+    client = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
+    server = subprocess.Popen([sys.executable, "-c", CHILD], stdin=subprocess.PIPE)
+    try:
+        while len(members := list(family(server.pid))) < 2:
+            assert server.poll() is None
+        assert separate([client.pid], [server.pid])
+        first, *others = sorted(os.sched_getaffinity(0))
+        assert os.sched_getaffinity(client.pid) == {first}
+        assert [os.sched_getaffinity(pid) for pid in members] == [set(others)] * 2
+    finally:
+        for process in (client, server):
+            process.communicate(b"\n")
+
+
+def test_cpu_time_is_that_of_the_process() -> None:
+    before = cpu_ns([os.getpid()])
+    sum(range(300_000))
+    assert cpu_ns([os.getpid()]) > before > 0
+
+
+def test_a_process_that_is_gone_is_no_error() -> None:
+    ended = subprocess.Popen([sys.executable, "-c", ""])
+    ended.wait()
+    assert list(family(ended.pid)) == [ended.pid]
+    separate([ended.pid], [ended.pid])

@@ -1,0 +1,48 @@
+"""A program is told a wrong time for as long as that is said."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from kvorum.cli.chaos.faults.clock_skew import ClockOffset
+
+PROGRAM = """
+import sys, time
+for line in sys.stdin:
+    print(time.time(), time.time_ns() / 1e9, time.monotonic(), *sys.argv[1:], flush=True)
+"""
+
+
+def test_a_clock_goes_wrong_and_right_again(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(PROGRAM)
+    dial = ClockOffset(tmp_path / "dial", create=True)
+    runner = [sys.executable, "-m", "kvorum.cli.chaos.faults.clock_skew", str(dial.path)]
+    command = [*runner, sys.executable, "-m", "program", "--flag"]
+    with subprocess.Popen(
+        command, env={**os.environ, "PYTHONPATH": ":".join([str(tmp_path), *sys.path])},
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1,
+    ) as process:  # fmt: skip
+        assert process.stdin is not None
+        assert process.stdout is not None
+
+        def wrong_by_s() -> list[int]:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            process.stdin.write("\n")
+            *told, flag = process.stdout.readline().split()
+            assert flag == "--flag"
+            true = (time.time(), time.time(), time.monotonic())
+            return [round((float(a) - b) / 100) for a, b in zip(told, true, strict=True)]
+
+        assert wrong_by_s() == [0, 0, 0]
+        assert dial.misread == 0
+        dial.turn(3_600.0)
+        assert wrong_by_s() == [36, 36, 0]
+        assert dial.misread == 2
+        dial.turn(0.0)
+        assert wrong_by_s() == [0, 0, 0]
+        process.stdin.close()

@@ -1,0 +1,33 @@
+"""A disk of a node's own can be filled and freed, and keeps what the node wrote."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.chaos.faults.disk_full import SmallDisk, missing
+
+MIB = 1 << 20
+WRITE = 'printf "$1" >> "$0/file" && cat "$0/file"'
+
+
+def write(disk: SmallDisk, text: str) -> tuple[int, str]:
+    """Write as a node would that is started on the disk, and read what is there."""
+    command = [*disk.prefix, "sh", "-c", WRITE, str(disk.folder), text]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    return done.returncode, done.stdout
+
+
+@pytest.mark.skipif(bool(why := missing()), reason=why or "nothing is missing")
+def test_a_disk_is_full_until_it_is_freed(tmp_path: Path) -> None:
+    with SmallDisk(tmp_path / "disk", 2 * MIB) as disk:
+        assert write(disk, "one") == (0, "one")
+        disk.fill()
+        status, _ = write(disk, "x" * 8_192)
+        assert status != 0
+        disk.free()
+        status, text = write(disk, "")
+        assert (status, text[:3]) == (0, "one")
+    assert list((tmp_path / "disk").iterdir()) == []  # nobody else saw any of it

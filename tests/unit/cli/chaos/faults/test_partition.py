@@ -1,0 +1,112 @@
+"""Links hold back what one node sends to another, one way or both, and lose nothing."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from kvorum.cli.chaos.faults.partition import PartitionProxy
+from kvorum.cli.local.ports import LOOPBACK
+
+PATIENCE_S = 20.0
+GLANCE_S = 0.3
+
+
+@pytest.fixture
+def server() -> Iterator[socket.socket]:
+    """The node b."""
+    with socket.create_server((LOOPBACK, 0)) as listening:
+        listening.settimeout(PATIENCE_S)
+        yield listening
+
+
+@pytest.fixture
+def links(server: socket.socket) -> Iterator[PartitionProxy]:
+    address = f"{LOOPBACK}:{server.getsockname()[1]}"
+    with PartitionProxy(lambda: {address: "b"}) as carried:
+        yield carried
+
+
+def dial(links: PartitionProxy, port: int) -> socket.socket:
+    """Ask the proxy of the node a for a connection, as gRPC does."""
+    proxy = links.environment("a")[0].rpartition(":")[2]
+    caller = socket.create_connection((LOOPBACK, int(proxy)), PATIENCE_S)
+    caller.sendall(f"CONNECT {LOOPBACK}:{port} HTTP/1.1\r\nHost: b\r\n\r\n".encode())
+    return caller
+
+
+def met(links: PartitionProxy, server: socket.socket) -> tuple[socket.socket, socket.socket]:
+    """Return both ends of a connection from a to b."""
+    caller = dial(links, server.getsockname()[1])
+    assert caller.recv(100).startswith(b"HTTP/1.1 200 ")
+    callee, _ = server.accept()
+    callee.settimeout(PATIENCE_S)
+    return caller, callee
+
+
+def is_silent(end: socket.socket) -> bool:
+    end.settimeout(GLANCE_S)
+    try:
+        end.recv(1, socket.MSG_PEEK)
+    except TimeoutError:
+        return True
+    finally:
+        end.settimeout(PATIENCE_S)
+    return False
+
+
+def test_everything_passes_until_a_link_is_cut(
+    links: PartitionProxy, server: socket.socket
+) -> None:
+    caller, callee = met(links, server)
+    with caller, callee:
+        caller.sendall(b"there")
+        assert callee.recv(100) == b"there"
+        callee.sendall(b"back")
+        assert caller.recv(100) == b"back"
+        assert links.carried == {("a", "b"), ("b", "a")}
+        assert links.held == 0
+        caller.close()
+        assert callee.recv(100) == b""
+
+
+def test_a_cut_holds_back_one_way_and_what_was_held_arrives_in_order(
+    links: PartitionProxy, server: socket.socket
+) -> None:
+    caller, callee = met(links, server)
+    with caller, callee:
+        links.cut([("a", "b")])
+        caller.sendall(b"one ")
+        assert is_silent(callee)
+        assert links.held > 0
+        callee.sendall(b"heard")
+        assert caller.recv(100) == b"heard"
+        caller.sendall(b"two")
+        caller.shutdown(socket.SHUT_WR)
+        assert is_silent(callee)  # that the caller is gone is news, too
+        links.heal()
+        with callee.makefile("rb") as read:
+            assert read.read() == b"one two"
+
+
+@pytest.mark.parametrize("cut", [("a", "b"), ("b", "a")])
+def test_no_connection_begins_across_a_cut_whichever_way_it_goes(
+    links: PartitionProxy, server: socket.socket, cut: tuple[str, str]
+) -> None:
+    links.cut([cut])
+    with dial(links, server.getsockname()[1]) as caller:
+        assert is_silent(caller)
+        links.heal()
+        assert caller.recv(100).startswith(b"HTTP/1.1 200 ")
+
+
+def test_nobody_is_reached_who_is_no_node(links: PartitionProxy) -> None:
+    with dial(links, 1) as caller:
+        assert caller.recv(100) == b""
+
+
+def test_a_node_has_one_proxy_however_often_it_is_started(links: PartitionProxy) -> None:
+    assert links.environment("a") == links.environment("a")
+    assert links.environment("a") != links.environment("c")

@@ -1,0 +1,43 @@
+"""Pipes remember how full the fullest was, and what all lives of all nodes let go."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.cli.chaos import checks
+from kvorum.client import AsyncClient, PeerLag
+from kvorum.core.errors import UnavailableError
+
+
+def lag(entries: int, size: int, overflowed: int) -> PeerLag:
+    return PeerLag("peer", "b", True, entries, size, 0.0, overflowed, 100, 1_000)
+
+
+def test_the_fullest_moment_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "_PERIOD_S", 0)
+    over = asyncio.Event()
+    gone: list[bool] = []
+    looks = [(1, lag(10, 900, 2)), (1, lag(50, 0, 5)), (2, lag(0, 0, 1))]
+
+    async def status() -> list[Any]:
+        if len(looks) == 2 and not gone:
+            gone.append(True)
+            raise UnavailableError("nobody answers")
+        incarnation, peer = looks.pop(0)
+        if not looks:
+            over.set()
+        return [
+            SimpleNamespace(info=SimpleNamespace(name="a", incarnation=incarnation), peers=[peer])
+        ]
+
+    seen = checks.QueueMonitor(cast("AsyncClient", SimpleNamespace(status=status)))
+    asyncio.run(seen.watch(over))
+    assert (seen.fill, seen.overflows) == (0.9, 6)
+
+
+def test_a_queue_of_unknown_bounds_is_not_full() -> None:
+    assert PeerLag("peer", "b", True, 9, 9, 0.0, 0).fill == 0.0

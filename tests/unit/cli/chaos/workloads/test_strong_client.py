@@ -1,0 +1,25 @@
+"""A client of the strong tier counts what it was answered, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kvorum.cli.chaos.workloads.clients import ClientFactory
+from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
+
+
+async def test_a_cluster_that_is_gone_answers_nothing(tmp_path: Path) -> None:
+    answered: list[str] = []
+    tally = StrongCounters(on_done=answered.append)
+    reach = ClientFactory(endpoints=("127.0.0.1:1",), zones=("a",))
+    actor = StrongClient(reach, "a", tmp_path / "history.jsonl", tally, seed=1)
+    over = asyncio.Event()
+    working = [asyncio.create_task(actor.work(lambda: 0, over, 0.0)) for _ in range(8)]
+    async with asyncio.timeout(60):
+        while not any(kind.startswith("lookup") for kind in tally.failed):
+            await asyncio.sleep(0.05)
+    over.set()
+    await asyncio.gather(*working)
+    await actor.close()
+    assert (answered, sum(tally.done.values())) == ([], 0)

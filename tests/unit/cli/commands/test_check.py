@@ -1,0 +1,95 @@
+"""Goal: `kvorum check` passes only what was decided and holds, and says what is wrong."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.errors import ExitCode
+from kvorum.cli.main import run
+from kvorum.client.history import Kind, Outcome, Recorder
+
+
+class Ticks:
+    def __init__(self) -> None:
+        self.now = 0
+
+    def __call__(self) -> int:
+        self.now += 1
+        return self.now
+
+
+def recorded(folder: Path, *gets: str | None, bytes_max: int = 1 << 20) -> list[str]:
+    """Files of a writer that put A and of readers that saw `gets`, one after the other."""
+    clock = Ticks()
+    with Recorder(folder / "w.jsonl", "w", clock_ns=clock, bytes_max=bytes_max) as writer:
+        writer.end(writer.begin(Kind.PUT, "k", digest="A"), Outcome.OK, version=1)
+    with Recorder(folder / "r.jsonl", "r", clock_ns=clock) as reader:
+        for digest in gets:
+            reader.end(reader.begin(Kind.GET, "k"), Outcome.OK, digest=digest)
+    return [str(folder / "w.jsonl"), str(folder / "r.jsonl")]
+
+
+def report(capsys: pytest.CaptureFixture[str]) -> dict[str, object]:
+    value = json.loads(capsys.readouterr().out)
+    assert isinstance(value, dict)
+    return value
+
+
+def test_what_holds_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["check", *recorded(tmp_path, "A"), "--json"]) == ExitCode.OK
+    assert report(capsys) == {
+        "keys": 1, "operations": 2, "ok": True, "violations": [], "violated": 0, "gave_up": [],
+    }  # fmt: skip
+
+
+def test_a_violation_fails_and_shows_what_is_wrong(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = recorded(tmp_path, "A", None)
+    assert run(["check", *files, "--json"]) == ExitCode.FAILURE
+    found = report(capsys)
+    assert found["ok"] is False
+    assert found["violated"] == 1
+    assert run(["check", *files]) == ExitCode.FAILURE
+    text = capsys.readouterr().out
+    assert "does not hold" in text
+    assert "k: stale read" in text
+
+
+def test_a_history_without_its_writer_fails(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    _, reader = recorded(tmp_path, "A")
+    assert run(["check", reader]) == ExitCode.FAILURE
+    assert "nobody wrote" in capsys.readouterr().out
+
+
+def test_what_is_cut_off_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["check", *recorded(tmp_path, bytes_max=200), "--json"]) == ExitCode.FAILURE
+    found = report(capsys)
+    assert found["violations"] == []
+    assert found["gave_up"] == ["the history of w is cut off"]
+
+
+def test_giving_up_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = tmp_path / "h.jsonl"
+    with Recorder(path, "w", clock_ns=Ticks()) as writer:
+        writer.end(writer.begin(Kind.PUT_IF_ABSENT, "k", digest="A"), Outcome.OK, version=1)
+        writer.end(writer.begin(Kind.DELETE, "k"), Outcome.OK, version=2)
+    assert run(["check", str(path)]) == ExitCode.OK
+    capsys.readouterr()
+    assert run(["check", str(path), "--steps", "1"]) == ExitCode.FAILURE
+    assert "k: gave up" in capsys.readouterr().out
+
+
+def test_what_is_no_history_is_bad_input(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "h.jsonl"
+    path.write_text('{"op": "get"}\n')
+    assert run(["check", str(path)]) == ExitCode.USAGE
+    assert "line 1" in capsys.readouterr().err
+    assert run(["check", str(tmp_path / "none")]) == ExitCode.USAGE

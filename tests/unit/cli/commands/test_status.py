@@ -1,0 +1,210 @@
+"""Goal: the report adds up, judges health by shards, and fits the terminal."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from kvorum.cli.commands.status import (
+    Health,
+    _duration,
+    check_admitted,
+    health,
+    plain,
+    report,
+    tables,
+)
+from kvorum.cli.output import Table, format_size
+from kvorum.client import (
+    GroupReplica,
+    NamespaceUse,
+    NodeInfo,
+    NodeState,
+    NodeStatus,
+    PeerLag,
+    Topology,
+)
+from kvorum.core.errors import UnauthenticatedError, UnavailableError
+
+GIB = 1 << 30
+
+
+def replica(**values: object) -> GroupReplica:
+    leads = GroupReplica("shard-0", "follower", "kvorum-a-0", 3, True, 40, 38, 4_096, "", {})
+    return replace(leads, **values)  # type: ignore[arg-type]
+
+
+def node(zone: str, shard: int, **values: object) -> NodeStatus:
+    info = NodeInfo(f"kvorum-{zone}-{shard}", zone, shard, "127.0.0.1:1", NodeState.UP, 7)
+    full: dict[str, object] = {
+        "arena_bytes": GIB,
+        "used_bytes": GIB // 4,
+        "blocks": 10,
+        "lookup_hits": 3,
+        "lookup_misses": 1,
+        "uptime_s": 5.0,
+        "peers": (PeerLag("peer", "z", True, 2, 2 << 20, 1.5, 0),),
+        "namespaces": (NamespaceUse("files", 10, GIB // 4, 3, 1, GIB // 2),),
+        "groups": (replica(),),
+    }
+    return NodeStatus(info=info, **{**full, **values})  # type: ignore[arg-type]
+
+
+def dead(zone: str, shard: int) -> NodeStatus:
+    return NodeStatus(info=node(zone, shard).info, error=UnavailableError("no answer"))
+
+
+def draining(zone: str, shard: int) -> NodeStatus:
+    whole = node(zone, shard)
+    return replace(whole, info=replace(whole.info, state=NodeState.DRAINING))
+
+
+def topology(nodes: list[NodeStatus]) -> Topology:
+    infos = tuple(item.info for item in nodes)
+    return Topology("local", 1, b"d" * 32, infos, {0: 8192, 1: 8192}, "kvorum-a-0")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        ([node("a", 0), node("b", 0)], Health.OK),
+        ([node("a", 0), dead("b", 0)], Health.DEGRADED),
+        ([node("a", 0), draining("b", 0)], Health.DEGRADED),
+        ([node("a", 0), dead("a", 1)], Health.DOWN),
+        ([draining("a", 0)], Health.DOWN),
+        ([node("a", 0), node("b", 0, groups=(replica(halted="disk"),))], Health.DEGRADED),
+        ([], Health.DOWN),
+    ],
+)
+def test_health_is_that_of_the_worst_shard(nodes: list[NodeStatus], expected: Health) -> None:
+    assert health(nodes) is expected
+
+
+def test_nodes_that_refuse_a_token_are_not_called_dead() -> None:
+    refusing = replace(dead("b", 0), error=UnauthenticatedError("nobody has this token"))
+    with pytest.raises(UnauthenticatedError, match="nobody has this token"):
+        check_admitted([dead("a", 0), refusing])
+    check_admitted([node("a", 0), refusing])
+    check_admitted([dead("a", 0), dead("b", 0)])
+
+
+def test_sums_add_up_and_are_json() -> None:
+    nodes = [node(zone, shard) for zone in "ab" for shard in (0, 1)] + [dead("c", 0)]
+    value = json.loads(json.dumps(report(topology(nodes), nodes)))
+    assert value["health"] == "degraded"
+    assert value["total"] == {
+        "nodes": 5,
+        "nodes_up": 4,
+        "blocks": 40,
+        "used_bytes": GIB,
+        "arena_bytes": 4 * GIB,
+        "fill": 0.25,
+        "lookup_hits": 12,
+        "lookup_misses": 4,
+        "hit_ratio": 0.75,
+    }
+    for part in ("zones", "shards"):
+        assert sum(item["blocks"] for item in value[part]) == 40
+    assert value["namespaces"] == [
+        {
+            "name": "files",
+            "blocks": 40,
+            "used_bytes": GIB,
+            "lookup_hits": 12,
+            "lookup_misses": 4,
+            "cross_zone_bytes": 2 * GIB,
+            "hit_ratio": 0.75,
+            "cross_zone_cost": None,
+        }
+    ]
+    (silent,) = [item for item in value["nodes"] if item["state"] == "down"]
+    assert "no answer" in silent["error"]
+    assert silent["hit_ratio"] is None
+
+
+def test_a_shard_has_the_hot_slots_that_its_nodes_tell_of() -> None:
+    nodes = [replace(node("a", 0), counters={"spread_slots": 2}), node("b", 0), node("a", 1)]
+    value = report(topology(nodes), nodes)
+    assert [shard["hot_slots"] for shard in value["shards"]] == [2, 0]
+
+
+def test_what_went_to_other_zones_has_a_price_if_one_is_known() -> None:
+    nodes = [node("a", 0), node("b", 0)]
+    priced = report(topology(nodes), nodes, 0.02)
+    assert priced["namespaces"][0]["cross_zone_cost"] == 0.02
+    assert plain(priced).splitlines()[-1].endswith("1.0 GiB, cost 0.02")
+    assert plain(report(topology(nodes), nodes)).splitlines()[-1].endswith("1.0 GiB")
+
+
+def test_text_has_a_line_for_every_node() -> None:
+    nodes = [node("a", 0), dead("b", 0), draining("c", 0)]
+    lines = plain(report(topology(nodes), nodes)).splitlines()
+    assert lines[0].endswith("health degraded")
+    (up,) = [line for line in lines if line.startswith("kvorum-a-0")]
+    assert up.split()[4:8] == ["up", "5", "s", "25.0%"]
+    assert up.endswith("1.5 s, 2.0 MiB")
+    (down,) = [line for line in lines if line.startswith("kvorum-b-0")]
+    assert down.split()[4:6] == ["down", "-"]
+
+
+def test_a_cut_off_peer_shows() -> None:
+    cut = node("a", 0, peers=(PeerLag("p", "b", False, 0, 0, 0.0, 0),))
+    assert "b cut off" in plain(report(topology([cut]), [cut]))
+
+
+def test_columns_go_until_a_table_fits() -> None:
+    whole = tables(report(topology([node("a", 0)]), [node("a", 0)]))[0]
+    narrow = whole.fitted(80, ("address", "arena", "memory"))
+    assert "address" in whole.columns
+    assert "address" not in narrow.columns
+    assert narrow.rows[0][0] == "kvorum-a-0"
+    assert len(narrow.rows[0]) == len(narrow.columns)
+    assert whole.fitted(1_000, ("address",)) == whole
+
+
+def test_plain_tables_align() -> None:
+    table = Table("t", ("name", "count"), [("a", "1"), ("long name", "100")], left=("name",))
+    assert table.plain() == "name       count\na              1\nlong name    100"
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [
+        (0, "0 B"),
+        (1023, "1023 B"),
+        (1024, "1.0 KiB"),
+        (512 << 20, "512.0 MiB"),
+        (1 << 50, "1024.0 TiB"),
+    ],
+)
+def test_sizes_are_binary(count: int, text: str) -> None:
+    assert format_size(count) == text
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(59.9, "59 s"), (60, "1 min"), (7_200, "2 h"), (200_000, "2 d")]
+)
+def test_durations_have_one_unit(seconds: float, text: str) -> None:
+    assert _duration(seconds) == text
+
+
+def test_a_group_is_led_by_whom_the_highest_term_names() -> None:
+    groups = (
+        (replica(role="leader", term=2, commit_index=30),),
+        (replica(leader="kvorum-c-0"), replica(group="control", term=1, leader="")),
+        (replica(role="leader", leader="kvorum-c-0", is_voter=False, refused={"x": "stranger"}),),
+    )
+    nodes = [node(zone, 0, groups=each) for zone, each in zip("abc", groups, strict=True)]
+    value = json.loads(json.dumps(report(topology(nodes), nodes)))
+    control, shard = value["groups"]
+    assert (control["group"], control["leader"], control["term"]) == ("control", None, 1)
+    assert (shard["leader"], shard["term"], shard["commit_index"]) == ("kvorum-c-0", 3, 40)
+    assert [each["node"] for each in shard["replicas"]] == [n.info.name for n in nodes]
+    rows = next(table for table in tables(value) if table.title == "Consensus groups").rows
+    assert rows[0][1] == "nobody"
+    assert rows[1] == (
+        *("shard-0", "kvorum-c-0", "3", "2 of 3 vote", "40", "2"),
+        *(format_size(4_096), "kvorum-c-0 refuses x: stranger"),
+    )

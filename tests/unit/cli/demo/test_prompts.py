@@ -1,0 +1,32 @@
+"""Goal: the prompts are static first and of the size that the demo promises."""
+
+from __future__ import annotations
+
+from kvorum.cli.demo import model, prompts
+from kvorum.cli.demo.runner import DemoOptions
+
+
+def test_questions_are_different_and_enough() -> None:
+    assert len(set(prompts.QUESTIONS)) == len(prompts.QUESTIONS)
+    assert prompts.MAIN_QUESTIONS == 12
+    options = DemoOptions()
+    assert options.main_questions == 12
+    assert len(options.questions) == 16
+    short = DemoOptions(short=True)
+    assert short.main_questions < len(short.questions) < 16
+
+
+def test_what_differs_comes_last() -> None:
+    for question in prompts.QUESTIONS:
+        first, last = prompts.messages(question)
+        assert first == {"role": "system", "content": prompts.KNOWLEDGE}
+        assert last == {"role": "user", "content": question}
+        assert len(question) < 100
+
+
+def test_the_tiny_vocabulary_knows_every_word() -> None:
+    words = model.words()
+    assert len(words) == len(set(words))
+    assert words[:3] == [model.UNKNOWN, model.START, model.END]
+    assert {"Quillmere", "bicycle", "system", "assistant", "?"} <= set(words)
+    assert model.tokenizer_json() == model.tokenizer_json()
