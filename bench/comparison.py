@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.sketch import Sketch
-from kvorum.node.comparer import asks
 from kvorum.node.engine.comparison import BUCKETS, Contents
 from kvorum.node.engine.sums import Sums
+from kvorum.node.replication.comparison import plan_sketches
 
 UNLIKE: Final = (0, 1, 10, 100, 1_000, 10_000)
 FAN_OUT: Final = 16
@@ -39,7 +39,7 @@ def sketched(numbers: Numbers, slots: Numbers, here: NDArray[np.bool_]) -> int:
         for part in (np.ones(len(numbers), np.bool_), here)
     )
     moved = _NUMBER_BYTES * BUCKETS
-    for ask in asks(ours, theirs, range(limits.SLOTS)):
+    for ask in plan_sketches(ours, theirs, range(limits.SLOTS)):
         meant = np.isin(slots, np.array(ask.slots, np.uint64))
         moved += _BUCKET_BYTES * len({slot % BUCKETS for slot in ask.slots})
         width = ask.width

@@ -23,10 +23,9 @@ import grpc.aio
 import uvloop
 
 from kvorum.consensus import Role
-from kvorum.consensus.embedded.driver import start
-from kvorum.consensus.embedded.service import RaftService
+from kvorum.consensus.embedded.backend import start
 from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.embedded.streams import SERVER_OPTIONS, Peers
+from kvorum.consensus.embedded.transport.grpc_streams import SERVER_OPTIONS, PeerConfig, RaftService
 from kvorum.core.errors import KvorumError
 from kvorum.v1 import raft_pb2_grpc
 
@@ -108,7 +107,7 @@ async def replica(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
     others = {peer: address for peer, address in addresses.items() if peer != name}
     settings = EmbeddedSettings("bench", "bench", name, tuple(addresses))
     folder = Path(task["folder"]) / name
-    consensus = await start(settings, Keep(), folder, Peers(others, as_client, ()), service)
+    consensus = await start(settings, Keep(), folder, PeerConfig(others, as_client, ()), service)
     numbers = itertools.count()
     value = os.urandom(VALUE_BYTES)
 

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from kvorum.consensus.machines import Kind, Proposal, ShardMachine
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,
     Ownership,

@@ -36,7 +36,7 @@ from kvorum.cli.chaos.checks import ReplicaComparer
 from kvorum.cli.chaos.report import Criterion
 from kvorum.client import AsyncAdmin, NamespacePolicy
 from kvorum.core import limits
-from kvorum.node.moving.eventual import REST_S
+from kvorum.node.migration.eventual import REST_S
 from kvorum.placement import DEFAULT_TENANT, ClusterFile, ClusterMap, Move, plan
 from kvorum.placement.moves import batches
 from kvorum.placement.plan import apply
@@ -51,7 +51,7 @@ _NODE: Final = """
 import os
 os.nice({nice})
 from kvorum.cli.main import main
-from kvorum.node.moving import eventual
+from kvorum.node.migration import eventual
 eventual.REST_S = {rest_s}
 main()
 """

@@ -19,6 +19,8 @@ from kvorum.node.admission import Admission
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
@@ -31,18 +33,15 @@ from kvorum.node.engine.events import (
     Policy,
     Snapshot,
 )
-from kvorum.node.lifecycle import Identity, Lifecycle
-from kvorum.node.membership import Membership
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.port.messages import TakeSnapshot
-from kvorum.node.replicator import Replicator
+from kvorum.node.replication.replicator import Replicator
 from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService
-from kvorum.node.service.desk import Desk
-from kvorum.node.service.gatekeeper import Gatekeeper
+from kvorum.node.service.context import Authorizer, ServiceContext
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.replication import ReplicationService
-from kvorum.node.service.strong import StrongBlocks
-from kvorum.node.standing import Standing
+from kvorum.node.service.strong_blocks import StrongBlocks
 from kvorum.placement import ClusterFile, Member, SlotMap
 
 ReplyT = TypeVar("ReplyT")
@@ -148,7 +147,7 @@ class Node:
         self.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, FINGERPRINT, Policy(2), 1)))
         config = NodeConfig(name=member.name)
         near = Near(self.driver)
-        lifecycle = Lifecycle(Identity(member, INCARNATION, file.digest()), clock)
+        lifecycle = Lifecycle(NodeIdentity(member, INCARNATION, file.digest()), clock)
         self.membership = Membership(
             file.map,
             member.name,
@@ -156,12 +155,12 @@ class Node:
             round(config.down_after_s * 1_000),
         )
         self.replicator = Replicator(config, file.map, near, channels, lifecycle, self.membership)
-        desk = Desk(
+        desk = ServiceContext(
             file,
             cast("Any", SimpleNamespace(map=file.map)),
-            Standing(member.shard, replace(file.map, slots=slots), _untold),
+            ServedSlots(member.shard, replace(file.map, slots=slots), _untold),
             near,
-            Gatekeeper(lifecycle.identity, Authenticator(file)),
+            Authorizer(lifecycle.identity, Authenticator(file)),
             lifecycle,
             Admission(config),
             cast("Any", SimpleNamespace(view=_Informed())),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.consensus.consensus import Applied
 from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.machines.clock import Stamper
+from kvorum.consensus.interface import Applied
+from kvorum.consensus.machines.command import Stamper
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,

@@ -10,8 +10,8 @@ import hashlib
 import struct
 from collections.abc import Iterator
 
-from kvorum.consensus.consensus import Restoration
 from kvorum.consensus.errors import CorruptSnapshotError
+from kvorum.consensus.interface import Restoration
 from tests.sim.requests import Answer, Op, Request, Said
 
 ENTRY = struct.Struct("<BQQ")

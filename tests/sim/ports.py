@@ -8,15 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvorum.consensus.embedded.messages import Append as AppendMessage
-from kvorum.consensus.embedded.messages import (
-    Hello,
-    Refuse,
-    RequestVote,
-    VoteReply,
-    Welcome,
-    decode,
-)
 from kvorum.consensus.embedded.ports import (
     Append,
     DiskError,
@@ -27,9 +18,18 @@ from kvorum.consensus.embedded.ports import (
     ReadDone,
     Rename,
     Sync,
-    SyncFolder,
+    SyncDirectory,
     Truncate,
     Unlink,
+)
+from kvorum.consensus.embedded.transport.messages import AppendEntries as AppendMessage
+from kvorum.consensus.embedded.transport.messages import (
+    Hello,
+    Reject,
+    RequestVote,
+    VoteReply,
+    Welcome,
+    decode,
 )
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
 from tests.sim.network import Network
@@ -99,7 +99,7 @@ class SimDiskPort:
 
     def run(self, operations: Sequence[Operation]) -> None:
         for operation in operations:
-            if isinstance(operation, Sync | SyncFolder):
+            if isinstance(operation, Sync | SyncDirectory):
                 self.process.block(self.process.disk.sync_wait_s())
             try:
                 self.process.block(self._do(operation))
@@ -110,7 +110,7 @@ class SimDiskPort:
         steps: deque[Callable[[], float]] = deque()
         for operation in operations:
             # What a sync makes durable is so at its end, not when it is asked for.
-            if isinstance(operation, Sync | SyncFolder):
+            if isinstance(operation, Sync | SyncDirectory):
                 steps.append(self.process.disk.sync_wait_s)
             steps.append(partial(self._do, operation))
         self._enqueue(lane, _Batch(steps, done))
@@ -186,7 +186,7 @@ class SimDiskPort:
             case Unlink(name):
                 if disk.exists(name):
                     disk.unlink(process, name)
-            case SyncFolder():
+            case SyncDirectory():
                 disk.sync_directory(process)
         return WRITE_S
 
@@ -219,7 +219,7 @@ class SimLinks:
     def _overhear(self, peer: str, frame: bytes) -> None:
         """Let the oracle hold the replica to its word: what it says must be durable by now."""
         message, name = decode(frame), self.process.name
-        if isinstance(message, Hello | Welcome | Refuse):
+        if isinstance(message, Hello | Welcome | Reject):
             return
         self.oracle.spoke(name, message.term)
         if isinstance(message, VoteReply) and message.granted:

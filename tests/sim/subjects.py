@@ -9,18 +9,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from kvorum.consensus.consensus import Restoration, StateMachine
-from kvorum.consensus.machines.command import NO_CLIENT, Kind, Proposal, header_of, restamped
-from kvorum.consensus.machines.named import named_key
-from kvorum.consensus.machines.result import Outcome, Result
-from kvorum.consensus.machines.shard import ShardMachine
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.interface import Restoration, StateMachine
+from kvorum.consensus.machines.command import (
+    NO_CLIENT,
+    Kind,
+    Outcome,
+    Proposal,
+    Result,
+    header_of,
+    restamped,
+)
+from kvorum.consensus.machines.shard.commands import (
     Condition,
     NamedDelete,
     NamedPut,
     Ownership,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
+from kvorum.consensus.machines.shard.named_values import named_key
 from kvorum.core import limits
 from tests.sim.model import Model
 from tests.sim.oracle import Oracle

@@ -24,7 +24,7 @@ class Cut:
     """Words of a function or method, and what takes their place.
 
     Attributes:
-        where: module and qualified name, as in `kvorum.consensus.embedded.wal:Wal.flush`.
+        where: module and qualified name, as in `kvorum.consensus.embedded.storage.wal:Wal.flush`.
     """
 
     where: str

@@ -23,15 +23,11 @@ from kvorum.consensus.machines import (
     Proposal,
     ShardMachine,
 )
-from kvorum.consensus.machines import control_commands as control
-from kvorum.consensus.machines.cargo import BLOCK, NAMED, Discard, Import, packed
+from kvorum.consensus.machines.control import commands as control
+from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
+from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Writer
-from kvorum.consensus.machines.manifests import Manifest, manifest_key
-from kvorum.consensus.machines.moves import PlanMoves, StepMove, cancel_moves
-from kvorum.consensus.machines.named import NamedValue, Reference, named_key
-from kvorum.consensus.machines.nodes import NodeState
-from kvorum.consensus.machines.passages import Turn, TurnSlots
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,
     ConfirmItem,
@@ -44,6 +40,10 @@ from kvorum.consensus.machines.shard_commands import (
     encode_delete,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.manifests import Manifest, manifest_key
+from kvorum.consensus.machines.shard.named_values import NamedValue, Reference, named_key
+from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED, Discard, Import, pack_pages
+from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
 from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
 from kvorum.placement.moves import Fence
 
@@ -123,28 +123,33 @@ def _shard() -> Iterable[Step]:
 def _moves() -> Iterable[Step]:
     """Slots 5 and 6 go to another shard, and come back with what they had."""
     at = Proposal(stamp_ms=8_000, deadline_ms=9_000)
-    slots, moved = (5, 6), TurnSlots(Fence(40, 1), (5, 6), Turn.HOLD)
+    slots, moved = (5, 6), TransitionSlots(Fence(40, 1), (5, 6), Transition.HOLD)
     item = CommitItem(
         9, KEY, Condition.OVERWRITE, 0, DIGEST, 4 << 20, 2, 0b011, 5, 1, 2**63 + 1, WRITE
     )
     yield "writes wait", Kind.TURN_SLOTS, moved.encode(), at
     yield "a write that waits", Kind.COMMIT, encode_commit(4, [item]), at
-    leave = moved._replace(fence=Fence(40, 2), turn=Turn.LEAVE, epoch=6)
+    leave = moved._replace(fence=Fence(40, 2), turn=Transition.LEAVE, epoch=6)
     yield "slots leave", Kind.TURN_SLOTS, leave.encode(), at
     yield "an overtaken turn", Kind.TURN_SLOTS, moved.encode(), at
     yield "nothing is left of them", Kind.DISCARD, Discard(Fence(40, 3), slots).encode(), at
-    back = TurnSlots(Fence(41, 1), slots, Turn.ADMIT, origin=3, shift_ms=-5_000)
+    back = TransitionSlots(Fence(41, 1), slots, Transition.ADMIT, origin=3, shift_ms=-5_000)
     yield "slots come", Kind.TURN_SLOTS, back.encode(), at
     manifest = Manifest(900, DIGEST, 4 << 20, 2, 0b011, 5, 1, 9, WRITE, 1_000)
-    (page,) = packed(BLOCK, [(manifest_key(9, KEY), manifest.encode())])
+    (page,) = pack_pages(BLOCK, [(manifest_key(9, KEY), manifest.encode())])
     yield "a block comes", Kind.IMPORT, Import(Fence(41, 1), slots, page).encode(), at
     value = NamedValue(901, 90_000, 12_000, 1, 6, 0, b"value")
     rows = [(named_key(9, "größe/1"), value.encode()), (named_key(9, "gone"), b"")]
-    (page,) = packed(NAMED, rows)
+    (page,) = pack_pages(NAMED, rows)
     yield "a named value comes", Kind.IMPORT, Import(Fence(41, 1), slots, page).encode(), at
-    show = back._replace(turn=Turn.SHOW, revision=1_000, clock_ms=13_500)
+    show = back._replace(turn=Transition.SHOW, revision=1_000, clock_ms=13_500)
     yield "they are read", Kind.TURN_SLOTS, show.encode(), at
-    yield "they are owned", Kind.TURN_SLOTS, back._replace(turn=Turn.OPEN, epoch=9).encode(), at
+    yield (
+        "they are owned",
+        Kind.TURN_SLOTS,
+        back._replace(turn=Transition.OPEN, epoch=9).encode(),
+        at,
+    )
     yield "a write that waits no more", Kind.COMMIT, encode_commit(8, [item]), at
 
 
@@ -155,7 +160,7 @@ def _control() -> Iterable[Step]:
     )
     policy = NamespacePolicy(3, 9_000, 5_000, 1 << 40, 2, 1, 2)
     new = Member("k-a-1", "a", 1, "[::1]:7411")
-    guard = control.Guard("scale", 13)
+    guard = control.LeaseGuard("scale", 13)
     born = control.Bootstrap("kvorum", 4, SlotMap.even(1), members)
     create = control.create_namespace("t", "n", FINGERPRINT, policy)
     yield "birth", Kind.BOOTSTRAP, born.encode(), now

@@ -24,7 +24,7 @@ from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy, T
 from kvorum.core.errors import UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
-from kvorum.node.settings import parse_size
+from kvorum.node.config import parse_size
 from kvorum.placement import ClusterFile
 
 __all__ = [

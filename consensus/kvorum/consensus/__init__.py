@@ -1,6 +1,15 @@
 """What a quorum of zones agrees on: a replicated log, and the state machine behind it."""
 
-from kvorum.consensus.consensus import (
+from kvorum.consensus.errors import (
+    CorruptLogError,
+    CorruptSnapshotError,
+    DiskFailedError,
+    DiskFullError,
+    EngineMismatchError,
+    IdentityError,
+    UnknownCommandError,
+)
+from kvorum.consensus.interface import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Applied,
     AppliedThrough,
@@ -14,15 +23,6 @@ from kvorum.consensus.consensus import (
     StateMachine,
     Status,
     Subscriber,
-)
-from kvorum.consensus.errors import (
-    CorruptLogError,
-    CorruptSnapshotError,
-    DiskFailedError,
-    DiskFullError,
-    EngineMismatchError,
-    IdentityError,
-    UnknownCommandError,
 )
 
 __all__ = [

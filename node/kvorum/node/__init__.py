@@ -10,18 +10,17 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.node.config import NodeConfig
+    from kvorum.node.config import NodeConfig, load_config, parse_size
     from kvorum.node.main import run
     from kvorum.node.server import Node
-    from kvorum.node.settings import load_config, parse_size
 
 __all__ = ["Node", "NodeConfig", "load_config", "parse_size", "run"]
 
 _MODULES: Final = {
     "Node": "kvorum.node.server",
     "NodeConfig": "kvorum.node.config",
-    "load_config": "kvorum.node.settings",
-    "parse_size": "kvorum.node.settings",
+    "load_config": "kvorum.node.config",
+    "parse_size": "kvorum.node.config",
     "run": "kvorum.node.main",
 }
 

@@ -16,7 +16,7 @@ from kvorum.node.config import NodeConfig
 RETRY_AFTER_S: Final = 0.05
 
 
-class Gate:
+class ConcurrencyLimit:
     """Lets a bounded number of callers in.
 
     Attributes:
@@ -58,9 +58,9 @@ class Admission:
     """The gates of a node: every call passes `calls`; reads and writes of payload one more."""
 
     def __init__(self, config: NodeConfig) -> None:
-        self.calls = Gate("concurrent_calls_max", config.concurrent_calls_max)
-        self.gets = Gate("concurrent_gets_max", config.concurrent_gets_max)
-        self.puts = Gate("concurrent_puts_max", config.concurrent_puts_max)
+        self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
+        self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
+        self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
 
     @property
     def refused(self) -> int:

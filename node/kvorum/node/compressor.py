@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId, Snapshot
-from kvorum.node.thrift import Thrift
+from kvorum.node.replication.compression_policy import CompressionPolicy
 from kvorum.placement import Member, split_address
 from kvorum.v1 import replication_pb2
 
 if TYPE_CHECKING:
     from kvorum.core.fingerprint import Fingerprint
-    from kvorum.node.wirecoding import CodedPart
+    from kvorum.node.replication.wire_codec import CodedPart
 
 Coded: TypeAlias = "tuple[CodedPart | None, ...]"
 """The parts of a block as they travel; None for one that travels as it is."""
@@ -59,7 +59,7 @@ class Compressor:
     def __init__(self, mode: str, now_s: Callable[[], float] = time.monotonic) -> None:
         self._mode = mode
         self._now_s = now_s
-        self._thrifts = defaultdict[NamespaceId, Thrift](Thrift)
+        self._thrifts = defaultdict[NamespaceId, CompressionPolicy](CompressionPolicy)
         self._pool: ThreadPoolExecutor | None = None
 
     def serves(self, own: Member, peer: Member) -> bool:
@@ -126,7 +126,7 @@ class Compressor:
 
 def _compress(blocks: Sequence[_Block]) -> list[_Made]:
     """Compress blocks; takes the thread that it is called in."""
-    coding: Any = importlib.import_module("kvorum.node.wirecoding")
+    coding: Any = importlib.import_module("kvorum.node.replication.wire_codec")
     made = []
     for block in blocks:
         begun_s = time.thread_time()

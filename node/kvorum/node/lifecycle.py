@@ -12,7 +12,7 @@ from kvorum.v1 import common_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class NodeIdentity:
     """Who this node is.
 
     Attributes:
@@ -36,7 +36,7 @@ class Lifecycle:
         on_lag: is called when `behind_since_ms` may have changed.
     """
 
-    def __init__(self, identity: Identity, clock: Clock) -> None:
+    def __init__(self, identity: NodeIdentity, clock: Clock) -> None:
         self.identity = identity
         self.born_ms = clock.now_ms()
         self.draining = False

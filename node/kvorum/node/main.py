@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node import heap, loops
+from kvorum.node import event_loop, heap
 from kvorum.node.clock import Clock
 from kvorum.node.config import NodeConfig
 from kvorum.node.server import Node
@@ -36,7 +36,7 @@ def run(
     """
     cluster = ClusterFile.parse(cluster_file_text)
     heap.prepare()
-    loops.run(_serve(config, cluster, ready))
+    event_loop.run(_serve(config, cluster, ready))
 
 
 def draw_incarnation(unix_ns: int) -> int:

@@ -1,22 +1,33 @@
-"""Node: one cache node, put together from its configuration, and its life from start to end."""
+"""Node: one cache node, put together from its configuration, and its life from start to end.
+
+Serving: the gRPC server of one node, with all services on it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Final, Protocol
 
-from grpc_health.v1 import health, health_pb2
+import grpc.aio
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
 
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.admission import Admission
 from kvorum.node.arena import Arena
-from kvorum.node.atlas import Atlas
 from kvorum.node.auth import Authenticator
-from kvorum.node.channels import Channels
 from kvorum.node.clock import Clock
+from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels, server_credentials
+from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
+from kvorum.node.cluster.hot_slot_monitor import HotSlotMonitor
+from kvorum.node.cluster.membership import HotSlots, Membership
+from kvorum.node.cluster.prefix_pruner import PrefixPruner
+from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
+from kvorum.node.data_launcher import DataProcessHandle, LagReporter, data_settings, launch, runs_of
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Effect,
@@ -26,28 +37,82 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
 )
 from kvorum.node.groups import Groups
-from kvorum.node.groups.control import Control
-from kvorum.node.groups.housekeeping import Housekeeping, Self
-from kvorum.node.heartbeat import Heartbeats
-from kvorum.node.hotslots import HotSlots
-from kvorum.node.lagging import Lagging
-from kvorum.node.launch import Child, data_settings, launch, runs_of
-from kvorum.node.lifecycle import Identity, Lifecycle
-from kvorum.node.membership import Membership
-from kvorum.node.moving import Ground, Moving
+from kvorum.node.groups.control_client import ControlClient
+from kvorum.node.groups.housekeeping import Housekeeper, LocalNode
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.port.client import RemoteDriver
 from kvorum.node.port.messages import EndWrites, SetBehind, SetDraining, SetSlots
-from kvorum.node.pruner import Pruner
-from kvorum.node.repairer import Repairer
-from kvorum.node.replicator import Replicator
-from kvorum.node.service.desk import Desk
-from kvorum.node.service.gatekeeper import Gatekeeper
-from kvorum.node.serving import SERVICES, Offer, make_server
-from kvorum.node.spreading import Spreading
-from kvorum.node.standing import Standing
-from kvorum.node.strong.host import StrongHost
-from kvorum.node.timekeeping import Timekeeping
-from kvorum.placement import ClusterFile, ClusterMap, NamespaceSpec, SlotMap
+from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.node.replication.replicator import Replicator
+from kvorum.node.service.bulk_sessions import BulkService
+from kvorum.node.service.cache import CacheService
+from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
+from kvorum.node.service.context import Authorizer, ServiceContext
+from kvorum.node.service.groups import GroupService
+from kvorum.node.service.interceptor import CallInterceptor
+from kvorum.node.service.migration import MoveService, PassageService, ShardService
+from kvorum.node.service.named_values import NamedService
+from kvorum.node.service.namespaces import NamespaceService
+from kvorum.node.service.replication import ReplicationService
+from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
+from kvorum.node.strong.peer_service import StrongService
+from kvorum.node.strong.tier import StrongHost
+from kvorum.placement import ClusterFile, ClusterMap, NamespaceSpec, SlotMap, split_address
+from kvorum.v1 import (
+    bulk_pb2,
+    bulk_pb2_grpc,
+    cache_pb2,
+    cache_pb2_grpc,
+    cluster_pb2,
+    cluster_pb2_grpc,
+    frames,
+    group_pb2,
+    group_pb2_grpc,
+    named_pb2,
+    named_pb2_grpc,
+    namespace_pb2,
+    namespace_pb2_grpc,
+    raft_pb2,
+    raft_pb2_grpc,
+    replication_pb2,
+    replication_pb2_grpc,
+    shard_pb2,
+    shard_pb2_grpc,
+    strong_pb2_grpc,
+)
+
+_OPTIONS: Final = (
+    *MESSAGE_OPTIONS,
+    ("grpc.so_reuseport", 0),
+    # gRPC would widen each connection's window to what the network can hold, and keep as much in
+    # memory for every stream; a window that grows with the message being read is as fast.
+    ("grpc.http2.bdp_probe", 0),
+    # What a caller may send of a message before the node has read how long it is. With the 64 KiB
+    # of HTTP/2 the caller stops at each message and waits for leave to go on.
+    ("grpc.http2.lookahead_bytes", 256 << 10),
+    ("grpc.max_concurrent_streams", 1_024),
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # replicas of groups ping each 2 s
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+SERVICES: Final = tuple(
+    service.full_name
+    for module in (
+        bulk_pb2,
+        cache_pb2,
+        cluster_pb2,
+        group_pb2,
+        named_pb2,
+        namespace_pb2,
+        raft_pb2,
+        replication_pb2,
+        shard_pb2,
+    )
+    for service in module.DESCRIPTOR.services_by_name.values()
+)
+"""Full names of the services whose health is told."""
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -56,6 +121,124 @@ STOP_GRACE_S: Final = 1.0
 
 HEALTH_S: Final = 1.0
 """Seconds that telling those who watch our health may take."""
+
+
+class StreamingService(Protocol):
+    """A service with calls that would never end by themselves."""
+
+    def end(self) -> None:
+        """End them."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class ServerDependencies:
+    """What the services of a node stand on.
+
+    Attributes:
+        config: the node's settings.
+        desk: what the handlers share.
+        membership: what the node thinks of the others.
+        replicator: carries its history to its peers.
+        repairer: brings them what they lack.
+        strong: its strong tier.
+        moving: what moves slots.
+        drain: drains the node.
+    """
+
+    config: NodeConfig
+    desk: ServiceContext
+    membership: Membership
+    replicator: Replicator
+    repairer: AntiEntropy
+    strong: StrongHost
+    moving: MigrationHost
+    drain: Drain
+
+
+def make_server(
+    offer: ServerDependencies,
+    address: str,
+    child: DataProcessHandle,
+    checks: health.aio.HealthServicer,
+) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
+    """Return a server that is ready to start, and the services to end before it is stopped.
+
+    Args:
+        offer: what the services stand on.
+        address: host:port to listen on.
+        child: the data process.
+        checks: tells whether the services work.
+
+    Raises:
+        InvalidArgumentError: a TLS file cannot be read.
+        UnavailableError: the address cannot be had.
+    """
+    config, view = offer.config, offer.desk.groups.view
+    guard = CallInterceptor(offer.desk.admission, config.call_s_max, lambda: view.revision > 0)
+    server = grpc.aio.server(interceptors=(guard,), options=_OPTIONS)
+    ending = _add_services(offer, frames.generic_only(server), child)
+    health_pb2_grpc.add_HealthServicer_to_server(checks, server)
+    reflection.enable_server_reflection(
+        (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
+    )
+    try:
+        if config.tls:
+            server.add_secure_port(address, server_credentials(config))
+        else:
+            server.add_insecure_port(address)
+    except RuntimeError as error:
+        raise UnavailableError(f"cannot listen on {address}: {error}", field="listen") from error
+    return server, ending
+
+
+def _add_services(
+    offer: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
+) -> tuple[StreamingService, ...]:
+    """Add every service; return those whose calls would never end by themselves."""
+    config, desk = offer.config, offer.desk
+    replication = ReplicationService(desk, offer.membership, offer.replicator.resend)
+    groups = GroupService(desk.gatekeeper, desk.groups)
+    group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
+    raft_pb2_grpc.add_RaftServiceServicer_to_server(desk.groups.raft, server)
+    blocks = StrongBlocks(offer.strong, desk.lifecycle, config.call_s_max)
+    strong = StrongService(desk, lambda: offer.strong.store)
+    passages = PassageService(desk.gatekeeper, offer.strong)
+    strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
+    frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
+    cache = CacheService(desk, config.part_bytes_max, blocks)
+    frames.serve_cache_frames(server, cache.Get, cache.Put)
+    handed = ForwardedPuts(desk.driver, child.driver.areas.find, cache.put_staged)
+    child.driver.on_handover = handed.take
+    frames.serve_replication_frames(server, replication.Replicate)
+    cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
+    replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
+    host, _ = split_address(desk.lifecycle.identity.member.address)
+    bulk_pb2_grpc.add_BulkServiceServicer_to_server(
+        BulkService(desk, host, child.endpoints), server
+    )
+    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(desk), server)
+    cluster = ClusterService(
+        desk,
+        offer.membership,
+        offer.replicator,
+        offer.drain,
+        lambda: resident_bytes() + child.private_bytes,
+        lambda: {
+            **offer.strong.counters(),
+            **offer.replicator.counters(),
+            **offer.repairer.counters(),
+            **offer.moving.bridges.counters(),
+        },
+    )
+    cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
+    moves = MoveService(desk.gatekeeper, offer.moving.departing)
+    shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
+    shards = ShardService(desk.gatekeeper, offer.moving.rebalancing)
+    shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)
+    named = NamedService(desk, offer.strong)
+    named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
+    return replication, groups, named, cluster, strong
 
 
 class Worker(Protocol):
@@ -92,7 +275,7 @@ class Node:
         self._stopping = asyncio.Event()
         self._health = health.aio.HealthServicer()
         self._admission = Admission(config)
-        self._lifecycle = Lifecycle(Identity(member, incarnation, cluster.digest()), clock)
+        self._lifecycle = Lifecycle(NodeIdentity(member, incarnation, cluster.digest()), clock)
         others = tuple(one for one in cluster.map.members if one is not member)
         self._membership = Membership(
             cluster.map,
@@ -103,15 +286,15 @@ class Node:
         )
         self._arena = Arena(config.capacity_bytes)
         self._driver = RemoteDriver(self._arena, clock)
-        self._channels = Channels(config, cluster.peer_token)
-        self._atlas = Atlas(cluster, config.state_folder, self._tell_map)
-        self._standing = Standing(member.shard, self._atlas.map, self._tell_slots)
+        self._channels = PeerChannels(config, cluster.peer_token)
+        self._atlas = ClusterMapStore(cluster, config.state_folder, self._tell_map)
+        self._standing = ServedSlots(member.shard, self._atlas.map, self._tell_slots)
         self._groups = Groups(
             config, cluster, self._channels, self._driver, self._atlas, self._standing
         )
-        self._control = Control(self._groups, cluster.map, member.name)
+        self._control = ControlClient(self._groups, cluster.map, member.name)
         self._strong = StrongHost(config, cluster, self._channels, self._groups)
-        timekeeping = Timekeeping(clock, self._driver.tell)
+        timekeeping = ClockSkewEstimator(clock, self._driver.tell)
         self._heartbeats = Heartbeats(
             others,
             self._channels,
@@ -123,12 +306,12 @@ class Node:
         self._replicator = Replicator(
             config, cluster.map, self._driver, self._channels, self._lifecycle, self._membership
         )
-        self._pruner = Pruner(
+        self._pruner = PrefixPruner(
             self._standing, self._driver, self._channels, self._lifecycle, self._membership
         )
         self._driver.on_effect = self._carry
         self._driver.on_lost = self._replicator.lost
-        self._repairer = Repairer(
+        self._repairer = AntiEntropy(
             config,
             self._standing,
             self._replicator,
@@ -136,8 +319,8 @@ class Node:
             self._channels,
             self._lifecycle,
         )
-        self._moving = Moving(
-            Ground(
+        self._moving = MigrationHost(
+            MigrationContext(
                 config,
                 self._groups,
                 self._standing,
@@ -147,17 +330,17 @@ class Node:
                 self._membership,
             )
         )
-        own = Self(member, incarnation)
+        own = LocalNode(member, incarnation)
         self._workers: dict[str, Worker] = {
             "heartbeats": self._heartbeats,
             "timekeeping": timekeeping,
             "replicator": self._replicator,
             "pruner": self._pruner,
             "repairer": self._repairer,
-            "spreading": Spreading(self._membership, self._standing, self._driver),
-            "lagging": Lagging(self._lifecycle, lambda at: self._driver.tell(SetBehind(at))),
+            "spreading": HotSlotMonitor(self._membership, self._standing, self._driver),
+            "lagging": LagReporter(self._lifecycle, lambda at: self._driver.tell(SetBehind(at))),
             "control view": self._groups.view,
-            "housekeeping": Housekeeping(
+            "housekeeping": Housekeeper(
                 self._groups, self._control, self._atlas, cluster.namespaces, own, self._membership
             ),
             "strong tier": self._strong,
@@ -188,7 +371,9 @@ class Node:
             self._arena.close()
             _LOG.info("node ended: name=%s", name)
 
-    async def _serve(self, child: Child, ready: Callable[[str, str], None] | None) -> None:
+    async def _serve(
+        self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
+    ) -> None:
         for spec in self._cluster.namespaces:
             await self._driver.tell(ApplyNamespace(_first_record(spec)))
         server, ending = make_server(self._offer(), self.address, child, self._health)
@@ -210,7 +395,7 @@ class Node:
             await self._strong.close()
             await server.stop(STOP_GRACE_S)
 
-    async def _run(self, child: Child) -> None:
+    async def _run(self, child: DataProcessHandle) -> None:
         """Do what a node does by itself, until it is to stop or its data process fails."""
         async with asyncio.TaskGroup() as group:
             tasks = [
@@ -252,9 +437,9 @@ class Node:
     async def _tell_slots(self, slots: SlotMap) -> None:
         await self._driver.tell(SetSlots(runs_of(slots)))
 
-    def _offer(self) -> Offer:
-        gatekeeper = Gatekeeper(self._lifecycle.identity, Authenticator(self._cluster))
-        desk = Desk(
+    def _offer(self) -> ServerDependencies:
+        gatekeeper = Authorizer(self._lifecycle.identity, Authenticator(self._cluster))
+        desk = ServiceContext(
             self._cluster,
             self._atlas,
             self._standing,
@@ -265,7 +450,7 @@ class Node:
             self._groups,
             self._control,
         )
-        return Offer(
+        return ServerDependencies(
             self._config,
             desk,
             self._membership,

@@ -11,13 +11,12 @@ from typing import Any
 
 import grpc.aio
 
-from kvorum.consensus.consensus import Consensus, Event
-from kvorum.consensus.embedded import driver
-from kvorum.consensus.embedded.service import RaftService
+from kvorum.consensus.embedded import backend
 from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.embedded.streams import SERVER_OPTIONS, Peers
+from kvorum.consensus.embedded.transport.grpc_streams import SERVER_OPTIONS, PeerConfig, RaftService
 from kvorum.consensus.etcd.settings import EtcdSettings
-from kvorum.consensus.etcd.starting import start
+from kvorum.consensus.etcd.startup import start
+from kvorum.consensus.interface import Consensus, Event
 from kvorum.core.errors import KvorumError
 from kvorum.v1 import raft_pb2_grpc
 from tests.integration.consensus.etcd_server import EtcdServer
@@ -115,14 +114,14 @@ class EmbeddedGroup(Group):
 
     async def make(self, name: str, machine: Kv, settings: dict[str, Any]) -> Consensus:
         others = {peer: self._addresses[peer] for peer in NAMES if peer != name}
-        peers = Peers(others, None, (("authorization", f"Bearer {_TOKEN}"),))
+        peers = PeerConfig(others, None, (("authorization", f"Bearer {_TOKEN}"),))
         made = EmbeddedSettings(
             "c", "g", name, NAMES,
             tick_s=0.01, heartbeat_s=0.05, quorum_silence_s=0.45,
             election_min_s=0.3, election_max_s=0.6,
         )  # fmt: skip
         made = replace(made, **settings)
-        return await driver.start(made, machine, self._folder / name, peers, self._services[name])
+        return await backend.start(made, machine, self._folder / name, peers, self._services[name])
 
     async def shut(self) -> None:
         for server in self._servers:

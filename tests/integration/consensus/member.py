@@ -15,10 +15,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvorum.consensus.embedded.driver import RunningConsensus, start
-from kvorum.consensus.embedded.service import RaftService
+from kvorum.consensus.embedded.backend import RunningConsensus, start
 from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.embedded.streams import SERVER_OPTIONS, Peers
+from kvorum.consensus.embedded.transport.grpc_streams import SERVER_OPTIONS, PeerConfig, RaftService
 from kvorum.core.errors import KvorumError
 from kvorum.v1 import raft_pb2_grpc
 from tests.unit.consensus.embedded.world import Kv
@@ -67,7 +66,9 @@ async def main() -> None:
         snapshot_entries=200, keep_entries=20, segment_bytes=20_000, snapshot_log_bytes=40_000,
     )  # fmt: skip
     others = {peer: address for peer, address in addresses.items() if peer != name}
-    consensus = await start(settings, machine, folder / name, Peers(others, as_client, ()), service)
+    consensus = await start(
+        settings, machine, folder / name, PeerConfig(others, as_client, ()), service
+    )
     say(ready=name)
     tasks = set()
     while line := await asyncio.to_thread(sys.stdin.readline):

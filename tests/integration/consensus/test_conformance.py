@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.consensus import AppliedThrough, Halted, LeaderChanged
+from kvorum.consensus.interface import AppliedThrough, Halted, LeaderChanged
 from kvorum.core.errors import (
     InternalError,
     InvalidArgumentError,

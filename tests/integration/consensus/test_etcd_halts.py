@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.etcd import frames
+from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import Connection, delete, get, put
-from kvorum.consensus.etcd.keys import Keys
+from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.core.errors import OutcomeUnknownError
 from tests.integration.consensus.groups import NAMES, EtcdGroup, until
@@ -73,8 +73,8 @@ async def test_a_value_that_is_damaged_or_of_a_later_format_halts(
     await all_have(group, 1)
     key = KEYS.entry(2)
     with monkeypatch.context() as patched:
-        patched.setattr(frames, "FORMAT_VERSION", version)
-        value = frames.pack_entry(key, frames.Entry(1, bytes(16), b"b=2"))
+        patched.setattr(schema, "FORMAT_VERSION", version)
+        value = schema.pack_entry(key, schema.Entry(1, bytes(16), b"b=2"))
     await meddler.txn((), [put(key, value if version == 2 else value[:-1] + b"3")])
     await all_halt(group, "format 2.1" if version == 2 else "damaged")
     assert all(set(machine.values) == {"a"} for machine in group.machines.values())
@@ -140,7 +140,7 @@ async def test_a_snapshot_that_is_not_the_one_that_was_made_is_not_restored(
 ) -> None:
     await snapshot_made(group)
     ((newest,),), _ = await meddler.read(get(KEYS.newest))
-    record = frames.unpack(KEYS.newest, newest.value, frames.Newest)
+    record = schema.unpack(KEYS.newest, newest.value, schema.LatestSnapshot)
     key, other = (KEYS.chunk(record.name, number) for number in (1, 2))
     ((one,), (two,)), _ = await meddler.read(get(key), get(other))
     match harm:
@@ -151,8 +151,8 @@ async def test_a_snapshot_that_is_not_the_one_that_was_made_is_not_restored(
         case "misplaced":
             await meddler.txn((), [put(key, two.value)])
         case _:  # sound chunks, but not those of this snapshot
-            chunk = frames.unpack_chunk(other, two.value)
-            await meddler.txn((), [put(key, frames.pack_chunk(key, chunk))])
+            chunk = schema.unpack_chunk(other, two.value)
+            await meddler.txn((), [put(key, schema.pack_chunk(key, chunk))])
     await group.start("n1", **SIZES)
     await until(lambda: bool(group.replicas["n1"].status().halted))
     assert "snapshot" in group.replicas["n1"].status().halted

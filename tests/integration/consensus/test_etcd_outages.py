@@ -12,8 +12,8 @@ import grpc.aio
 import pytest
 from aetcd import rpc
 
-from kvorum.consensus.consensus import Applied, Consensus, PeerStatus
-from kvorum.consensus.etcd.consensus import EtcdConsensus
+from kvorum.consensus.etcd.backend import EtcdConsensus
+from kvorum.consensus.interface import Applied, Consensus, PeerStatus
 from kvorum.core.errors import (
     DeadlineError,
     KvorumError,

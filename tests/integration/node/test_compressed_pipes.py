@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.node import wirecoding
+from kvorum.node.replication import wire_codec
+from kvorum.node.replication.wire_codec import CodedPart
 from kvorum.node.service import replication
-from kvorum.node.wirecoding import CodedPart
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, eventually, holds
 
@@ -58,7 +58,7 @@ async def test_damage_on_the_way_is_noticed_and_the_block_comes_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: a bit of the first compressed part is flipped before it leaves."""
-    compress = wirecoding.compress_part
+    compress = wire_codec.compress_part
     damaged: list[CodedPart] = []
 
     def damage(*args: Any) -> CodedPart | None:
@@ -70,7 +70,7 @@ async def test_damage_on_the_way_is_noticed_and_the_block_comes_again(
         wrong[len(wrong) // 2] ^= 1
         return made._replace(data=bytes(wrong))
 
-    monkeypatch.setattr(wirecoding, "compress_part", damage)
+    monkeypatch.setattr(wire_codec, "compress_part", damage)
     payload_bytes, _, _ = await carried(pipe_compression="on", repair_s=0.2)
     assert damaged
     assert payload_bytes > sum(len(one.data) for one in PARTS)

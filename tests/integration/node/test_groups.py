@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from kvorum.consensus.machines import Kind, Outcome
-from kvorum.consensus.machines.control_commands import set_quota
-from kvorum.consensus.machines.nodes import NodeState
+from kvorum.consensus.machines.control.commands import set_quota
+from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.core import errors
 from kvorum.node import Node
-from kvorum.node.groups import control, hosting
+from kvorum.node.groups import control_client, host
 from kvorum.v1 import cluster_pb2, common_pb2, group_pb2, group_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, running
 
@@ -103,7 +103,7 @@ async def test_nodes_of_other_shards_follow_and_change_what_the_control_group_de
 
     Method: two shards; the control group is shard 0's.
     """
-    monkeypatch.setattr(control, "SETTLE_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(control_client, "SETTLE_S", CALL_S)  # on a machine however slow
     file = local_file(3, 2)
     names = [member.name for member in file.map.members]
     async with running(file, names) as nodes:
@@ -183,7 +183,7 @@ async def test_bad_commands_are_refused_before_they_are_proposed() -> None:
 
 async def test_a_drain_hands_leadership_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when a drain returns, its node leads nothing: nobody has to wait to find out."""
-    monkeypatch.setattr(hosting, "HAND_OVER_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(host, "HAND_OVER_S", CALL_S)  # on a machine however slow
     async with running(local_file(3), NAMES) as nodes:
         await until(lambda: leader_of(nodes) is not None)
         leader = leader_of(nodes)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.node import hotslots, spreading
+from kvorum.node.cluster import hot_slot_monitor, membership
 from kvorum.node.service import cluster
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (
@@ -53,9 +53,9 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: one copy is asked for; clients in all three zones read it again and again."""
-    monkeypatch.setattr(spreading, "LOOK_S", 0.1)
+    monkeypatch.setattr(hot_slot_monitor, "LOOK_S", 0.1)
     monkeypatch.setattr(cluster, "QUIET_S", 0.1)
-    monkeypatch.setattr(hotslots, "READS_MIN", 8)
+    monkeypatch.setattr(membership, "READS_MIN", 8)
     settings: dict[str, Any] = {"repair_s": 0.2, "heartbeat_s": 0.1}
     async with (
         running(with_namespace(local_file(3), 1), NAMES, **settings) as nodes,
@@ -92,7 +92,7 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
         await clients["a"].store(PROMPT, BLOCKS, deadline_s=5.0)
         for zone, client in clients.items():
             await eventually(partial(reads_near, client, zone))
-        monkeypatch.setattr(hotslots, "READS_MIN", 1 << 30)
+        monkeypatch.setattr(membership, "READS_MIN", 1 << 30)
         await eventually(partial(has_none, others, parts))
         assert await holds(callers[home], parts)
 
@@ -101,7 +101,7 @@ async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: the pipe to a zone that need not hold the slot loses an overwrite and a delete."""
-    monkeypatch.setattr(spreading, "LOOK_S", 3_600.0)
+    monkeypatch.setattr(hot_slot_monitor, "LOOK_S", 3_600.0)
     settings: dict[str, Any] = {"repair_s": 0.1, "heartbeat_s": 0.1}
     async with (
         running(with_namespace(local_file(3), 1), NAMES, **settings) as nodes,

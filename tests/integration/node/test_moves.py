@@ -26,15 +26,15 @@ from kvorum.client import (
 from kvorum.client.history import check, read_histories
 from kvorum.client.shards import PlannedMove, Shards
 from kvorum.consensus.machines import ControlMachine
-from kvorum.consensus.machines import moves as machine_moves
-from kvorum.consensus.machines import passages as machine_passages
+from kvorum.consensus.machines.control import migrations as machine_moves
+from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
 from kvorum.node import Node
 from kvorum.node.data.tombstonelog import TombstoneLog
 from kvorum.node.engine.events import AskMissing, NamespaceId
 from kvorum.node.groups.group import Group
-from kvorum.node.moving import eventual
-from kvorum.node.service import passages
+from kvorum.node.migration import eventual
+from kvorum.node.service import migration
 from kvorum.placement import ClusterFile, MoveStep, SlotMap
 from kvorum.placement import moves as placement_moves
 from tests.integration.node.load import Load, working
@@ -182,7 +182,7 @@ async def cluster(file: ClusterFile) -> AsyncIterator[tuple[Rig, Load]]:
 
 @pytest.fixture(autouse=True)
 def large_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (placement_moves, machine_moves, machine_passages, passages):
+    for module in (placement_moves, machine_moves, machine_passages, migration):
         monkeypatch.setattr(module, "BATCH_SLOTS_MAX", limits.SLOTS // 4)
     monkeypatch.setattr(eventual, "REST_S", 0.5)
 

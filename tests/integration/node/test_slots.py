@@ -23,7 +23,7 @@ from kvorum.client import (
 )
 from kvorum.client.watching import Watching
 from kvorum.consensus.machines import Kind, Outcome
-from kvorum.consensus.machines.control_commands import set_slots
+from kvorum.consensus.machines.control.commands import set_slots
 from kvorum.core import limits
 from kvorum.node import Node
 from kvorum.placement import SlotMap

@@ -21,9 +21,9 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.node.strong.collector import Collector
-from kvorum.node.strong.disk import PayloadDiskError
+from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.put import STAGE_MS, Stored
+from kvorum.node.strong.store.segments import PayloadDiskError
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.strong.zones import KEY, NAMESPACE, Zone, Zones, get, item, put, until
 
@@ -208,7 +208,7 @@ def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
 
 
 async def _collected(zones: Zones) -> int:
-    return sum([await Collector(zone.ground, 0.0).cycle() for zone in zones.zones])
+    return sum([await PayloadCollector(zone.ground, 0.0).cycle() for zone in zones.zones])
 
 
 def test_only_what_no_commit_can_name_any_more_is_collected(tmp_path: Path) -> None:

@@ -11,13 +11,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from kvorum.consensus.machines import Kind, Result
-from kvorum.consensus.machines.shard_commands import Condition
+from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.core import limits
 from kvorum.core.errors import NotOwnerError
-from kvorum.node.moving.strong import StrongMover
-from kvorum.node.service.passages import PassageService
-from kvorum.node.strong.collector import Collector
-from kvorum.node.strong.naming import Name
+from kvorum.node.migration.strong import StrongMigrator
+from kvorum.node.service.migration import PassageService
+from kvorum.node.strong.garbage_collection import PayloadCollector
+from kvorum.node.strong.named_values import ValueName
 from kvorum.node.strong.put import STAGE_MS, Stored
 from kvorum.placement import Action, Batch, MoveStep, SlotMap
 from kvorum.placement.driving import Order
@@ -28,11 +28,11 @@ from tests.integration.strong.zones import NAMESPACE, Zones, get, item, put
 SLOT = 5
 OTHER_KEY = bytes(64)
 DATA = random.Random(4).randbytes((2 << 20) + 5)
-VALUE = Name(NAMESPACE, "value", SLOT)
+VALUE = ValueName(NAMESPACE, "value", SLOT)
 
 
 class Pair:
-    """Both shards, as whoever moves slots reaches them; see `kvorum.node.moving.shards.Shards`."""
+    """Both shards, as whoever moves slots reaches them; see `kvorum.node.migration.strong.ShardAccess`."""
 
     def __init__(self, *shards: Zones) -> None:
         self._shards = shards
@@ -68,7 +68,7 @@ class Moving:
         values = SimpleNamespace(policies=policies)
         control = SimpleNamespace(epoch=7, slots=slots, values=values)
         groups = SimpleNamespace(control=SimpleNamespace(machine=control))
-        self._mover = StrongMover(Pair(source, target), cast("Any", groups))
+        self._mover = StrongMigrator(Pair(source, target), cast("Any", groups))
         self._serial = 0
 
     async def act(self, *actions: Action) -> None:
@@ -123,7 +123,7 @@ async def check_end(source: Zones, target: Zones) -> None:
     async with asyncio.timeout(30):
         while any(len(zone.store) for zone in source.zones):
             for zone in source.zones:
-                await Collector(zone.ground, 0.0).cycle()
+                await PayloadCollector(zone.ground, 0.0).cycle()
     assert (await get(target[0]))[0] == b"new"
     assert (await get(target[0], OTHER_KEY))[0] == DATA
 

@@ -35,7 +35,7 @@ SHARED: Final = 6
 NODE: Final = f"""
 from kvorum.cli.main import main
 from kvorum.consensus.machines import moves as machine, passages
-from kvorum.node.moving import eventual
+from kvorum.node.migration import eventual
 from kvorum.node.service import passages as service
 from kvorum.placement import moves
 

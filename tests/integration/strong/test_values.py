@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from kvorum.consensus.machines import Kind, Outcome
-from kvorum.consensus.machines.shard_commands import NamedPut
+from kvorum.consensus.machines.shard.commands import NamedPut
 from kvorum.core.errors import KvorumError, TooLargeError
-from kvorum.node.strong.collector import Collector
+from kvorum.node.strong.garbage_collection import PayloadCollector
+from kvorum.node.strong.named_values import load_value, stage_value
 from kvorum.node.strong.put import STAGE_MS
-from kvorum.node.strong.values import load_value, stage_value
 from tests.integration.strong.zones import Zones, until
 
 VALUE = random.Random(3).randbytes((2 << 20) + 3)
@@ -35,9 +35,9 @@ def test_a_large_value_is_staged_read_everywhere_and_collected(tmp_path: Path) -
             for task in tasks:
                 task.cancel()
             zones.log.pass_time(STAGE_MS + 1)
-            assert await Collector(zones[0].ground, 0.0).cycle() == 0
+            assert await PayloadCollector(zones[0].ground, 0.0).cycle() == 0
             zones.log.run(Kind.PUT_NAMED, NamedPut(1, 7, 1, 5, "a", b"small").encode())
-            assert await Collector(zones[0].ground, 0.0).cycle() == 1
+            assert await PayloadCollector(zones[0].ground, 0.0).cycle() == 1
 
     asyncio.run(asyncio.wait_for(scenario(), 120.0))
 

@@ -24,18 +24,18 @@ from kvorum.consensus.machines import (
     Result,
     ShardMachine,
 )
-from kvorum.consensus.machines.shard_commands import Ownership, slot_bits
+from kvorum.consensus.machines.shard.commands import Ownership, slot_bits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.limits import SLOTS
-from kvorum.node.channels import Channels
+from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.groups.group import Group
-from kvorum.node.service.desk import Desk
-from kvorum.node.strong.ground import Ground
-from kvorum.node.strong.peers import Peer
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.strong.context import StrongContext
+from kvorum.node.strong.peer_client import PeerClient
+from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.put import Stored
-from kvorum.node.strong.service import StrongService
-from kvorum.node.strong.store import PayloadStore
+from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.node.strong.tier import StrongTier
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
@@ -126,7 +126,7 @@ class FakeGroup:
 
 class Zone:
     tier: StrongTier
-    ground: Ground
+    ground: StrongContext
     store: PayloadStore
     server: grpc.aio.Server
     service: StrongService
@@ -166,7 +166,7 @@ class Zones:
                 gatekeeper=SimpleNamespace(peer=lambda *_: None),
                 lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             )
-            service = zone.service = StrongService(cast("Desk", desk), lambda zone=zone: zone.store)  # type: ignore[misc]
+            service = zone.service = StrongService(cast("ServiceContext", desk), lambda zone=zone: zone.store)  # type: ignore[misc]
             serve_strong_frames(generic_only(zone.server), service.Stage, service.Fetch)
             addresses.append(f"127.0.0.1:{zone.server.add_insecure_port('127.0.0.1:0')}")
             await zone.server.start()
@@ -177,9 +177,11 @@ class Zones:
             for at, each in enumerate(addresses)
         ]
         for at, zone in enumerate(self.zones):
-            channels = cast("Channels", SimpleNamespace(metadata=(), open=self._open))
-            peers = [Peer(m, bit, channels, b"") for bit, m in enumerate(members) if bit != at]
-            zone.ground = Ground(
+            channels = cast("PeerChannels", SimpleNamespace(metadata=(), open=self._open))
+            peers = [
+                PeerClient(m, bit, channels, b"") for bit, m in enumerate(members) if bit != at
+            ]
+            zone.ground = StrongContext(
                 cast("Group[ShardMachine]", FakeGroup(self.log, at)), zone.store, members, at,
                 peers, lambda _: self.entry, lambda: [self.entry],
             )  # fmt: skip
@@ -191,9 +193,9 @@ class Zones:
 
     def know(self, other: Zones) -> None:
         """Let every zone ask the members of another shard."""
-        channels = cast("Channels", SimpleNamespace(metadata=(), open=self._open))
+        channels = cast("PeerChannels", SimpleNamespace(metadata=(), open=self._open))
         members = other.zones[0].ground.members
-        far = [Peer(member, bit, channels, b"") for bit, member in enumerate(members)]
+        far = [PeerClient(member, bit, channels, b"") for bit, member in enumerate(members)]
         for zone in self.zones:
             object.__setattr__(zone.ground, "far", lambda _: far)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.admission import Gate
+from kvorum.node.admission import ConcurrencyLimit
 
 
 def test_a_full_gate_refuses_at_once_and_opens_again() -> None:
-    gate = Gate("concurrent_gets_max", 2)
+    gate = ConcurrencyLimit("concurrent_gets_max", 2)
     with gate.enter():
         with gate.enter(), pytest.raises(OverloadedError) as caught, gate.enter():
             pytest.fail("a third one came in")
@@ -24,7 +24,7 @@ def test_a_full_gate_refuses_at_once_and_opens_again() -> None:
 
 
 def test_whoever_fails_inside_leaves_the_gate() -> None:
-    gate = Gate("calls", 1)
+    gate = ConcurrencyLimit("calls", 1)
     with pytest.raises(RuntimeError), gate.enter():
         raise RuntimeError
     assert gate.inside == 0

@@ -18,7 +18,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.compressor import Compressor
 from kvorum.node.engine.events import Miss, Replicate, Stat
 from kvorum.node.engine.pipe import Pipe, PipeEntry
-from kvorum.node.history import HistoryWriter, Traffic
+from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
 from kvorum.node.service.replica_stream import ReplicaStream
 from kvorum.placement import Member
@@ -49,7 +49,7 @@ class Sent:
     """What went over the wire, and how much that was."""
 
     messages: Messages = field(default_factory=list)
-    traffic: Traffic = field(default_factory=Traffic)
+    traffic: TrafficStats = field(default_factory=TrafficStats)
 
     @property
     def ratio(self) -> float:
@@ -81,7 +81,7 @@ async def send(made: Stand, compressor: Compressor) -> Sent:
     async def write(frame: Frame[replication_pb2.ReplicateRequest]) -> None:
         sent.messages.append(decode_replicate_request(encode_message(frame)))
 
-    writer = HistoryWriter(made.near, write, lambda: None, sent.traffic)
+    writer = ReplicationEncoder(made.near, write, lambda: None, sent.traffic)
     writer.compressor = compressor
     entries = pipe.take()
     await writer.open(entries)
@@ -261,11 +261,11 @@ async def test_codecs_are_loaded_beside_the_event_loop(monkeypatch: pytest.Monke
 
 async def test_the_time_of_a_compression_that_was_given_up_counts() -> None:
     """Goal: a pipe that breaks because compressing takes too long leaves it in the end."""
-    source, traffic = stand(), Traffic()
+    source, traffic = stand(), TrafficStats()
     await store(source, TEXT)
     [effect] = source.effects
     assert isinstance(effect, Replicate)
-    writer = HistoryWriter(source.near, AsyncMock(), lambda: None, traffic)
+    writer = ReplicationEncoder(source.near, AsyncMock(), lambda: None, traffic)
     writer.compressor = AsyncMock(Compressor)
     writer.compressor.compress.side_effect = asyncio.CancelledError
     with pytest.raises(asyncio.CancelledError):

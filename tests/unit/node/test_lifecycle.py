@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.core.errors import DrainingError
 from kvorum.node.clock import Clock
-from kvorum.node.lifecycle import Identity, Lifecycle
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.placement import ClusterFile
 from tests.unit.node.stand import Time
 
@@ -15,7 +15,7 @@ FILE = ClusterFile.local(1, 1, [7000], bytes(32), "p" * 16, "a" * 16)
 
 def made() -> tuple[Lifecycle, Time]:
     time = Time()
-    return Lifecycle(Identity(FILE.map.members[0], 9, FILE.digest()), Clock(time)), time
+    return Lifecycle(NodeIdentity(FILE.map.members[0], 9, FILE.digest()), Clock(time)), time
 
 
 def test_a_draining_node_takes_no_new_work() -> None:

@@ -19,9 +19,8 @@ import click
 from kvorum.cli.errors import FileError
 from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.output import common_options, format_size, print_result
-from kvorum.node.config import NodeConfig
+from kvorum.node.config import ENVIRONMENT_PREFIX, SIZES, NodeConfig, load_config
 from kvorum.node.main import run
-from kvorum.node.settings import ENVIRONMENT_PREFIX, SIZES, load_config
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 

@@ -24,7 +24,7 @@ from kvorum.client import AsyncAdmin
 from kvorum.client.shards import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.settings import parse_size
+from kvorum.node.config import parse_size
 
 LOOK_S: Final = 1.0
 """Seconds between two looks at how far moves are."""

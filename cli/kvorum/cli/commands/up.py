@@ -22,7 +22,7 @@ from kvorum.cli.local.node_process import CancelledError
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
 from kvorum.cli.output import format_count, format_size, print_json
 from kvorum.core.errors import UnavailableError
-from kvorum.node.settings import parse_size
+from kvorum.node.config import parse_size
 
 _POLL_S: Final = 0.2
 

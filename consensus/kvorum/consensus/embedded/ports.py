@@ -6,7 +6,7 @@ from the loop and never from inside the call that asked for it; none is called a
 What a crash leaves on a `Disk`, which a simulated one has to show
     Bytes appended and synced stay. Of bytes appended and not synced, any prefix stays, and what
     follows it up to the file's length may be anything. A name created, renamed or unlinked is
-    certain only once a `SyncFolder` after it is done; until then either outcome stays, per name.
+    certain only once a `SyncDirectory` after it is done; until then either outcome stays, per name.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Clock(Protocol):
         ...
 
 
-class Chance(Protocol):
+class RandomSource(Protocol):
     """Randomness; a `random.Random` is one."""
 
     def random(self) -> float:
@@ -96,11 +96,11 @@ class Unlink:
 
 
 @dataclass(frozen=True, slots=True)
-class SyncFolder:
+class SyncDirectory:
     """Make durable which names there are."""
 
 
-Operation: TypeAlias = Append | Sync | Truncate | Rename | Unlink | SyncFolder
+Operation: TypeAlias = Append | Sync | Truncate | Rename | Unlink | SyncDirectory
 
 
 class Lane(Enum):
@@ -218,6 +218,6 @@ class Ports:
     """The world of one replica."""
 
     clock: Clock
-    chance: Chance
+    chance: RandomSource
     disk: Disk
     links: Links

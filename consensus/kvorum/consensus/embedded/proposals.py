@@ -11,13 +11,13 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from kvorum.consensus.consensus import Applied, AppliedThrough
-from kvorum.consensus.embedded.messages import Incarnation, Name
+from kvorum.consensus.embedded.pysyncobj_loader import NO_OP, READMIT, REGULAR
 from kvorum.consensus.embedded.raft_state import RaftState
-from kvorum.consensus.embedded.records import FOUNDED, Admission
 from kvorum.consensus.embedded.settings import APPLY_ENTRIES_MAX
-from kvorum.consensus.embedded.upstream import NO_OP, READMIT, REGULAR
+from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission
+from kvorum.consensus.embedded.transport.messages import Incarnation, Name
 from kvorum.consensus.errors import UnknownCommandError
+from kvorum.consensus.interface import Applied, AppliedThrough
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,

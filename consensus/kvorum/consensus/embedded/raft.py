@@ -15,26 +15,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from kvorum.consensus.consensus import LeaderChanged
-from kvorum.consensus.embedded.messages import (
-    Append,
-    AppendReply,
-    Piece,
-    PieceReply,
-    PreVote,
-    PreVoteReply,
-    RaftMessage,
-    RequestVote,
-    TimeoutNow,
-    VoteReply,
-)
 from kvorum.consensus.embedded.proposals import Proposals
-from kvorum.consensus.embedded.raft_state import InvariantError, Progress, RaftHost
-from kvorum.consensus.embedded.read_index import ReadIndex
-from kvorum.consensus.embedded.records import Admission, Standing
-from kvorum.consensus.embedded.settings import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, EmbeddedSettings
-from kvorum.consensus.embedded.snapshots import Snapshot, SnapshotReceiver, SnapshotStore
-from kvorum.consensus.embedded.upstream import (
+from kvorum.consensus.embedded.pysyncobj_loader import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
@@ -43,6 +25,24 @@ from kvorum.consensus.embedded.upstream import (
     SyncObjConf,
     Transport,
 )
+from kvorum.consensus.embedded.raft_state import InvariantError, Progress, RaftHost
+from kvorum.consensus.embedded.read_index import ReadIndex
+from kvorum.consensus.embedded.settings import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, EmbeddedSettings
+from kvorum.consensus.embedded.snapshots import Snapshot, SnapshotReceiver, SnapshotStore
+from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    PreVote,
+    PreVoteReply,
+    RaftMessage,
+    RequestVote,
+    TimeoutNow,
+    VoteReply,
+)
+from kvorum.consensus.interface import LeaderChanged
 from kvorum.core.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -55,10 +55,9 @@ from kvorum.core.errors import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from kvorum.consensus.consensus import StateMachine
-    from kvorum.consensus.embedded.journal import Entry, WalJournal
     from kvorum.consensus.embedded.ports import Ports
-    from kvorum.consensus.embedded.wal import Wal
+    from kvorum.consensus.embedded.storage.wal import Entry, Wal, WalJournal
+    from kvorum.consensus.interface import StateMachine
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +65,7 @@ _NEXT_INDEX_MIN: Final = 2
 """Lowest index ever sent: every log starts with the same entry 1."""
 
 TransferDone: TypeAlias = Callable[["KvorumError | None"], None]
-_MessageCache: TypeAlias = dict[tuple[int, int], Append]
+_MessageCache: TypeAlias = dict[tuple[int, int], AppendEntries]
 """Messages of one round by (next index, has entries), shared by peers at the same position."""
 
 
@@ -94,7 +93,7 @@ class Raft(SyncObj):
     `machine` must already be restored from `snapshot`, and `journal` aligned with it.
 
     Attributes:
-        seq: sequence number of the last `Append` built; followers echo it in their responses.
+        seq: sequence number of the last `AppendEntries` built; followers echo it in their responses.
         readmitted: voter incarnations recorded by applied log entries; part of every snapshot.
     """
 
@@ -197,7 +196,7 @@ class Raft(SyncObj):
     @property
     def may_vote(self) -> bool:
         """Whether this replica is a voter; false while it catches up after losing its disk."""
-        return self.wal.standing is Standing.MEMBER
+        return self.wal.standing is VoterState.MEMBER
 
     @property
     def transfer_target(self) -> str | None:
@@ -230,9 +229,9 @@ class Raft(SyncObj):
     def receive(self, peer: str, message: RaftMessage) -> None:
         """Handle a message from a peer that has completed the handshake."""
         match message:
-            case Append():
+            case AppendEntries():
                 self._on_append(peer, message)
-            case AppendReply():
+            case AppendEntriesReply():
                 self._on_append_reply(peer, message)
             case PreVote():
                 self._on_pre_vote(peer, message)
@@ -242,9 +241,9 @@ class Raft(SyncObj):
                 self._on_request_vote(peer, message)
             case VoteReply():
                 self._on_vote_reply(peer, message)
-            case Piece():
+            case InstallSnapshot():
                 self._on_snapshot(peer, message)
-            case PieceReply():
+            case InstallSnapshotReply():
                 self._on_snapshot_reply(peer, message)
             case TimeoutNow():
                 self._on_timeout_now(peer, message)
@@ -341,11 +340,13 @@ class Raft(SyncObj):
                 raise InvariantError(f"unexpected message type from pysyncobj: {other!r}")
 
     def _reply(self, peer: str, next_index: int, *, matches: bool, rejected: bool) -> None:
-        """Respond to an `Append` once the entries that the response acknowledges are durable."""
+        """Respond to an `AppendEntries` once the entries that the response acknowledges are durable."""
         needs_sync = matches and next_index - 1 > self.wal.durable_index
         mark = self.wal.appended if needs_sync else self.wal.ballot_mark
         seq = self._received_seq.get(peer, 0)
-        self.host.post(peer, AppendReply(self.term, seq, next_index, matches, rejected), mark)
+        self.host.post(
+            peer, AppendEntriesReply(self.term, seq, next_index, matches, rejected), mark
+        )
 
     # Role changes.
 
@@ -559,7 +560,7 @@ class Raft(SyncObj):
 
     # Replication: follower.
 
-    def _on_append(self, peer: str, message: Append) -> None:
+    def _on_append(self, peer: str, message: AppendEntries) -> None:
         self._received_seq[peer] = message.seq
         if not self._accept_leader(peer, message.term):
             return
@@ -581,7 +582,7 @@ class Raft(SyncObj):
         else:
             self._append_entries(peer, message, (prev, prev_term), entries)
 
-    def _skip_known_entries(self, message: Append) -> tuple[int, int, list[Entry]]:
+    def _skip_known_entries(self, message: AppendEntries) -> tuple[int, int, list[Entry]]:
         """Return the index and term of the last entry already in the log, and the rest (H2)."""
         journal = self.journal
         prev, prev_term = message.prev_index, message.prev_term
@@ -597,7 +598,7 @@ class Raft(SyncObj):
         return prev, prev_term, [(command, index, term) for index, (term, command) in rest]
 
     def _append_entries(
-        self, peer: str, message: Append, prev: tuple[int, int], entries: list[Entry]
+        self, peer: str, message: AppendEntries, prev: tuple[int, int], entries: list[Entry]
     ) -> None:
         """Append entries, truncating any that conflict with them."""
         if prev[0] < self.commit_index:
@@ -634,7 +635,7 @@ class Raft(SyncObj):
             hint -= 1
         return max(hint, floor + 1)
 
-    def _on_snapshot(self, peer: str, message: Piece) -> None:
+    def _on_snapshot(self, peer: str, message: InstallSnapshot) -> None:
         if self._accept_leader(peer, message.term):
             self._snapshot_receiver.receive(peer, message)
 
@@ -645,7 +646,7 @@ class Raft(SyncObj):
 
     # Replication: leader.
 
-    def _on_append_reply(self, peer: str, message: AppendReply) -> None:
+    def _on_append_reply(self, peer: str, message: AppendEntriesReply) -> None:
         """Update a follower's progress, from responses of the current term only (H5)."""
         if message.term > self.term:
             self._step_down(message.term)
@@ -685,7 +686,7 @@ class Raft(SyncObj):
             self._SyncObj__raftNextIndex[node] = max(self._SyncObj__raftNextIndex[node], before)
         self.host.wake()
 
-    def _on_snapshot_reply(self, peer: str, message: PieceReply) -> None:
+    def _on_snapshot_reply(self, peer: str, message: InstallSnapshotReply) -> None:
         if message.term > self.term:
             self._step_down(message.term)
             return
@@ -743,7 +744,7 @@ class Raft(SyncObj):
             self.snapshots.send(peer)
             if heartbeat:
                 self.seq += 1
-                self.send(peer, Append(self.term, self.seq, 0, 0, 0, []))
+                self.send(peer, AppendEntries(self.term, self.seq, 0, 0, 0, []))
             return
         sent = False
         window = self.settings.inflight_max if self.match_index(peer) else 1
@@ -760,7 +761,7 @@ class Raft(SyncObj):
             progress.sent_commit = message.commit
             self.send(peer, message)
 
-    def _batch_message(self, next_index: int, cache: _MessageCache) -> Append:
+    def _batch_message(self, next_index: int, cache: _MessageCache) -> AppendEntries:
         key = (next_index, 1)
         if key not in cache:
             start = next_index - self.journal.first_index
@@ -774,18 +775,18 @@ class Raft(SyncObj):
             cache[key] = self._new_message(next_index - 1, entries)
         return cache[key]
 
-    def _heartbeat_message(self, next_index: int, cache: _MessageCache) -> Append:
+    def _heartbeat_message(self, next_index: int, cache: _MessageCache) -> AppendEntries:
         key = (next_index, 0)
         if key not in cache:
             cache[key] = self._new_message(min(next_index - 1, self.journal.last_index), [])
         return cache[key]
 
-    def _new_message(self, prev: int, entries: list[tuple[int, bytes]]) -> Append:
+    def _new_message(self, prev: int, entries: list[tuple[int, bytes]]) -> AppendEntries:
         self.seq += 1
         prev_term = self.journal.term_at(prev)
         if prev_term is None:
             raise InvariantError(f"entry {prev} is not in the log")
-        return Append(self.term, self.seq, self.commit_index, prev, prev_term, entries)
+        return AppendEntries(self.term, self.seq, self.commit_index, prev, prev_term, entries)
 
     def _advance_commit(self) -> None:
         """Commit the highest entry of the current term that is durable on a quorum.

@@ -7,13 +7,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from kvorum.consensus.consensus import Event, StateMachine
-    from kvorum.consensus.embedded.journal import WalJournal
-    from kvorum.consensus.embedded.messages import RaftMessage
     from kvorum.consensus.embedded.ports import Ports
-    from kvorum.consensus.embedded.records import Admission
     from kvorum.consensus.embedded.settings import EmbeddedSettings
-    from kvorum.consensus.embedded.wal import Wal
+    from kvorum.consensus.embedded.storage.wal import Wal, WalJournal
+    from kvorum.consensus.embedded.storage.wal_format import Admission
+    from kvorum.consensus.embedded.transport.messages import RaftMessage
+    from kvorum.consensus.interface import Event, StateMachine
     from kvorum.core.errors import NotLeaderError
 
 

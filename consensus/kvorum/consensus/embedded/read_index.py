@@ -15,13 +15,13 @@ from typing import TypeAlias
 from kvorum.consensus.embedded.raft_state import RaftState
 from kvorum.core.errors import DeadlineError, KvorumError, OverloadedError
 
-ReadDone: TypeAlias = Callable[["int | KvorumError"], None]
+BarrierDone: TypeAlias = Callable[["int | KvorumError"], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Barrier:
     deadline_s: float
-    done: ReadDone
+    done: BarrierDone
     index: int = 0  # set when its round starts
 
 
@@ -35,7 +35,7 @@ class ReadIndex:
         self._confirmed: deque[_Barrier] = deque()
         self._round_seq = 0
 
-    def add(self, deadline_s: float, done: ReadDone) -> None:
+    def add(self, deadline_s: float, done: BarrierDone) -> None:
         """Call `done` once, when local reads are linearizable or at the time `deadline_s`."""
         raft = self._raft
         pending = len(self._queued) + len(self._round) + len(self._confirmed)

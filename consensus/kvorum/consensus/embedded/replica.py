@@ -1,43 +1,163 @@
 """One replica: the engine, its log, its connections, and the door by which all comes in.
 
 Free of asyncio: every outcome is told to a callback, so that a simulation can drive a replica
-through virtual time. `kvorum.consensus.embedded.consensus` puts coroutines around it.
+through virtual time. `kvorum.consensus.embedded.backend` puts coroutines around it.
+
+Ports whose callbacks all come in by one door, so that no failure goes unseen.
+
+What waits to be sent until what it promises is durable.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, Protocol
 
-from kvorum.consensus.consensus import Halted, PeerStatus, Role, Status
-from kvorum.consensus.embedded import identity as identities
-from kvorum.consensus.embedded import snapshots, wal
-from kvorum.consensus.embedded.guarding import GuardedClock, GuardedDisk
-from kvorum.consensus.embedded.handshake import Handshakes
-from kvorum.consensus.embedded.journal import WalJournal
-from kvorum.consensus.embedded.messages import Message, RaftMessage, decode, encode
-from kvorum.consensus.embedded.outbox import Outbox
+from kvorum.consensus.embedded import snapshots
 from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.proposals import Readmission
+from kvorum.consensus.embedded.pysyncobj_loader import CANDIDATE, FOLLOWER, LEADER, use_ports
 from kvorum.consensus.embedded.raft import Raft
-from kvorum.consensus.embedded.records import Admission, Standing
-from kvorum.consensus.embedded.upstream import CANDIDATE, FOLLOWER, LEADER, inhabited
+from kvorum.consensus.embedded.storage import identity as identities
+from kvorum.consensus.embedded.storage import wal
+from kvorum.consensus.embedded.storage.wal import WalJournal
+from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
+from kvorum.consensus.embedded.transport.handshake import Handshakes
+from kvorum.consensus.embedded.transport.messages import Message, RaftMessage, decode, encode
+from kvorum.consensus.interface import Halted, PeerStatus, Role, Status
 from kvorum.core.errors import InvalidArgumentError, KvorumError, ReplicaStoppedError
 
 if TYPE_CHECKING:
-    from kvorum.consensus.consensus import Event, StateMachine, Subscriber
-    from kvorum.consensus.embedded.ports import DiskError
+    from kvorum.consensus.embedded.ports import (
+        Clock,
+        Disk,
+        DiskError,
+        Done,
+        Lane,
+        Operation,
+        ReadDone,
+        Timer,
+    )
     from kvorum.consensus.embedded.proposals import ProposeDone
     from kvorum.consensus.embedded.raft import TransferDone
-    from kvorum.consensus.embedded.read_index import ReadDone
+    from kvorum.consensus.embedded.read_index import BarrierDone
     from kvorum.consensus.embedded.settings import EmbeddedSettings
+    from kvorum.consensus.interface import Event, StateMachine, Subscriber
+
+WAITING_MAX: Final = 4_096
+"""Frames to one peer; when more wait, the connection is given up."""
 
 log = logging.getLogger(__name__)
 
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 _ROOM_S: Final = 1.0
 """Seconds between two looks at how full the disk is."""
+
+
+class Guard(Protocol):
+    """Runs what comes from outside, unless the replica has stopped."""
+
+    def __call__(self, action: Callable[[], None], /) -> None:
+        """Run it."""
+        ...
+
+
+class GuardedClock:
+    """A clock whose callbacks come in by the door."""
+
+    def __init__(self, clock: Clock, door: Guard) -> None:
+        self._clock = clock
+        self._door = door
+        self.now_s = clock.now_s
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """See `Clock`."""
+        self._clock.call_soon(lambda: self._door(callback))
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        """See `Clock`."""
+        return self._clock.call_later(delay_s, lambda: self._door(callback))
+
+
+class GuardedDisk:
+    """A disk whose callbacks come in by the door."""
+
+    def __init__(self, disk: Disk, door: Guard) -> None:
+        self._disk = disk
+        self._door = door
+        self.names, self.size, self.read, self.run = disk.names, disk.size, disk.read, disk.run
+        self.free_bytes, self.close = disk.free_bytes, disk.close
+
+    def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
+        """See `Disk`."""
+
+        def called(error: DiskError | None) -> None:
+            self._door(lambda: done(error))
+
+        self._disk.submit(lane, operations, called)
+
+    def submit_read(
+        self, lane: Lane, name: str, offset: int, size_bytes: int, done: ReadDone
+    ) -> None:
+        """See `Disk`."""
+
+        def called(data: bytes | DiskError) -> None:
+            self._door(lambda: done(data))
+
+        self._disk.submit_read(lane, name, offset, size_bytes, called)
+
+
+class Outbox:
+    """Frames by peer, in order, each with the mark of the log that it has to wait for.
+
+    Args:
+        durable: says how far the log is durable.
+        send: sends a frame to a peer over its connection of an epoch.
+        give_up: breaks that connection.
+    """
+
+    def __init__(
+        self,
+        durable: Callable[[], int],
+        send: Callable[[str, int, bytes], None],
+        give_up: Callable[[str, int], None],
+    ) -> None:
+        self._durable = durable
+        self._send = send
+        self._give_up = give_up
+        self._waiting: dict[str, deque[tuple[int, bytes]]] = {}
+        self._epochs: dict[str, int] = {}
+
+    def open(self, peer: str, epoch: int) -> None:
+        """Begin anew with a connection."""
+        self._epochs[peer] = epoch
+        self._waiting[peer] = deque()
+
+    def close(self, peer: str) -> None:
+        """Forget what waits: the connection is gone."""
+        self._epochs.pop(peer, None)
+        self._waiting.pop(peer, None)
+
+    def post(self, peer: str, frame: bytes, mark: int) -> None:
+        """Send a frame, once the log is durable up to `mark`; lost without a connection."""
+        waiting = self._waiting.get(peer)
+        if waiting is None:
+            return
+        if not waiting and mark <= self._durable():
+            self._send(peer, self._epochs[peer], frame)
+        elif len(waiting) >= WAITING_MAX:
+            self._give_up(peer, self._epochs[peer])
+        else:
+            waiting.append((mark, frame))
+
+    def release(self) -> None:
+        """Send all that has waited for what is durable now."""
+        durable = self._durable()
+        for peer, waiting in self._waiting.items():
+            while waiting and waiting[0][0] <= durable:
+                self._send(peer, self._epochs[peer], waiting.popleft()[1])
 
 
 class Replica:
@@ -73,7 +193,7 @@ class Replica:
             GuardedDisk(ports.disk, self._enter),
             ports.links,
         )
-        with inhabited(self._ports):
+        with use_ports(self._ports):
             self._recover(machine)
 
     def _recover(self, machine: StateMachine) -> None:
@@ -101,9 +221,9 @@ class Replica:
             journal.reset(snapshot.index, snapshot.term)
         self._outbox = Outbox(lambda: self.wal.durable, self._links.send, self._links.disconnect)
         self._handshakes = Handshakes(self.identity, self.wal, self)
-        if settings.rejoin and self.wal.standing is Standing.NEWBORN:
-            self.wal.stand(Standing.JOINING)
-        if self.wal.standing is Standing.JOINING:
+        if settings.rejoin and self.wal.standing is VoterState.NEWBORN:
+            self.wal.stand(VoterState.JOINING)
+        if self.wal.standing is VoterState.JOINING:
             # The peers refuse it by this number; but not if they never met the one before.
             log.warning(
                 "without a vote until it is readmitted: group=%s node=%s incarnation=%d",
@@ -133,7 +253,7 @@ class Replica:
         """Do something unless the replica has stopped; what goes wrong stops it."""
         if self.stopped:
             return
-        with inhabited(self._ports):
+        with use_ports(self._ports):
             try:
                 action()
             except KvorumError as error:
@@ -195,7 +315,7 @@ class Replica:
         self.wal.stop()
         self._links.close()
         self._disk.close()
-        with inhabited(self._ports):
+        with use_ports(self._ports):
             self.raft.stop(error)
 
     # What its peers say: a `LinkHandler`.
@@ -296,7 +416,7 @@ class Replica:
             lambda: self.raft.proposals.propose_readmission(entry, self._moment(deadline_s), done),
         )
 
-    def read_barrier(self, deadline_s: float, done: ReadDone) -> None:
+    def read_barrier(self, deadline_s: float, done: BarrierDone) -> None:
         """Ask for a barrier; `done` hears of its index or of a refusal, once."""
         self._ask(done, lambda: self.raft.reads.add(self._moment(deadline_s), done))
 
@@ -328,7 +448,7 @@ class Replica:
     def status(self) -> Status:
         """See `Consensus.status`."""
         raft, journal = self.raft, self.raft.journal
-        with inhabited(self._ports):
+        with use_ports(self._ports):
             return Status(
                 node=self.settings.node,
                 group=self.settings.group,

@@ -7,19 +7,23 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from kvorum.consensus.embedded import snapshot_file
-from kvorum.consensus.embedded.messages import Piece, PieceReply
-from kvorum.consensus.embedded.ports import Append, Lane, Rename, Sync, SyncFolder, Unlink
+from kvorum.consensus.embedded.ports import Append, Lane, Rename, Sync, SyncDirectory, Unlink
 from kvorum.consensus.embedded.raft_state import InvariantError, RaftState
 from kvorum.consensus.embedded.settings import FORMAT_VERSION, SNAPSHOT_PIECE_BYTES
-from kvorum.consensus.embedded.snapshot_file import SnapshotHead, SnapshotReader, SnapshotWriter
+from kvorum.consensus.embedded.storage import snapshot_format
+from kvorum.consensus.embedded.storage.snapshot_format import (
+    SnapshotHeader,
+    SnapshotReader,
+    SnapshotWriter,
+)
+from kvorum.consensus.embedded.transport.messages import InstallSnapshot, InstallSnapshotReply
 from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, DiskFullError
 
 if TYPE_CHECKING:
-    from kvorum.consensus.consensus import Restoration, StateMachine
-    from kvorum.consensus.embedded.journal import Entry
     from kvorum.consensus.embedded.ports import Disk, DiskError, Operation
     from kvorum.consensus.embedded.settings import EmbeddedSettings
+    from kvorum.consensus.embedded.storage.wal import Entry
+    from kvorum.consensus.interface import Restoration, StateMachine
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +48,7 @@ class Snapshot:
     @property
     def name(self) -> str:
         """Name of its file."""
-        return snapshot_file.file_name(self.index, self.term)
+        return snapshot_format.file_name(self.index, self.term)
 
 
 @dataclass(slots=True)
@@ -104,7 +108,7 @@ class SnapshotStore:
         settings = raft.settings
         salt = raft.ports.chance.getrandbits(62)
         writer = SnapshotWriter(
-            SnapshotHead(
+            SnapshotHeader(
                 FORMAT_VERSION,
                 salt,
                 settings.cluster,
@@ -115,17 +119,17 @@ class SnapshotStore:
             )
         )
         self._build = _Build(raft.machine.snapshot(), writer, index, term)
-        self._write([Unlink(snapshot_file.MADE)], writer.head())
+        self._write([Unlink(snapshot_format.MADE)], writer.head())
 
     def _write(self, before: list[Operation], data: bytes) -> None:
         build = self._build
         if build is None:
             return
         build.size_bytes += len(data)
-        operations: list[Operation] = [*before, Append(snapshot_file.MADE, data)]
+        operations: list[Operation] = [*before, Append(snapshot_format.MADE, data)]
         if build.size_bytes - build.synced_bytes >= _SYNC_EVERY_BYTES:
             build.synced_bytes = build.size_bytes
-            operations.append(Sync(snapshot_file.MADE))
+            operations.append(Sync(snapshot_format.MADE))
         self._raft.ports.disk.submit(
             Lane.SNAPSHOT, operations, lambda error: self._wrote(build, error)
         )
@@ -154,10 +158,10 @@ class SnapshotStore:
         self._raft.ports.disk.submit(
             Lane.SNAPSHOT,
             [
-                Append(snapshot_file.MADE, data),
-                Sync(snapshot_file.MADE),
-                Rename(snapshot_file.MADE, snapshot.name),
-                SyncFolder(),
+                Append(snapshot_format.MADE, data),
+                Sync(snapshot_format.MADE),
+                Rename(snapshot_format.MADE, snapshot.name),
+                SyncDirectory(),
             ],
             lambda error: self._created(build, snapshot, error),
         )
@@ -186,7 +190,7 @@ class SnapshotStore:
         """Drop the snapshot that is made; try again later."""
         if self.release_build():
             self._not_before_s = self._raft.now_s + _CREATE_RETRY_S
-            self.remove(snapshot_file.MADE)
+            self.remove(snapshot_format.MADE)
 
     def release_build(self) -> bool:
         """Let the state machine go of what it holds for a snapshot; tell whether there was one."""
@@ -268,7 +272,7 @@ class SnapshotStore:
         snapshot = transfer.snapshot
         raft.send(
             peer,
-            Piece(
+            InstallSnapshot(
                 raft.term,
                 snapshot.index,
                 snapshot.term,
@@ -278,7 +282,7 @@ class SnapshotStore:
             ),
         )
 
-    def acknowledge(self, peer: str, message: PieceReply) -> bool:
+    def acknowledge(self, peer: str, message: InstallSnapshotReply) -> bool:
         """Send the piece that `peer` requests; return True once it has the whole snapshot."""
         transfer = self.transfers[peer]
         snapshot = transfer.snapshot
@@ -331,7 +335,7 @@ class SnapshotReceiver:
         self._raft, self._store = raft, store
         self._incoming: _Incoming | None = None
 
-    def receive(self, peer: str, message: Piece) -> None:
+    def receive(self, peer: str, message: InstallSnapshot) -> None:
         """Take the next piece of a snapshot."""
         raft = self._raft
         wanted = Snapshot(message.index, message.index_term, message.size_bytes)
@@ -357,9 +361,9 @@ class SnapshotReceiver:
 
     def _write_piece(self, incoming: _Incoming, data: bytes) -> None:
         incoming.busy = True
-        operations: list[Operation] = [Append(snapshot_file.RECEIVED, data)]
+        operations: list[Operation] = [Append(snapshot_format.RECEIVED, data)]
         if incoming.received == 0:
-            operations.insert(0, Unlink(snapshot_file.RECEIVED))
+            operations.insert(0, Unlink(snapshot_format.RECEIVED))
         incoming.received += len(data)
         self._raft.ports.disk.submit(
             Lane.SNAPSHOT, operations, lambda error: self._wrote_piece(incoming, error)
@@ -381,7 +385,7 @@ class SnapshotReceiver:
     def _verify(self, install: _Install) -> None:
         self._raft.ports.disk.submit_read(
             Lane.SNAPSHOT,
-            snapshot_file.RECEIVED,
+            snapshot_format.RECEIVED,
             install.offset,
             SNAPSHOT_PIECE_BYTES,
             lambda data: self._verified(install, data),
@@ -415,14 +419,14 @@ class SnapshotReceiver:
         self._raft.ports.disk.submit(
             Lane.SNAPSHOT,
             [
-                Sync(snapshot_file.RECEIVED),
-                Rename(snapshot_file.RECEIVED, incoming.snapshot.name),
-                SyncFolder(),
+                Sync(snapshot_format.RECEIVED),
+                Rename(snapshot_format.RECEIVED, incoming.snapshot.name),
+                SyncDirectory(),
             ],
             lambda error: self._installed(install, head, error),
         )
 
-    def _installed(self, install: _Install, head: SnapshotHead, error: DiskError | None) -> None:
+    def _installed(self, install: _Install, head: SnapshotHeader, error: DiskError | None) -> None:
         raft = self._raft
         incoming, snapshot = install.incoming, install.incoming.snapshot
         if self._install_failed(incoming, error):
@@ -457,7 +461,7 @@ class SnapshotReceiver:
 
     def _retry_later(self, incoming: _Incoming) -> None:
         """Drop what came, and ask for it again a little later."""
-        self._store.remove(snapshot_file.RECEIVED)
+        self._store.remove(snapshot_format.RECEIVED)
 
         def ask() -> None:
             if self._incoming is incoming:
@@ -469,10 +473,10 @@ class SnapshotReceiver:
     def _drop(self, incoming: _Incoming) -> None:
         if self._incoming is incoming:
             self._incoming = None
-        self._store.remove(snapshot_file.RECEIVED)
+        self._store.remove(snapshot_format.RECEIVED)
 
     def _reply(self, peer: str, snapshot: Snapshot, offset: int) -> None:
-        message = PieceReply(self._raft.term, snapshot.index, offset)
+        message = InstallSnapshotReply(self._raft.term, snapshot.index, offset)
         self._raft.host.post(peer, message, self._raft.wal.appended)
 
 
@@ -483,21 +487,21 @@ def find_latest(disk: Disk) -> Snapshot:
         DiskFullError, DiskFailedError: see `Disk`.
     """
     names = disk.names()
-    found = sorted(parsed for name in names if (parsed := snapshot_file.parse_name(name)))
+    found = sorted(parsed for name in names if (parsed := snapshot_format.parse_name(name)))
     snapshot = Snapshot()
     if found:
         index, term = found[-1]
-        snapshot = Snapshot(index, term, disk.size(snapshot_file.file_name(index, term)))
-        disk.run([SyncFolder()])  # its name may not be durable yet, and older ones go now
-    old = [snapshot_file.file_name(*each) for each in found[:-1]]
-    scratch = {snapshot_file.MADE, snapshot_file.RECEIVED} & set(names)
+        snapshot = Snapshot(index, term, disk.size(snapshot_format.file_name(index, term)))
+        disk.run([SyncDirectory()])  # its name may not be durable yet, and older ones go now
+    old = [snapshot_format.file_name(*each) for each in found[:-1]]
+    scratch = {snapshot_format.MADE, snapshot_format.RECEIVED} & set(names)
     disk.run([Unlink(name) for name in (*old, *sorted(scratch))])
     return snapshot
 
 
 def restore(
     disk: Disk, snapshot: Snapshot, settings: EmbeddedSettings, machine: StateMachine
-) -> SnapshotHead:
+) -> SnapshotHeader:
     """Read a snapshot back and put it into the machine, all of it verified first.
 
     Raises:

@@ -230,7 +230,7 @@ class Connection:
         """Call with a deadline; translate every failure, and go elsewhere if nobody answered."""
         try:
             async with asyncio.timeout(self._settings.call_s + 1.0):
-                return await translated(call)
+                return await translate_error(call)
         except TimeoutError as error:
             self._go_on(position)
             raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer") from error
@@ -292,7 +292,7 @@ class Watch:
         """
         try:
             async with asyncio.timeout(silence_s):
-                response = await translated(self._call.read)
+                response = await translate_error(self._call.read)
         except TimeoutError as error:
             raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "silence") from error
         if not isinstance(response, rpc.WatchResponse):
@@ -305,7 +305,7 @@ class Watch:
     async def nudge(self) -> None:
         """Ask etcd to say something even if nothing happens."""
         request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-        await translated(lambda: self._call.write(request))
+        await translate_error(lambda: self._call.write(request))
 
     def cancel(self) -> None:
         """End it."""
@@ -315,7 +315,7 @@ class Watch:
 _T = TypeVar("_T")
 
 
-async def translated(call: Callable[[], Awaitable[_T]]) -> _T:
+async def translate_error(call: Callable[[], Awaitable[_T]]) -> _T:
     """Await a call; whatever gRPC raises becomes `CallFailedError`.
 
     A call on a channel that closes is cancelled by gRPC although nobody cancelled the caller.

@@ -14,24 +14,23 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from kvorum.consensus.consensus import SNAPSHOT_CHUNK_BYTES_MAX
 from kvorum.consensus.errors import CorruptSnapshotError
-from kvorum.consensus.etcd import frames
+from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.backoff import Backoff
 from kvorum.consensus.etcd.connection import CallFailedError, delete, get, mod_is, put
-from kvorum.consensus.etcd.keys import snapshot_name
+from kvorum.consensus.etcd.schema import snapshot_name
 from kvorum.consensus.etcd.settings import DELETE_ENTRIES_MAX
+from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InternalError
 
 if TYPE_CHECKING:
     from aetcd import rpc
 
-    from kvorum.consensus.consensus import StateMachine
-    from kvorum.consensus.etcd.applying import Applying
     from kvorum.consensus.etcd.connection import Connection
-    from kvorum.consensus.etcd.keys import Keys
-    from kvorum.consensus.etcd.state import State
+    from kvorum.consensus.etcd.schema import Keys
+    from kvorum.consensus.etcd.state import Applier, ReplicaState
+    from kvorum.consensus.interface import StateMachine
 
 log = logging.getLogger(__name__)
 
@@ -40,15 +39,15 @@ _AGAIN_S: Final = 10.0
 """Seconds before a snapshot is tried again that failed."""
 
 
-class _GivenUpError(Exception):
+class _AbortedError(Exception):
     """No snapshot came of it: another one leads, or it is too large."""
 
 
-class Snapshotting:
+class SnapshotWriter:
     """Makes snapshots while this replica leads, and lets the log before them go."""
 
     def __init__(
-        self, state: State, keys: Keys, connection: Connection, machine: StateMachine
+        self, state: ReplicaState, keys: Keys, connection: Connection, machine: StateMachine
     ) -> None:
         self._state = state
         self._keys = keys
@@ -65,7 +64,7 @@ class Snapshotting:
                 continue
             try:
                 await self._make(self._state.term)
-            except _GivenUpError as error:
+            except _AbortedError as error:
                 log.warning("no snapshot: group=%s: %s", self._state.settings.group, error)
                 await asyncio.sleep(_AGAIN_S)
 
@@ -89,9 +88,9 @@ class Snapshotting:
         finally:
             if hasattr(chunks, "close"):
                 chunks.close()
-        newest = frames.Newest(name, index, applied_term, count, size_bytes, crc)
+        newest = schema.LatestSnapshot(name, index, applied_term, count, size_bytes, crc)
         compare = [mod_is(self._keys.newest, seen)]
-        value = frames.pack(self._keys.newest, newest)
+        value = schema.pack(self._keys.newest, newest)
         await self._write(term, compare, [put(self._keys.newest, value)])
         log.info("snapshot: group=%s index=%d bytes=%d", state.settings.group, index, size_bytes)
         kept = {name} if before is None else {name, before.name}
@@ -112,10 +111,10 @@ class Snapshotting:
                     limit=f"{SNAPSHOT_CHUNK_BYTES_MAX} bytes",
                 )
             key = self._keys.chunk(name, count)
-            await self._write(term, [], [put(key, frames.pack_chunk(key, chunk))])
+            await self._write(term, [], [put(key, schema.pack_chunk(key, chunk))])
             count, size_bytes, crc = count + 1, size_bytes + len(chunk), crc32c(chunk, crc)
             if size_bytes > self._state.settings.snapshot_bytes_max:
-                raise _GivenUpError(f"the snapshot is over {size_bytes} bytes")
+                raise _AbortedError(f"the snapshot is over {size_bytes} bytes")
         return count, size_bytes, crc
 
     async def _forget(self, term: int, last: int) -> None:
@@ -141,18 +140,18 @@ class Snapshotting:
             if response.succeeded:
                 return
             break
-        raise _GivenUpError("another one leads")
+        raise _AbortedError("another one leads")
 
 
-class Restoring:
+class SnapshotLoader:
     """Reads a snapshot into the state machine, verified to its last byte before it counts."""
 
-    def __init__(self, keys: Keys, connection: Connection, applying: Applying) -> None:
+    def __init__(self, keys: Keys, connection: Connection, applying: Applier) -> None:
         self._keys = keys
         self._connection = connection
         self._applying = applying
 
-    async def restore(self, newest: frames.Newest) -> None:
+    async def restore(self, newest: schema.LatestSnapshot) -> None:
         """Replace the state by the snapshot's, which must be newer.
 
         Raises:
@@ -174,7 +173,7 @@ class Restoring:
         self._applying.skip_to(newest.index, newest.term)
         log.info("restored: index=%d bytes=%d", newest.index, size_bytes)
 
-    async def _read(self, newest: frames.Newest, count: int) -> list[bytes]:
+    async def _read(self, newest: schema.LatestSnapshot, count: int) -> list[bytes]:
         """Return the next chunks behind the first `count`."""
         keys = self._keys
         last = min(count + _READ_CHUNKS, newest.chunks)
@@ -182,7 +181,10 @@ class Restoring:
         (found, counts), _ = await self._connection.read(chunks, get(keys.newest))
         wanted = [keys.chunk(newest.name, number) for number in range(count, last)]
         if [each.key for each in found] != wanted:
-            if counts and frames.unpack(keys.newest, counts[0].value, frames.Newest) == newest:
+            if (
+                counts
+                and schema.unpack(keys.newest, counts[0].value, schema.LatestSnapshot) == newest
+            ):
                 raise CorruptSnapshotError(f"chunks of snapshot {newest.name} are missing")
             raise CallFailedError(grpc.StatusCode.ABORTED, "there is a newer snapshot")
-        return [frames.unpack_chunk(each.key, each.value) for each in found]
+        return [schema.unpack_chunk(each.key, each.value) for each in found]

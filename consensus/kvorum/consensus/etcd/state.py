@@ -1,6 +1,8 @@
 """What one replica knows of its group, and whoever waits to hear of it.
 
 No I/O: the parts that speak with etcd write in here what they learnt, and wake one another.
+
+The log's commands on their way into the state machine, and the proposals that wait for them.
 """
 
 from __future__ import annotations
@@ -10,22 +12,30 @@ import heapq
 import itertools
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvorum.consensus.consensus import AppliedThrough, Halted, LeaderChanged
-from kvorum.core.errors import NotLeaderError, ReplicaStoppedError
+from kvorum.consensus.errors import UnknownCommandError
+from kvorum.consensus.etcd import schema
+from kvorum.consensus.interface import Applied, AppliedThrough, Halted, LeaderChanged
+from kvorum.core.errors import (
+    InternalError,
+    KvorumError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    ReplicaStoppedError,
+)
 
 if TYPE_CHECKING:
-    from kvorum.consensus.consensus import Event, Subscriber
-    from kvorum.consensus.etcd.frames import Life, Newest
+    from kvorum.consensus.etcd.schema import LatestSnapshot, ReplicaIncarnation
     from kvorum.consensus.etcd.settings import EtcdSettings
+    from kvorum.consensus.interface import Event, Restoration, StateMachine, Subscriber
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class Registration:
     """A key that names a life of a replica: its own, or the leader's.
 
     Attributes:
@@ -34,12 +44,12 @@ class Seat:
         lease: it ends with this lease.
     """
 
-    life: Life
+    life: ReplicaIncarnation
     revision: int
     lease: int
 
 
-class State:
+class ReplicaState:
     """One replica's view of its group.
 
     Attributes:
@@ -57,16 +67,16 @@ class State:
         closed: whether it was asked to stop.
     """
 
-    def __init__(self, settings: EtcdSettings, life: Life) -> None:
+    def __init__(self, settings: EtcdSettings, life: ReplicaIncarnation) -> None:
         self.settings = settings
         self.life = life
         self.applied_index = 0
         self.applied_term = 0
         self.head_index = 0
         self.first_index = 0
-        self.seat: Seat | None = None
-        self.members: dict[str, Seat] = {}
-        self.newest: Newest | None = None
+        self.seat: Registration | None = None
+        self.members: dict[str, Registration] = {}
+        self.newest: LatestSnapshot | None = None
         self.newest_revision = 0
         self.synced = False
         self.heard_s = float("-inf")
@@ -207,3 +217,88 @@ class State:
         future: asyncio.Future[None] = self._loop.create_future()
         heapq.heappush(self._reaching, (index, next(self._numbers), future))
         await future
+
+
+@dataclass(slots=True, eq=False)
+class PendingProposal:
+    """A command and who waits for it.
+
+    Attributes:
+        number: 16 bytes that no other proposal has.
+        index: where it was sent to in the log; 0 until then.
+    """
+
+    number: bytes
+    command: bytes
+    index: int = 0
+    future: asyncio.Future[Applied] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
+
+    def settle(self, outcome: Applied | KvorumError) -> None:
+        """Tell whoever waits, unless somebody did or nobody waits any longer."""
+        if self.future.done():
+            return
+        if isinstance(outcome, KvorumError):
+            self.future.set_exception(outcome)
+        else:
+            self.future.set_result(outcome)
+
+
+class Applier:
+    """The only way into the state machine: in the log's order, none twice."""
+
+    def __init__(self, state: ReplicaState, machine: StateMachine) -> None:
+        self._state = state
+        self._machine = machine
+        self.sent: dict[bytes, PendingProposal] = {}
+
+    def take(self, index: int, key: bytes, value: bytes) -> bool:
+        """Apply the command at `index`, unless it was; return False if one before it is missing.
+
+        Raises:
+            CorruptLogError: its value is damaged.
+            UnknownCommandError: it is of a later version.
+        """
+        state = self._state
+        if index <= state.applied_index:
+            return True
+        if index != state.applied_index + 1:
+            return False
+        entry = schema.unpack_entry(key, value)
+        outcome = self._apply(index, entry)
+        proposal = self.sent.pop(entry.proposal, None)
+        if proposal is not None:
+            proposal.settle(outcome)
+        state.reached(index, entry.term)
+        return True
+
+    def _apply(self, index: int, entry: schema.Entry) -> Applied | KvorumError:
+        try:
+            return Applied(index, entry.term, self._machine.apply(index, entry.command))
+        except (UnknownCommandError, MemoryError):
+            raise
+        except Exception as error:
+            # It fails on every replica alike, so it is a result; the log goes on.
+            group = self._state.settings.group
+            log.exception("state machine failed: group=%s index=%d", group, index)
+            return InternalError(f"the state machine failed on entry {index}: {error!r}")
+
+    def restoration(self) -> Restoration:
+        """Begin to replace the state by a snapshot's."""
+        return self._machine.restore()
+
+    def skip_to(self, index: int, term: int) -> None:
+        """Note that a snapshot holds everything up to `index`.
+
+        What became of the proposals that it swallowed isn't known.
+        """
+        for proposal in [each for each in self.sent.values() if each.index <= index]:
+            del self.sent[proposal.number]
+            proposal.settle(outcome_unknown("a snapshot took its place"))
+        self._state.reached(index, term, restored=True)
+
+
+def outcome_unknown(why: str) -> OutcomeUnknownError:
+    """Return the outcome of a command that may be in the log, or may still get there."""
+    return OutcomeUnknownError(f"{why}: the command may have been applied, or may still be")

@@ -3,6 +3,19 @@
 A command is a header of 56 bytes and a body (docs/consistency.md describes every byte). The header
 says which format and which kind it is, which attempt of which client, when it was proposed and
 until when it may take effect. Times are milliseconds of the log's clock.
+
+Results: what applying a command answers. Errors are values, and numbers alone.
+
+A recorded result is part of the state, so it must not hold text that a later release words anew.
+
+The log's clock: milliseconds that pass only while a group can agree, and never go back.
+
+Every command carries a stamp; applying it moves the clock forward to the stamp, never back. So all
+replicas see the same time at the same entry, and a deadline that has passed at one of them has
+passed at all. The clock is no wall clock: `Stamper` continues what the log says by the time that
+went by here, so that no replica's wall clock can make it jump. While a group has no leader, or
+nobody proposes for longer than `STEP_MS_MAX`, it falls behind real time. What is to last a time by
+it therefore lasts that long or longer, as long as no monotonic clock runs fast.
 """
 
 from __future__ import annotations
@@ -29,6 +42,9 @@ _HEADER: Final = struct.Struct("<BBH16sQQQQI")
 _STAMP: Final = struct.Struct("<Q")
 _STAMP_OFFSET: Final = 36
 HEADER_BYTES: Final = _HEADER.size
+
+STEP_MS_MAX: Final = 3_600_000
+"""By how much one command may move the clock."""
 
 
 class Kind(enum.IntEnum):
@@ -192,3 +208,116 @@ def restamped(command: bytes, stamp_ms: int, deadline_ms: int | None = None) -> 
     if deadline_ms is None:
         return stamped + command[end:]
     return stamped + _STAMP.pack(deadline_ms) + command[end + _STAMP.size :]
+
+
+class Outcome(enum.IntEnum):
+    """How a command ended; numbers are never given to another meaning."""
+
+    OK = 0
+    MALFORMED = 1
+    """The bytes are no command of this machine."""
+    LATE = 2
+    """Its deadline had passed; it took no effect and never will."""
+    DEADLINE_FAR = 3
+    """Its deadline lies further ahead than a session is sure to live."""
+    SESSION_EXPIRED = 4
+    """The client has no session; whether the command was applied before cannot be known."""
+    SEQUENCE_OLD = 5
+    """The client said before that it has this command's result."""
+    WINDOW = 6
+    """Too many commands lie between the lowest one outstanding and this one."""
+    SESSIONS_FULL = 7
+    """There are as many sessions as there may be."""
+    CONDITION = 8
+    """The condition does not hold; the answer has the version that is there."""
+    NOT_FOUND = 9
+    STALE_EPOCH = 10
+    """The slot map has changed."""
+    STALE_GENERATION = 11
+    """The namespace was invalidated, or deleted."""
+    NOT_OWNER = 12
+    """The shard does not own the slot."""
+    CAPACITY = 13
+    """A table is full."""
+    QUOTA = 14
+    """The namespace is at its quota."""
+    ALREADY_STORED = 15
+    """Something is stored there already; for if-absent that is a success."""
+    CONFLICT = 16
+    """The name exists with another definition."""
+    STALE_INCARNATION = 17
+    """A later life of the node is known."""
+    LEASE_HELD = 18
+    """Another holder has the lease; the answer has its token."""
+    STALE_TOKEN = 19
+    """The lease ended, or passed to another holder."""
+    FORBIDDEN = 20
+    """The state that is there does not allow this step."""
+    HELD = 21
+    """The slot is about to go to another shard: whoever asks again soon is answered for good."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """How a command ended, and what it answers; see the command for the body."""
+
+    outcome: Outcome
+    body: bytes = b""
+
+    def encode(self) -> bytes:
+        """Return the bytes of the result: the outcome, then the body."""
+        return bytes((self.outcome,)) + self.body
+
+    @classmethod
+    def decode(cls, data: bytes) -> Result:
+        """Return a result from its bytes.
+
+        Raises:
+            MalformedError: nothing is there, or the outcome is unknown.
+        """
+        if not data:
+            raise MalformedError("an empty result")
+        return cls(outcome_of(data[0]), data[1:])
+
+
+def outcome_of(number: int) -> Outcome:
+    """Return the outcome of a number.
+
+    Raises:
+        MalformedError: there is none.
+    """
+    try:
+        return Outcome(number)
+    except ValueError as error:
+        raise MalformedError(f"the outcome {number} is unknown") from error
+
+
+def advance_clock(clock_ms: int, stamp_ms: int) -> int:
+    """Return the clock after a command with this stamp."""
+    return min(max(clock_ms, stamp_ms), clock_ms + STEP_MS_MAX)
+
+
+class Stamper:
+    """Stamps proposals; everyone who proposes has one. Pure: time is an argument.
+
+    Args:
+        clock_ms: the machine's clock.
+        elapsed_ms: a clock of this process that never goes back, in milliseconds.
+    """
+
+    def __init__(self, clock_ms: int, elapsed_ms: int) -> None:
+        self._value_ms = clock_ms
+        self._elapsed_ms = elapsed_ms
+
+    def now_ms(self, clock_ms: int, elapsed_ms: int) -> int:
+        """Return the stamp of a proposal that is made now.
+
+        Args:
+            clock_ms: the machine's clock, which may have moved by others' stamps.
+            elapsed_ms: the same clock of this process as before.
+        """
+        passed_ms = max(elapsed_ms - self._elapsed_ms, 0)
+        value_ms = min(max(self._value_ms + passed_ms, clock_ms), clock_ms + STEP_MS_MAX)
+        self._value_ms = value_ms
+        self._elapsed_ms = elapsed_ms
+        return value_ms

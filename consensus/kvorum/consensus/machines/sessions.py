@@ -5,6 +5,8 @@ commands from 1. Several may be outstanding. With each it says which is the lowe
 still waits for: results below that are forgotten, and their numbers are refused for ever. A session
 that is not used for `SESSION_MS` of the log's clock ends. Since an opening has a deadline that lies
 nearer than that, a duplicate of it on its way cannot open a session that ended.
+
+Sequencer: how a client numbers its commands in one session. Pure.
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvorum.consensus.machines.command import NO_DEADLINE, Outcome, Proposal
 from kvorum.consensus.machines.encoding import MalformedError
-from kvorum.consensus.machines.partitions import Partitioned, View
-from kvorum.consensus.machines.result import Outcome
+from kvorum.consensus.machines.partitioned_map import MapView, PartitionedMap
+from kvorum.core.errors import OverloadedError
 
 SESSION_MS: Final = 600_000
 SESSIONS_MAX: Final = 16_384
@@ -51,7 +54,7 @@ class Sessions:
     """The sessions of a group, and the results that their clients may still ask for."""
 
     def __init__(self) -> None:
-        self._sessions: Partitioned[_Session] = Partitioned(_PARTS, _place)
+        self._sessions: PartitionedMap[_Session] = PartitionedMap(_PARTS, _place)
         self._by_use: OrderedDict[bytes, int] = OrderedDict()
         self._result_bytes = 0
         self._taking = b""
@@ -130,7 +133,7 @@ class Sessions:
         self._by_use[client] = session.used_ms
         self._by_use.move_to_end(client)
 
-    def view(self, *, frozen: bool) -> View[_Session]:
+    def view(self, *, frozen: bool) -> MapView[_Session]:
         """Return all sessions for `encoded`; `frozen` as they are now."""
         return self._sessions.freeze() if frozen else self._sessions.live()
 
@@ -175,7 +178,7 @@ def _trimmed(session: _Session, lowest: int, clock_ms: int) -> _Session:
     return _Session(clock_ms, lowest, lowest, sum(map(len, results.values())), results)
 
 
-def encoded(view: View[_Session], chunk_bytes: int) -> Iterator[bytes]:
+def encoded(view: MapView[_Session], chunk_bytes: int) -> Iterator[bytes]:
     """Yield the bytes of all sessions in pieces: a session, then its results, then the next one."""
     for part in view.parts():
         out = bytearray()
@@ -194,3 +197,52 @@ def _rows(client: bytes, session: _Session) -> Iterator[bytes]:
     for sequence in sorted(session.results):
         result = session.results[sequence]
         yield _RESULT.pack(1, sequence, len(result)) + result
+
+
+class Sequencer:
+    """The commands of one session that are outstanding.
+
+    A command keeps its number until its outcome is known: whoever proposes it again takes the
+    proposal that `begin` returned. Of one whose outcome nobody waits for any more, `end` is called
+    as well: it is then never proposed again.
+
+    Args:
+        client: what the session was opened under, 16 bytes.
+    """
+
+    def __init__(self, client: bytes) -> None:
+        self._client = client
+        self._next = 1
+        self._outstanding: dict[int, None] = {}  # in the order of their numbers
+
+    def begin(self, deadline_ms: int = NO_DEADLINE) -> Proposal:
+        """Return the proposal of a new command, without a stamp.
+
+        Args:
+            deadline_ms: the last moment, by the log's clock, at which it may take effect.
+
+        Raises:
+            OverloadedError: too many commands of the session are outstanding.
+        """
+        lowest = self.lowest
+        if self._next >= lowest + SEQUENCES_MAX:
+            raise OverloadedError(
+                "too many commands of the session are outstanding",
+                field="session",
+                limit=f"{SEQUENCES_MAX} commands",
+            )
+        sequence = self._next
+        self._next += 1
+        self._outstanding[sequence] = None
+        return Proposal(
+            client=self._client, sequence=sequence, lowest=lowest, deadline_ms=deadline_ms
+        )
+
+    def end(self, sequence: int) -> None:
+        """Note that nobody waits for a command any more."""
+        self._outstanding.pop(sequence, None)
+
+    @property
+    def lowest(self) -> int:
+        """The smallest number whose result somebody waits for."""
+        return next(iter(self._outstanding), self._next)

@@ -31,7 +31,7 @@ _LENGTH: Final = struct.Struct("<I")
 Sections = Iterable[tuple[int, Iterable[bytes]]]
 
 
-class Fresh(Protocol):
+class RestoreTarget(Protocol):
     """What a snapshot is read into: a machine that has applied nothing."""
 
     def take(self, section: int, data: bytes) -> None:
@@ -120,7 +120,7 @@ class SnapshotRestoration:
         install: puts `fresh` in the place of the old state.
     """
 
-    def __init__(self, name: str, fresh: Fresh, install: Callable[[], None]) -> None:
+    def __init__(self, name: str, fresh: RestoreTarget, install: Callable[[], None]) -> None:
         self._name = name
         self._fresh = fresh
         self._install = install

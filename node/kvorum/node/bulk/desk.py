@@ -32,9 +32,9 @@ from kvorum.node.bulk.space import Space
 from kvorum.node.bulk.staging import Staging, commit, commit_one
 from kvorum.node.bulk.viewing import Views, view, view_one
 from kvorum.node.bulk.writing import Writing
+from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.namespaces import EVENTUAL
-from kvorum.node.ownership import block_shards
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import single
 

@@ -14,6 +14,6 @@ HOT_MAX: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class SetHot(Event[None]):
-    """These slots are hot from now on, and no others; see `kvorum.node.hotslots`."""
+    """These slots are hot from now on, and no others; see `kvorum.node.cluster.membership`."""
 
     slots: tuple[int, ...]

@@ -1,7 +1,6 @@
 """The consensus groups that this node is a member of, and how its services use them."""
 
-from kvorum.node.groups.group import Group
-from kvorum.node.groups.hosting import Groups
-from kvorum.node.groups.names import CONTROL, shard_group
+from kvorum.node.groups.group import CONTROL, Group, shard_group
+from kvorum.node.groups.host import Groups
 
 __all__ = ["CONTROL", "Group", "Groups", "shard_group"]

@@ -1,14 +1,32 @@
-"""Group: one consensus group as the services of a node use it, wherever its leader is."""
+"""Group: one consensus group as the services of a node use it, wherever its leader is.
+
+What the groups of a cluster are called, and who is in which.
+
+Changes: wakes whoever looks at a machine after each step of its group.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Final, Generic, Protocol, TypeVar
 
 from kvorum.consensus import Status, Subscriber
+from kvorum.consensus.interface import Event
 from kvorum.consensus.machines import Kind, Machine, Result
+from kvorum.placement import ClusterMap, Member
 
 M_co = TypeVar("M_co", bound=Machine, covariant=True)
+
+CONTROL: Final = "control"
+"""The group of shard 0's members that knows namespaces, nodes and the map."""
+
+CONTROL_SHARD: Final = 0
+
+M = TypeVar("M", bound=Machine)
+
+QUIET_S: Final = 1.0
+"""Seconds after which whoever waits looks even so."""
 
 
 class Group(Protocol, Generic[M_co]):
@@ -86,3 +104,58 @@ class Group(Protocol, Generic[M_co]):
     async def transfer(self, to: str, deadline_s: float) -> None:
         """Hand leadership over; see `Consensus.transfer`."""
         ...
+
+
+def shard_group(shard: int) -> str:
+    """Return the name of a shard's group."""
+    return f"shard-{shard}"
+
+
+def members_of(cluster_map: ClusterMap, shard: int) -> tuple[Member, ...]:
+    """Return the members of a shard, by zone: bit i of a manifest's zones is the i-th of them."""
+    found = [member for member in cluster_map.members if member.shard == shard]
+    return tuple(sorted(found, key=lambda member: member.zone))
+
+
+class KeepaliveTimer:
+    """Whether somebody who follows should hear something: news, or that there is none."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._due_s = self._loop.time()
+
+    def is_due(self, *, has_news: bool) -> bool:
+        """Return whether to say something now: not of each step of the group that is no news."""
+        now_s = self._loop.time()
+        if not has_news and now_s < self._due_s:
+            return False
+        self._due_s = now_s + QUIET_S
+        return True
+
+
+class ChangeNotifier(Generic[M]):
+    """The steps of one group.
+
+    Args:
+        group: whose.
+    """
+
+    def __init__(self, group: Group[M]) -> None:
+        self._group = group
+        self._changed = asyncio.Event()
+        group.subscribe(self._hear)
+
+    def _hear(self, _: Event) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def rounds(self) -> AsyncIterator[M]:
+        """Yield the machine now, then after each step, and each second, without an end."""
+        while True:
+            changed = self._changed
+            yield self._group.machine
+            try:
+                async with asyncio.timeout(QUIET_S):
+                    await changed.wait()
+            except TimeoutError:
+                pass

@@ -13,31 +13,32 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine, manifests, named
+from kvorum.consensus.machines import Kind, Outcome, ShardMachine
 from kvorum.consensus.machines.command import NOBODY
-from kvorum.consensus.machines.control_commands import (
+from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     create_namespace,
     join_node,
     mark_node,
     set_leader,
 )
-from kvorum.consensus.machines.namespaces import NamespacePolicy
-from kvorum.consensus.machines.nodes import NEXT, NodeState
-from kvorum.consensus.machines.shard import BLOCKS_TABLE, NAMED_TABLE
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
+from kvorum.consensus.machines.control.nodes import NEXT, NodeState
+from kvorum.consensus.machines.control.tables import name_of
+from kvorum.consensus.machines.shard import manifests, named_values
+from kvorum.consensus.machines.shard.commands import (
     SLOT_BITS_BYTES,
     Ownership,
     set_namespace,
     sweep,
 )
-from kvorum.consensus.machines.tables import name_of
+from kvorum.consensus.machines.shard.machine import BLOCKS_TABLE, NAMED_TABLE
 from kvorum.core.errors import KvorumError
-from kvorum.node.atlas import Atlas
-from kvorum.node.groups.control import Control
+from kvorum.node.cluster.membership import Membership, MemberState
+from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.group import Group
-from kvorum.node.groups.hosting import Groups
-from kvorum.node.membership import Membership, MemberState
+from kvorum.node.groups.host import Groups
 from kvorum.placement import ClusterMap, Member, NamespaceSpec
 
 _LOG: Final = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ ZONES_MIN: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Self:
+class LocalNode:
     """Who this node is.
 
     Attributes:
@@ -76,7 +77,7 @@ class _Done:
     sure_terms: dict[str, int] = field(default_factory=dict)
 
 
-class Housekeeping:
+class Housekeeper:
     """Keeps the groups of one node in order.
 
     Args:
@@ -91,10 +92,10 @@ class Housekeeping:
     def __init__(
         self,
         groups: Groups,
-        control: Control,
-        atlas: Atlas,
+        control: ControlClient,
+        atlas: ClusterMapStore,
         namespaces: Sequence[NamespaceSpec],
-        own: Self,
+        own: LocalNode,
         membership: Membership,
     ) -> None:
         self._groups = groups
@@ -235,7 +236,9 @@ class Housekeeping:
         if machine.manifests.has_dead(part, machine.clock_ms):
             await shard.submit(Kind.SWEEP, sweep(BLOCKS_TABLE, part), _CALL_S)
         if len(machine.named):
-            await shard.submit(Kind.SWEEP, sweep(NAMED_TABLE, part % named.NAMED_PARTS), _CALL_S)
+            await shard.submit(
+                Kind.SWEEP, sweep(NAMED_TABLE, part % named_values.NAMED_PARTS), _CALL_S
+            )
 
     # ---------------------------------------------------------- any leader
 

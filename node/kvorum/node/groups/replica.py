@@ -1,24 +1,56 @@
-"""ReplicaGroup: a group with a replica on this node, which hands on what only a leader can do."""
+"""ReplicaGroup: a group with a replica on this node, which hands on what only a leader can do.
+
+Session: this node's commands in one group, each of which takes effect once.
+
+Waiting: who waits until a replica has applied an index, and read barriers that are shared.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+import heapq
+import itertools
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, TypeAlias, TypeVar
 
 from kvorum.consensus import AppliedThrough, Consensus, Event, LeaderChanged, Status, Subscriber
-from kvorum.consensus.embedded.consensus import EmbeddedConsensus
-from kvorum.consensus.machines import Kind, Machine, Result, Stamper, check_command, restamped
+from kvorum.consensus.embedded.backend import EmbeddedConsensus
+from kvorum.consensus.machines import (
+    Kind,
+    Machine,
+    Outcome,
+    Proposal,
+    Result,
+    Sequencer,
+    Stamper,
+    check_command,
+    restamped,
+)
+from kvorum.consensus.machines.command import CLIENT_BYTES
 from kvorum.core.errors import (
     DeadlineError,
     InvalidArgumentError,
     KvorumError,
     NotLeaderError,
+    OutcomeUnknownError,
+    OverloadedError,
     UnavailableError,
 )
-from kvorum.node.groups.calls import GroupCalls
-from kvorum.node.groups.session import Session
-from kvorum.node.groups.waiting import Applied, Rounds
+from kvorum.node.event_loop import looked_at
+from kvorum.node.groups.peer_client import GroupClient
+
+DEADLINE_MS_MAX: Final = 110_000
+"""How far ahead a deadline may lie: a little less than machines allow, as clocks differ."""
+OPENING_MS: Final = 60_000
+"""Deadline of a session's opening: as far from too late as from too far.
+
+A node that has just started is behind the log's clock until it has caught up; and who leads a young
+group may have counted its time for less long than a follower.
+"""
+
+Propose: TypeAlias = "Callable[[bytes, float], Awaitable[bytes]]"
+"""Has a command applied until a moment of the loop's clock; returns its result."""
 
 M = TypeVar("M", bound=Machine)
 
@@ -27,6 +59,207 @@ ATTEMPT_S: Final = 2.0
 
 ROUND_S: Final = 1.0
 """Seconds of one attempt to have a barrier confirmed."""
+
+
+class Session:
+    """Numbers commands, and opens a session anew when the group has forgotten it.
+
+    Args:
+        propose: has a command applied; may propose it several times.
+        now_ms: the log's clock.
+    """
+
+    def __init__(self, propose: Propose, now_ms: Callable[[], int]) -> None:
+        self._propose = propose
+        self._now_ms = now_ms
+        self._sequencer: Sequencer | None = None
+        self._opening = asyncio.Lock()
+
+    async def submit(self, kind: Kind, body: bytes, ends_s: float, until_ms: int | None) -> Result:
+        """Carry a command out once; see `Group.submit`.
+
+        Args:
+            kind: what it does.
+            body: its body.
+            ends_s: when to give up, by the loop's clock.
+            until_ms: the last moment of the log's clock at which it may take effect.
+        """
+        for _ in range(2):  # the second time with a session that was just opened
+            sequencer = self._sequencer or await self._opened(ends_s)
+            result = await self._in_session(sequencer, (kind, body), ends_s, until_ms)
+            if result is not None:
+                return result
+            if self._sequencer is sequencer:
+                self._sequencer = None
+        raise UnavailableError("the group forgets sessions at once", field="group")
+
+    async def _in_session(
+        self, sequencer: Sequencer, what: tuple[Kind, bytes], ends_s: float, until_ms: int | None
+    ) -> Result | None:
+        """Return the result; None if the session had ended before the command was proposed."""
+        if until_ms is None:
+            left_s = ends_s - asyncio.get_running_loop().time()
+            until_ms = self._now_ms() + min(max(round(left_s * 1000), 1), DEADLINE_MS_MAX)
+        proposal = sequencer.begin(until_ms)
+        try:
+            command = proposal.command(*what)
+            check_command(command)
+            attempts = ProposalRetrier(self._propose)
+            result = Result.decode(await attempts.run(command, ends_s))
+        finally:
+            sequencer.end(proposal.sequence)
+        if result.outcome is Outcome.SESSION_EXPIRED:
+            if attempts.is_open:
+                raise OutcomeUnknownError("the session ended before the outcome was learnt")
+            return None
+        return _checked(result)
+
+    async def _opened(self, ends_s: float) -> Sequencer:
+        async with self._opening:
+            if self._sequencer is not None:
+                return self._sequencer
+            client = secrets.token_bytes(CLIENT_BYTES)
+            proposal = Proposal(client=client, deadline_ms=self._now_ms() + OPENING_MS)
+            try:
+                result = Result.decode(
+                    await ProposalRetrier(self._propose).run(
+                        proposal.command(Kind.OPEN_SESSION), ends_s
+                    )
+                )
+            except OutcomeUnknownError as error:  # an open session that nobody uses does no harm
+                raise UnavailableError("no session could be opened", field="group") from error
+            if result.outcome is not Outcome.OK:
+                raise OverloadedError(
+                    f"no session: {result.outcome.name}", field="session", retry_after_s=1.0
+                )
+            self._sequencer = Sequencer(client)
+            return self._sequencer
+
+
+class ProposalRetrier:
+    """Proposes one command until its outcome is known.
+
+    Attributes:
+        is_open: whether what became of an attempt is not known.
+    """
+
+    def __init__(self, propose: Propose) -> None:
+        self.is_open = False
+        self._propose = propose
+
+    async def run(self, command: bytes, ends_s: float) -> bytes:
+        """Return the result.
+
+        Raises:
+            OutcomeUnknownError: the time ran out, and an attempt may have taken effect.
+            KvorumError: it took no effect.
+        """
+        wait_s = 0.02
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                return await self._propose(command, ends_s)
+            except OutcomeUnknownError as error:
+                self.is_open = True
+                last: Exception = error
+            except (UnavailableError, OverloadedError) as error:
+                if isinstance(error, OverloadedError) and not self.is_open:
+                    raise
+                last = error
+            if loop.time() + wait_s >= ends_s:
+                raise self._gave_up(last) from last
+            await asyncio.sleep(wait_s)
+            wait_s = min(wait_s * 2, 0.2)
+
+    def _gave_up(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
+        if self.is_open:
+            return OutcomeUnknownError(f"what became of the command is not known: {last}")
+        return UnavailableError(f"nothing was agreed on: {last}", field="group", retry_after_s=0.5)
+
+
+def _checked(result: Result) -> Result:
+    """Return a result of the command itself.
+
+    Raises:
+        OverloadedError: too much is outstanding in the session.
+        UnavailableError: the deadline passed before it could take effect.
+        InvalidArgumentError: the machine does not know the command.
+    """
+    match result.outcome:
+        case Outcome.WINDOW:
+            raise OverloadedError("too many commands are outstanding", field="session")
+        case Outcome.LATE | Outcome.DEADLINE_FAR:
+            raise UnavailableError(
+                "the command came too late to take effect", field="group", retry_after_s=0.5
+            )
+        case Outcome.MALFORMED | Outcome.SEQUENCE_OLD:
+            raise InvalidArgumentError(
+                f"the group refused the command: {result.outcome.name}", field="command"
+            )
+        case _:
+            return result
+
+
+class AppliedIndex:
+    """How far a replica has applied its log, and who waits for more.
+
+    Args:
+        index: what it has applied by now.
+    """
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+        self._order = itertools.count()
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+
+    def advance(self, index: int) -> None:
+        """Note that everything up to `index` is applied."""
+        self.index = max(self.index, index)
+        while self._waiting and self._waiting[0][0] <= self.index:
+            _, _, future = heapq.heappop(self._waiting)
+            if not future.done():
+                future.set_result(None)
+
+    async def reached(self, index: int) -> None:
+        """Return once everything up to `index` is applied; the caller bounds the wait."""
+        if index <= self.index:
+            return
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (index, next(self._order), future))
+        await future
+
+
+class CoalescedCall:
+    """Shares one question among all who ask it while an earlier one is under way.
+
+    A question that was asked before somebody came does not answer them: it may have been answered
+    by what was true before. So all who come during one wait for the next.
+
+    Args:
+        ask: asks the question; bounded in time by itself.
+    """
+
+    def __init__(self, ask: Callable[[], Awaitable[int]]) -> None:
+        self._ask = ask
+        self._current: asyncio.Task[int] | None = None
+        self._next: asyncio.Task[int] | None = None
+
+    async def join(self) -> int:
+        """Return the answer of a question that is asked after this call.
+
+        Raises:
+            KvorumError: what the question raised.
+        """
+        if self._next is None:
+            self._next = asyncio.ensure_future(self._run(self._current))
+            self._next.add_done_callback(looked_at)
+        return await asyncio.shield(self._next)
+
+    async def _run(self, before: asyncio.Task[int] | None) -> int:
+        if before is not None and not before.done():
+            await asyncio.wait((before,))
+        self._current, self._next = self._next, None
+        return await self._ask()
 
 
 class ReplicaGroup(Generic[M]):
@@ -39,7 +272,7 @@ class ReplicaGroup(Generic[M]):
         calls: speaks with the other members.
     """
 
-    def __init__(self, name: str, consensus: Consensus, machine: M, calls: GroupCalls) -> None:
+    def __init__(self, name: str, consensus: Consensus, machine: M, calls: GroupClient) -> None:
         self.name = name
         self.machine = machine
         self._consensus = consensus
@@ -47,9 +280,9 @@ class ReplicaGroup(Generic[M]):
         self._loop = asyncio.get_running_loop()
         self._stamper = Stamper(machine.clock_ms, self._elapsed_ms())
         self._session = Session(self._propose, lambda: self.now_ms)
-        self._rounds = Rounds(self._confirmed)
+        self._rounds = CoalescedCall(self._confirmed)
         self._led = asyncio.Event()
-        self._applied = Applied(consensus.status().applied_index)
+        self._applied = AppliedIndex(consensus.status().applied_index)
         consensus.subscribe(self._hear)
 
     def _elapsed_ms(self) -> int:

@@ -17,6 +17,7 @@ from kvorum.core.errors import (
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import (
     BlockInfo,
     BlockView,
@@ -29,14 +30,13 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
-from kvorum.node.ownership import block_shards
 from kvorum.node.service import validation
-from kvorum.node.service.desk import Desk
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.get_stream import GetStream
-from kvorum.node.service.guard import Context
+from kvorum.node.service.interceptor import Context
+from kvorum.node.service.proto_conversion import block_stat, block_state, miss_value, put_result
 from kvorum.node.service.put_stream import PutStream, messages
-from kvorum.node.service.strong import StrongBlocks
-from kvorum.node.service.wire import block_stat, block_state, miss_value, put_result
+from kvorum.node.service.strong_blocks import StrongBlocks
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 
@@ -63,7 +63,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         strong: serves the namespaces of the strong tier.
     """
 
-    def __init__(self, desk: Desk, part_bytes_max: int, strong: StrongBlocks) -> None:
+    def __init__(self, desk: ServiceContext, part_bytes_max: int, strong: StrongBlocks) -> None:
         self._strong = strong
         self._desk = desk
         self._driver = desk.driver

@@ -11,13 +11,11 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from kvorum.consensus import Status
+from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.engine.counters import NamespaceUsage
-from kvorum.node.membership import Membership, MemberState
-from kvorum.node.replicator import PeerReport, Replicator
-from kvorum.node.service.deadlines import left_s
-from kvorum.node.service.desk import Desk
-from kvorum.node.service.guard import Context
-from kvorum.node.service.lasting import Lasting, tell
+from kvorum.node.replication.replicator import PeerReport, Replicator
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -60,7 +58,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
 
     def __init__(
         self,
-        desk: Desk,
+        desk: ServiceContext,
         membership: Membership,
         replicator: Replicator,
         drain: Drain,
@@ -73,7 +71,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self._drain = drain
         self._resident = resident
         self._counters = counters
-        self._watches = Lasting("watches", WATCHES_MAX)
+        self._watches = WatchStreams("watches", WATCHES_MAX)
         self._news = cluster_pb2.WatchTopologyResponse()
 
     def end(self) -> None:
@@ -103,7 +101,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
                     news = self._newest()
                 except TimeoutError:
                     news = cluster_pb2.WatchTopologyResponse(hot_slots=self._membership.hot.slots)
-                await tell(context, news)
+                await send_update(context, news)
                 wait_s = QUIET_S
 
     def _newest(self) -> cluster_pb2.WatchTopologyResponse:
@@ -175,7 +173,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Let a replica whose disk was lost take part again."""
         self._desk.gatekeeper.admin(request.context, context)
         group = self._desk.groups.named(request.group)
-        await group.readmit(request.node, request.incarnation, left_s())
+        await group.readmit(request.node, request.incarnation, remaining_s())
         return cluster_pb2.ReadmitVoterResponse()
 
     def _own_state(self) -> cluster_pb2.MemberState.ValueType:

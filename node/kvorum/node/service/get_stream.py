@@ -29,9 +29,9 @@ from kvorum.node.engine.events import (
     NamespaceId,
     PartSpan,
 )
-from kvorum.node.packer import FRAME_HEAD_BYTES, Packer
+from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.port.messages import FetchCold
-from kvorum.node.service.wire import miss_value
+from kvorum.node.service.proto_conversion import miss_value
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
@@ -85,7 +85,7 @@ class GetStream:
         self._fingerprint_digest = fingerprint_digest
         self._send = send
         self._lease_broken = lease_broken
-        self._frame = Packer(cache_pb2.GetResponse())
+        self._frame = FramePacker(cache_pb2.GetResponse())
         self._granted: set[int] = set()
         self._packed: set[int] = set()
         self._part_bytes = _GRANTED_BYTES
@@ -201,14 +201,14 @@ class GetStream:
         chunk.header.miss = miss_value(miss)
         frame.add(_NOTHING)
 
-    async def _open_frame(self) -> Packer[cache_pb2.GetResponse]:
+    async def _open_frame(self) -> FramePacker[cache_pb2.GetResponse]:
         if self._frame.full:
             await self._flush()
         return self._frame
 
     async def _flush(self) -> None:
         """Send the frame, and end the batches whose last bytes are in it."""
-        frame, self._frame = self._frame, Packer(cache_pb2.GetResponse())
+        frame, self._frame = self._frame, FramePacker(cache_pb2.GetResponse())
         if not frame.empty:
             await self._send(frame.frame())
         for grant_id in self._packed:

@@ -8,11 +8,9 @@ from kvorum.consensus.machines import Kind
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.groups import Groups
-from kvorum.node.groups.feeding import Step
-from kvorum.node.service.deadlines import left_s
-from kvorum.node.service.gatekeeper import Gatekeeper
-from kvorum.node.service.guard import Context
-from kvorum.node.service.lasting import Lasting, tell
+from kvorum.node.groups.control_view import ControlUpdate
+from kvorum.node.service.context import Authorizer
+from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
@@ -24,10 +22,10 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         groups: this node's.
     """
 
-    def __init__(self, gatekeeper: Gatekeeper, groups: Groups) -> None:
+    def __init__(self, gatekeeper: Authorizer, groups: Groups) -> None:
         self._gatekeeper = gatekeeper
         self._groups = groups
-        self._followers = Lasting("followers", limits.MEMBERS_MAX)
+        self._followers = WatchStreams("followers", limits.MEMBERS_MAX)
 
     def end(self) -> None:
         """End what would never end by itself: the node goes."""
@@ -39,7 +37,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         """Propose a command here."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
-        index, term, result = await group.propose(request.command, left_s())
+        index, term, result = await group.propose(request.command, remaining_s())
         group.spread()  # the caller's replica waits for it
         return group_pb2.ProposeResponse(index=index, term=term, result=result)
 
@@ -49,7 +47,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         """Confirm that this node leads."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
-        index = await group.confirm(left_s())
+        index = await group.confirm(remaining_s())
         group.spread()
         return group_pb2.BarrierResponse(index=index)
 
@@ -59,7 +57,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         """Carry a command out for a node that is no member."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
-        result = await group.submit(_kind(request.kind), request.body, left_s())
+        result = await group.submit(_kind(request.kind), request.body, remaining_s())
         return group_pb2.SubmitResponse(result=result.encode(), revision=group.machine.revision)
 
     async def Settle(
@@ -68,7 +66,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         """Wait until this node obeys the control group's state as of a revision."""
         self._gatekeeper.peer(request.context, context)
         view = self._groups.view
-        async with asyncio.timeout(left_s()):
+        async with asyncio.timeout(remaining_s()):
             await view.reached(request.revision)
         return group_pb2.SettleResponse(revision=view.revision)
 
@@ -80,10 +78,10 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         feeding = self._groups.feeding
         async with self._followers.one():
             async for step in feeding.steps(request.revision):
-                await tell(context, _message(step))
+                await send_update(context, _message(step))
 
 
-def _message(step: Step) -> group_pb2.FollowResponse:
+def _message(step: ControlUpdate) -> group_pb2.FollowResponse:
     changes = [
         group_pb2.ControlChange(
             revision=change.revision, kind=change.kind, name=change.name, value=change.value

@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 from kvorum.consensus.machines import Kind, Outcome, Result
-from kvorum.consensus.machines.control_commands import (
+from kvorum.consensus.machines.control.commands import (
     bump_generation,
     change_namespace,
     create_namespace,
@@ -31,12 +31,11 @@ from kvorum.core.keys import tenant_salt
 from kvorum.core.limits import NAMESPACES_MAX
 from kvorum.core.names import check_name
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
-from kvorum.node.groups.view import entry_policy
-from kvorum.node.service.deadlines import left_s
-from kvorum.node.service.desk import Desk
-from kvorum.node.service.guard import Context
+from kvorum.node.groups.control_view import entry_policy
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.interceptor import Context, remaining_s
+from kvorum.node.service.proto_conversion import fingerprint_of, namespace_message, policy_of
 from kvorum.node.service.validation import check_range
-from kvorum.node.service.wire import fingerprint_of, namespace_message, policy_of
 from kvorum.placement import DEFAULT_TENANT
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
@@ -50,7 +49,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         desk: what the handlers share.
     """
 
-    def __init__(self, desk: Desk) -> None:
+    def __init__(self, desk: ServiceContext) -> None:
         self._desk = desk
 
     async def CreateNamespace(
@@ -92,7 +91,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Return one namespace."""
         identity = self._named(request, context)
         if self._desk.driver.record(identity) is None:
-            await self._desk.control.heard(left_s())
+            await self._desk.control.heard(remaining_s())
         record = self._desk.driver.namespace(identity)
         return namespace_pb2.GetNamespaceResponse(namespace=self._message(record))
 
@@ -101,7 +100,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.ListNamespacesResponse:
         """Return the namespaces of the caller's tenant, by name."""
         tenant = self._desk.gatekeeper.tenant(request.context, context)
-        if not await self._desk.control.heard(left_s()):
+        if not await self._desk.control.heard(remaining_s()):
             raise UnavailableError("the control group was not heard yet", field="namespaces")
         records = self._desk.driver.records()
         mine = [r for r in records if r.id.tenant == tenant and not r.deleted]
@@ -142,13 +141,13 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = self._named(request, context)
         body = bump_generation(identity.tenant, identity.name, request.if_generation)
         control = self._desk.control
-        result, revision = await control.decide(Kind.BUMP_GENERATION, body, left_s())
+        result, revision = await control.decide(Kind.BUMP_GENERATION, body, remaining_s())
         self._check_there(result, identity)
         number, _, generation = _numbers(result)
         quota_bytes = self._desk.driver.namespace(identity).policy.quota_bytes
         obeyed, _ = await asyncio.gather(
-            control.settle(revision, left_s()),
-            control.tell_shards((number, generation, quota_bytes), left_s()),
+            control.settle(revision, remaining_s()),
+            control.tell_shards((number, generation, quota_bytes), remaining_s()),
         )
         record = self._desk.driver.namespace(identity)
         return namespace_pb2.InvalidateNamespaceResponse(
@@ -170,12 +169,12 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             )
         check_range(quota.quota_bytes, 0, _QUOTA_MAX, "quota.quota_bytes")
         body = set_quota(quota.tenant, quota.quota_bytes)
-        result, revision = await control.decide(Kind.SET_QUOTA, body, left_s())
+        result, revision = await control.decide(Kind.SET_QUOTA, body, remaining_s())
         if result.outcome not in (Outcome.OK, Outcome.NOT_FOUND):  # nothing there to be ended
             raise UnavailableError(
                 f"the control group refused: {result.outcome.name}", field="group"
             )
-        obeyed = await control.settle(revision, left_s())
+        obeyed = await control.settle(revision, remaining_s())
         return namespace_pb2.SetQuotaResponse(behind=sorted(set(control.others) - obeyed))
 
     async def ListQuotas(
@@ -202,8 +201,8 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def _decide(self, kind: Kind, body: bytes) -> Result:
         """Have the control group decide, and nodes obey; return what was decided."""
         control = self._desk.control
-        result, revision = await control.decide(kind, body, left_s())
-        await control.settle(revision, left_s())
+        result, revision = await control.decide(kind, body, remaining_s())
+        await control.settle(revision, remaining_s())
         return result
 
     def _check_there(self, result: Result, identity: NamespaceId) -> None:

@@ -7,6 +7,8 @@ ends is aborted: the peer sends it again.
 The engine is asked for what one message needs in few turns: for all entries of a run at once, in
 which none depends on another. Asking for each alone would take a busy machine longer than a peer
 waits.
+
+Expanding: bytes of one part that travel compressed, made whole in the arena, frame by frame.
 """
 
 from __future__ import annotations
@@ -15,11 +17,12 @@ import asyncio
 import importlib
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from kvorum.core import limits
+from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,
     InvalidArgumentError,
@@ -40,14 +43,13 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
 )
 from kvorum.node.port.messages import Settle
-from kvorum.node.service.expanding import Expanding, Travelling
+from kvorum.node.service.put_stream import PartWriter, check_next
 from kvorum.node.service.validation import (
     check_count,
     check_payload,
     check_range,
     check_replica,
 )
-from kvorum.node.service.writing import Writing
 from kvorum.v1 import replication_pb2
 from kvorum.v1.frames import Frame
 
@@ -56,7 +58,89 @@ _LOG: Final = logging.getLogger(__name__)
 _Answer: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
 
 _AGE_MS_MAX: Final = 2**62
-_CODING: Final = "kvorum.node.wirecoding"
+_CODING: Final = "kvorum.node.replication.wire_codec"
+
+
+@dataclass(frozen=True, slots=True)
+class WireEncoding:
+    """How a part travels.
+
+    Attributes:
+        sizes: bytes of each frame on the way; its own if it travels as it is.
+        expand: fills its second argument with what the first was made of.
+    """
+
+    sizes: Sequence[int]
+    expand: Callable[[memoryview, memoryview], None]
+
+
+class CompressedPartWriter:
+    """The place of one part in the arena, and how far it is filled; like `Writing`.
+
+    A frame is expanded when its last byte has come, on the loop, so that nothing writes to the
+    arena once the stream is given up. It takes some 3 ms at most.
+
+    Args:
+        view: the extent.
+        frame_sizes: bytes of each layer frame.
+        frame_crc32c: CRC-32C that each must have, expanded.
+        travelling: how it travels.
+    """
+
+    def __init__(
+        self,
+        view: memoryview,
+        frame_sizes: Sequence[int],
+        frame_crc32c: Sequence[int],
+        travelling: WireEncoding,
+    ) -> None:
+        self.written = 0
+        self._view = view
+        self._frame_sizes = frame_sizes
+        self._frame_crc32c = frame_crc32c
+        self._travelling = travelling
+        self._size = sum(travelling.sizes)
+        self._frame = 0
+        self._filled = 0
+        self._held = bytearray()
+
+    def take(self, offset: int, data: memoryview) -> None:
+        """Take the next bytes, and expand the frames that they end.
+
+        Raises:
+            InvalidArgumentError: they are not the next ones.
+            TooLargeError: they are more than was announced.
+            ChecksumError: a frame cannot be expanded, or has another CRC-32C than announced.
+        """
+        check_next(self.written, offset, data.nbytes, self._size)
+        self.written += data.nbytes
+        while data.nbytes:
+            left = self._travelling.sizes[self._frame] - len(self._held)
+            piece, data = data[:left], data[left:]
+            if piece.nbytes < left:
+                self._held += piece
+            elif self._held:
+                self._held += piece
+                self._end_frame(memoryview(self._held))
+                self._held = bytearray()
+            else:
+                self._end_frame(piece)
+
+    def _end_frame(self, data: memoryview) -> None:
+        size = self._frame_sizes[self._frame]
+        target = self._view[self._filled : self._filled + size]
+        if data.nbytes == size:
+            target[:] = data
+        else:
+            self._travelling.expand(data, target)
+        if crc32c(target) != self._frame_crc32c[self._frame]:
+            raise ChecksumError(
+                f"frame {self._frame} of {len(self._frame_sizes)} has another CRC-32C than "
+                "announced",
+                field="payload",
+            )
+        self._filled += size
+        self._frame += 1
 
 
 @dataclass(slots=True)
@@ -75,7 +159,7 @@ class _Entry:
     left: int
     happened_ms: int
     grant_id: int | None = None
-    parts: list[Writing | Expanding] = field(default_factory=list)
+    parts: list[PartWriter | CompressedPartWriter] = field(default_factory=list)
 
 
 class ReplicaStream:
@@ -220,16 +304,16 @@ class ReplicaStream:
         message: replication_pb2.ReplicateEntry,
         part: replication_pb2.ReplicatePart,
         extent: Extent,
-    ) -> Writing | Expanding:
+    ) -> PartWriter | CompressedPartWriter:
         """Return what takes the bytes of a part."""
         whole = self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c
         if not part.wire_sizes:
-            return Writing(*whole)
+            return PartWriter(*whole)
         fingerprint = self._driver.namespace(
             NamespaceId(message.tenant, message.namespace)
         ).fingerprint
         expand = self._coding.expander(part.wire_codec, fingerprint)
-        return Expanding(*whole, Travelling(tuple(part.wire_sizes), expand))
+        return CompressedPartWriter(*whole, WireEncoding(tuple(part.wire_sizes), expand))
 
     def _event(self, message: replication_pb2.ReplicateEntry) -> ApplyTombstone | BeginReplica:
         namespace, block = NamespaceId(message.tenant, message.namespace), message.block
@@ -273,7 +357,7 @@ class ReplicaStream:
             try:
                 check_range(chunk.part, 0, len(entry.parts) - 1, "chunks.part")
                 part = entry.parts[chunk.part]
-                self._has_expanded |= isinstance(part, Expanding)
+                self._has_expanded |= isinstance(part, CompressedPartWriter)
                 part.take(chunk.offset, data)
             except KvorumError as error:
                 self._refuse(entry, error)

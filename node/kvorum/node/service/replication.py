@@ -14,14 +14,14 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     PermissionDeniedError,
 )
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.prefix_pruner import handle_prune
 from kvorum.node.compressor import WIRE_CODECS
 from kvorum.node.engine.audit import CLAIMS_MAX, CheckClaims, Claim
 from kvorum.node.engine.comparison import BUCKETS, slots_of
 from kvorum.node.engine.events import AskDigest, AskOutline, NamespaceId
-from kvorum.node.membership import Membership
-from kvorum.node.pruner import handle_prune
-from kvorum.node.service.desk import Desk
-from kvorum.node.service.guard import Context
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.interceptor import Context
 from kvorum.node.service.replica_stream import ReplicaStream
 from kvorum.node.service.validation import check_count
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
@@ -48,7 +48,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         resend: sends blocks again to whoever lost them.
     """
 
-    def __init__(self, desk: Desk, membership: Membership, resend: Resend) -> None:
+    def __init__(self, desk: ServiceContext, membership: Membership, resend: Resend) -> None:
         self._desk = desk
         self._resend = resend
         self._membership = membership

@@ -21,12 +21,12 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.node.loops import looked_at
-from kvorum.node.strong.check import Check
-from kvorum.node.strong.ground import Ground
-from kvorum.node.strong.incoming import Incoming
+from kvorum.node.event_loop import looked_at
+from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
-from kvorum.node.strong.peers import Peer, Staging, closed
+from kvorum.node.strong.peer_client import PeerClient, Staging, closed
+from kvorum.node.strong.store.payload_store import IncomingPayload
+from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import strong_pb2
 from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import from_detail, from_rpc_error
@@ -39,7 +39,7 @@ LAG_S: Final = 0.5
 """Seconds for which a zone that is not needed for a quorum may hold the others up."""
 
 
-class Run(NamedTuple):
+class PayloadChunk(NamedTuple):
     """Bytes of one payload: its index, their offset, and they themselves."""
 
     item: int
@@ -62,7 +62,7 @@ class _Remote:
         over: ends with the call.
     """
 
-    def __init__(self, peer: Peer, payloads: int, deadline_s: float) -> None:
+    def __init__(self, peer: PeerClient, payloads: int, deadline_s: float) -> None:
         self.peer = peer
         self.results: dict[int, KvorumError | None] = {}
         self._payloads = payloads
@@ -151,9 +151,9 @@ class _Item:
 
     def __init__(self, payload: Payload) -> None:
         self.payload = payload
-        self.check = Check(payload)
+        self.check = PayloadVerifier(payload)
         self.written = 0
-        self.incoming: Incoming | None = None
+        self.incoming: IncomingPayload | None = None
         self.local: asyncio.Future[KvorumError | None] = asyncio.get_running_loop().create_future()
         self.digest = b""
 
@@ -170,7 +170,7 @@ class Fanout:
         end: when to stop, in seconds of the monotonic clock.
     """
 
-    def __init__(self, ground: Ground, payloads: Sequence[Payload], end: float) -> None:
+    def __init__(self, ground: StrongContext, payloads: Sequence[Payload], end: float) -> None:
         self.digests: dict[int, bytes] = {}
         self._ground = ground
         self._store = ground.store
@@ -184,7 +184,7 @@ class Fanout:
         self._ends: list[strong_pb2.StageEnd] = []
         self._is_open = False
 
-    async def take(self, runs: Sequence[Run]) -> dict[int, KvorumError]:
+    async def take(self, runs: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
         """Take bytes, at most 1 MiB; nobody may change them any more.
 
         Returns:
@@ -223,12 +223,12 @@ class Fanout:
             head.open.payloads.extend(item.payload.to_message() for item in self._items)
         return _Message(encode(Frame(head, pieces=pieces)), len(head.ends))
 
-    def _is_last(self, runs: Sequence[Run]) -> bool:
+    def _is_last(self, runs: Sequence[PayloadChunk]) -> bool:
         """Whether these bytes are all that was still missing."""
         missing = sum(item.payload.size_bytes - item.written for item in self._items)
         return sum(run.data.nbytes for run in runs) >= missing
 
-    async def _write_all(self, runs: Sequence[Run]) -> dict[int, KvorumError]:
+    async def _write_all(self, runs: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
         bad: dict[int, KvorumError] = {}
         for run in runs:
             if run.item not in bad:
@@ -238,7 +238,7 @@ class Fanout:
                     bad[run.item] = error
         return bad
 
-    async def _write(self, run: Run) -> None:
+    async def _write(self, run: PayloadChunk) -> None:
         """Check bytes and write them here.
 
         Raises:

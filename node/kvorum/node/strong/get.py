@@ -10,15 +10,15 @@ from contextlib import aclosing
 from typing import Final, TypeAlias
 
 from kvorum.consensus.machines import NamespaceEntry
-from kvorum.consensus.machines.manifests import Manifest
+from kvorum.consensus.machines.shard.manifests import Manifest
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
 from kvorum.node.engine.events import Miss
-from kvorum.node.packer import FRAME_HEAD_BYTES, Packer
-from kvorum.node.service.wire import miss_value
-from kvorum.node.strong import blocks
-from kvorum.node.strong.ground import Ground
+from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
+from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
-from kvorum.node.strong.source import Source
+from kvorum.node.strong.payload_reader import PayloadReader
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
@@ -41,8 +41,8 @@ class StrongGet:
 
     def __init__(
         self,
-        ground: Ground,
-        source: Source,
+        ground: StrongContext,
+        source: PayloadReader,
         entry: NamespaceEntry,
         send: Send,
         end: float,
@@ -56,7 +56,7 @@ class StrongGet:
         self._send = send
         self._end = end
         self._staleness_ms = staleness_ms
-        self._frame = Packer(cache_pb2.GetResponse())
+        self._frame = FramePacker(cache_pb2.GetResponse())
 
     async def run(self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool]) -> None:
         """Send every item, in order; `owned` says which slots are this shard's by the map.
@@ -87,7 +87,7 @@ class StrongGet:
         await self._flush()
 
     def _find(self, item: cache_pb2.GetItem) -> Manifest | Miss:
-        manifest = blocks.find(self._machine, self._entry, item.block.key)
+        manifest = manifest_ops.find(self._machine, self._entry, item.block.key)
         if isinstance(manifest, Miss):
             return manifest
         if item.group not in (0, manifest.version):
@@ -95,12 +95,12 @@ class StrongGet:
         return manifest if item.part < manifest.parts else Miss.FINGERPRINT
 
     async def _send_item(self, index: int, item: cache_pb2.GetItem, manifest: Manifest) -> None:
-        sending: _Sending | None = None
+        sending: _PartSender | None = None
         try:
             async with aclosing(self._source.read(manifest, item.part, self._end)) as pieces:
                 async for piece in pieces:
                     if isinstance(piece, Payload):
-                        sending = _Sending(index, item, piece)
+                        sending = _PartSender(index, item, piece)
                     elif sending is not None:
                         await self._send_piece(index, sending, manifest, piece)
         except ChecksumError:
@@ -112,7 +112,7 @@ class StrongGet:
                 frame.add(_NOTHING)
 
     async def _send_piece(
-        self, index: int, sending: _Sending, manifest: Manifest, piece: memoryview
+        self, index: int, sending: _PartSender, manifest: Manifest, piece: memoryview
     ) -> None:
         data = sending.wanted(piece)
         while data.nbytes:
@@ -138,18 +138,18 @@ class StrongGet:
         header.staleness_ms = self._staleness_ms or 0
         frame.add(_NOTHING)
 
-    async def _open_frame(self) -> Packer[cache_pb2.GetResponse]:
+    async def _open_frame(self) -> FramePacker[cache_pb2.GetResponse]:
         if self._frame.full:
             await self._flush()
         return self._frame
 
     async def _flush(self) -> None:
-        frame, self._frame = self._frame, Packer(cache_pb2.GetResponse())
+        frame, self._frame = self._frame, FramePacker(cache_pb2.GetResponse())
         if not frame.empty:
             await self._send(frame.frame())
 
 
-class _Sending:
+class _PartSender:
     """The frames of a part that were asked for, as its bytes pass by.
 
     Attributes:

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvorum.consensus.machines.manifests import DIGEST_BYTES, WRITE_ID_BYTES
-from kvorum.consensus.machines.named import NAME_BYTES_MAX
+from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES
+from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX
 from kvorum.core import limits
 from kvorum.core.checks import check_count, check_range
 from kvorum.core.checksum import crc32c
@@ -147,7 +147,7 @@ def block_digest(digests: Sequence[bytes]) -> bytes:
     return digests[0] if len(digests) == 1 else hashlib.sha256(b"".join(digests)).digest()
 
 
-class Head(NamedTuple):
+class RecordHeader(NamedTuple):
     """What a record's first bytes tell.
 
     Attributes:
@@ -180,7 +180,7 @@ def encode_head(payload: Payload, seal: int, batch: int, durable: int) -> bytes:
     return start + _CRC.pack(crc32c(message, crc32c(start, seal))) + message
 
 
-def decode_head(data: bytes, seal: int) -> Head:
+def decode_head(data: bytes, seal: int) -> RecordHeader:
     """Return what a record's first bytes tell.
 
     Raises:
@@ -196,7 +196,7 @@ def decode_head(data: bytes, seal: int) -> Head:
         found = Payload.of_message(strong_pb2.Payload.FromString(message))
     except (DecodeError, InvalidArgumentError) as error:
         raise ChecksumError("a payload has no head", field="payload") from error
-    return Head(found, _HEAD.size + size, batch, durable)
+    return RecordHeader(found, _HEAD.size + size, batch, durable)
 
 
 def head_length(data: bytes) -> int:

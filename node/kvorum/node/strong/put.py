@@ -3,32 +3,48 @@
 What a client is told is definite. `STORED` has the version and the zones that hold the payload. A
 refusal took no effect and never will: its commit was not proposed, or was answered so. Anything
 else is `OutcomeUnknownError`.
+
+PartGroups: parts of one block that different ranks bring, until all of them are here.
+
+The parts of a block are staged under one write id, and one manifest names them all, so that they
+become visible together. All ranks store at the same node; whoever brings the last part commits.
 """
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome
-from kvorum.consensus.machines.manifests import Manifest
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,
     ConfirmItem,
     ItemResult,
     encode_commit,
 )
-from kvorum.core.errors import InvalidArgumentError, KvorumError, NotOwnerError, UnavailableError
-from kvorum.node.strong import blocks, outcomes, passing
-from kvorum.node.strong.fanout import Fanout, Run
-from kvorum.node.strong.ground import Ground
-from kvorum.node.strong.groups import GroupKey, PartGroup, PartGroups, StagedPart, new_write_id
+from kvorum.consensus.machines.shard.manifests import WRITE_ID_BYTES, Manifest
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    NotOwnerError,
+    OverloadedError,
+    UnavailableError,
+)
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.context import StrongContext
+from kvorum.node.strong.fanout import Fanout, PayloadChunk
 from kvorum.node.strong.payload import Payload, PayloadId, block_digest
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
+
+GROUPS_MAX: Final = 4_096
+"""Blocks of which some parts are here and others are not."""
+GROUP_S: Final = 30.0
+"""Seconds for which the first part waits for the others."""
 
 STAGE_MS: Final = 90_000
 """By the log's clock, how long after it was staged a payload may be named by a commit."""
@@ -43,6 +59,107 @@ _CONDITIONS: Final = {
     cache_pb2.PUT_CONDITION_OVERWRITE: Condition.OVERWRITE,
     cache_pb2.PUT_CONDITION_IF_GROUP: Condition.IF_VERSION,
 }
+
+
+class GroupKey(NamedTuple):
+    """Which writer's block it is."""
+
+    namespace: int
+    generation: int
+    key: bytes
+    writer: str
+
+
+class StagedPart(NamedTuple):
+    """A part that is durable: its digest, its size, and the bits of the zones that hold it."""
+
+    digest: bytes
+    size_bytes: int
+    zones: int
+
+
+@dataclass(slots=True)
+class PartGroup:
+    """The parts of one block that one group of writers has brought so far.
+
+    Attributes:
+        write_id: under which they are staged.
+        deadline_ms: by the log's clock, when the payload may be collected.
+        ends_s: when it is too late for more parts, in seconds of the monotonic clock.
+        parts: those that are durable.
+        begun: those that are on their way, or durable.
+    """
+
+    write_id: bytes
+    deadline_ms: int
+    ends_s: float
+    parts: dict[int, StagedPart] = field(default_factory=dict)
+    begun: set[int] = field(default_factory=set)
+
+    @property
+    def zones(self) -> int:
+        """Bits of the zones that hold every part that is durable."""
+        bits = -1
+        for part in self.parts.values():
+            bits &= part.zones
+        return bits if self.parts else 0
+
+
+class PartGroups:
+    """All groups of one node.
+
+    Args:
+        now_s: a clock that never goes back, in seconds.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._groups: dict[GroupKey, PartGroup] = {}
+
+    def join(self, key: GroupKey, part: int, deadline_ms: int) -> PartGroup:
+        """Return the group that a part belongs to; a part that comes again begins a new one.
+
+        Raises:
+            OverloadedError: too many groups are incomplete.
+        """
+        self._expire()
+        group = self._groups.get(key)
+        if group is None or part in group.begun:
+            if group is None and len(self._groups) >= GROUPS_MAX:
+                raise OverloadedError(
+                    f"{GROUPS_MAX} blocks wait for parts",
+                    field="parts",
+                    limit=f"{GROUPS_MAX} blocks",
+                )
+            self._groups.pop(key, None)
+            group = PartGroup(new_write_id(), deadline_ms, self._now_s() + GROUP_S)
+            self._groups[key] = group
+        group.begun.add(part)
+        return group
+
+    def leave(self, key: GroupKey, group: PartGroup, part: int) -> None:
+        """Note that a part will not come after all."""
+        group.begun.discard(part)
+        if not group.begun and self._groups.get(key) is group:
+            del self._groups[key]
+
+    def end(self, key: GroupKey, group: PartGroup) -> None:
+        """A group is complete: nobody joins it any more."""
+        if self._groups.get(key) is group:
+            del self._groups[key]
+
+    def _expire(self) -> None:
+        now_s = self._now_s()
+        while self._groups:
+            oldest = next(iter(self._groups))
+            if self._groups[oldest].ends_s > now_s:
+                return
+            del self._groups[oldest]
+
+
+def new_write_id() -> bytes:
+    """Return what no other payload is staged under."""
+    return os.urandom(WRITE_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +196,7 @@ class StrongPut:
 
     def __init__(
         self,
-        ground: Ground,
+        ground: StrongContext,
         groups: PartGroups,
         entry: NamespaceEntry,
         opening: cache_pb2.PutOpen,
@@ -114,7 +231,7 @@ class StrongPut:
         if (
             self._condition(item)[0] is Condition.IF_ABSENT
             and self._ground.reads(item.block.slot, is_mapped=ours)
-            and isinstance(blocks.find(self._machine, self._entry, item.block.key), Manifest)
+            and isinstance(manifest_ops.find(self._machine, self._entry, item.block.key), Manifest)
         ):
             self._present.append(index)
             return
@@ -149,7 +266,7 @@ class StrongPut:
             return condition, item.if_group
         if condition is Condition.IF_ABSENT:
             manifest = self._machine.block(self._entry.number, item.block.key)
-            if manifest and blocks.is_expired(self._entry, manifest, self._machine.clock_ms):
+            if manifest and manifest_ops.is_expired(self._entry, manifest, self._machine.clock_ms):
                 return Condition.IF_VERSION, manifest.version  # it is as good as absent
         return condition, 0
 
@@ -164,7 +281,7 @@ class StrongPut:
             data = frame.payload[start : start + chunk.length]
             start += chunk.length
             if data.nbytes and chunk.item in self._at and chunk.item not in self.results:
-                runs.append(Run(self._at[chunk.item], chunk.offset, data))
+                runs.append(PayloadChunk(self._at[chunk.item], chunk.offset, data))
         if runs:
             bad = await self.fanout.take(runs)
             indices = list(self._placed)
@@ -248,11 +365,11 @@ class StrongPut:
         async def attempt(waiting: Sequence[int], left_s: float) -> list[ItemResult]:
             body = encode_commit(self._epoch, [items[index] for index in waiting])
             result = await self._ground.group.submit(Kind.COMMIT, body, left_s, until_ms=until_ms)
-            return outcomes.item_results(result, len(waiting))
+            return manifest_ops.item_results(result, len(waiting))
 
         slots = {index: item.slot for index, item in items.items()}
         end = self._end - (self._end - time.monotonic()) * (1 - ANSWER_SHARE)
-        answers = await passing.submit_items(self._ground, slots, attempt, end)
+        answers = await manifest_ops.submit_items(self._ground, slots, attempt, end)
         for index, answer in answers.items():
             if isinstance(answer, KvorumError):
                 self.results[index] = answer
@@ -270,7 +387,7 @@ class StrongPut:
         is_condition = answer.outcome is Outcome.CONDITION and bool(answer.version)
         if answer.outcome is Outcome.ALREADY_STORED or (if_absent and is_condition):
             return Stored(cache_pb2.PUT_OUTCOME_ALREADY_STORED, answer.version, answer.zones)
-        return outcomes.item_error(answer, f"open.items[{index}]")
+        return manifest_ops.item_error(answer, f"open.items[{index}]")
 
     async def _check_present(self) -> None:
         """Say of blocks that seemed to be here that they are, once that is sure."""
@@ -281,7 +398,7 @@ class StrongPut:
             return
         for index in self._present:
             block = self._opening.items[index].block
-            found = blocks.find(self._machine, self._entry, block.key)
+            found = manifest_ops.find(self._machine, self._entry, block.key)
             if not self._ground.reads(block.slot, is_mapped=True):
                 self.results[index] = _not_owner(index)
             elif isinstance(found, Manifest):

@@ -1,33 +1,39 @@
 """StrongTier: the strong tier of one node: reads and writes of blocks, and what goes on beside.
 
 Any member of a shard coordinates: the group hands commands and read barriers on to its leader.
+
+StrongHost: opens the strong tier of a node once its group is there, and closes it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import shutil
 import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, NoReturn
 
 from kvorum.consensus import AppliedThrough, Event
 from kvorum.consensus.machines import NamespaceEntry
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.strong import lookup, passing
-from kvorum.node.strong.arrivals import Arrivals
-from kvorum.node.strong.collector import Collector
-from kvorum.node.strong.confirmer import Confirmer
-from kvorum.node.strong.expiry import Expiry
+from kvorum.node.groups import Groups
+from kvorum.node.groups.group import members_of
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.context import StrongContext
+from kvorum.node.strong.garbage_collection import ExpirySweeper, PayloadCollector
 from kvorum.node.strong.get import Send, StrongGet
-from kvorum.node.strong.ground import Ground
-from kvorum.node.strong.groups import PartGroups
-from kvorum.node.strong.naming import Naming
+from kvorum.node.strong.named_values import NamedValueStore
 from kvorum.node.strong.payload import PayloadId
-from kvorum.node.strong.put import Stored, StrongPut
-from kvorum.node.strong.repair import Repair
-from kvorum.node.strong.scrubber import Scrubber
-from kvorum.node.strong.source import Source
+from kvorum.node.strong.payload_reader import PayloadReader
+from kvorum.node.strong.peer_client import PeerClient
+from kvorum.node.strong.put import PartGroups, Stored, StrongPut
+from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
+from kvorum.node.strong.store.payload_store import PayloadStore
+from kvorum.placement import ClusterFile
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 
@@ -39,6 +45,12 @@ BARRIER_SHARE: Final = 0.8
 _REPLICA: Final = common_pb2.READ_CONSISTENCY_REPLICA
 
 Results = Sequence[Stored | KvorumError]
+
+_LOG: Final = logging.getLogger(__name__)
+
+FOLDER: Final = "payload"
+SHARE: Final = 0.5
+"""Of the disk, if `payload_max` is 0: what the payloads may take of what is free at the start."""
 
 
 class StrongTier:
@@ -56,17 +68,17 @@ class StrongTier:
         scrub_bytes_per_s: how fast payloads are read that nobody asks for; 0 for not at all.
     """
 
-    def __init__(self, ground: Ground, shard: int, scrub_bytes_per_s: int = 0) -> None:
+    def __init__(self, ground: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
         self.ground = ground
-        self.source = Source(ground, self._lost)
-        self.naming = Naming(ground, self.source)
+        self.source = PayloadReader(ground, self._lost)
+        self.naming = NamedValueStore(ground, self.source)
         self._shard = shard
         self._groups = PartGroups(time.monotonic)
-        self._confirmer = Confirmer(ground)
-        self._repair = Repair(ground, self.source, self._confirmer)
-        self.arrivals = Arrivals(ground, self._repair)
-        self._collector = Collector(ground)
-        self._expiry = Expiry(ground)
+        self._confirmer = ZoneConfirmer(ground)
+        self._repair = PayloadRepair(ground, self.source, self._confirmer)
+        self.arrivals = MigrationFetcher(ground, self._repair)
+        self._collector = PayloadCollector(ground)
+        self._expiry = ExpirySweeper(ground)
         self._scrubber = None
         if scrub_bytes_per_s:
             self._scrubber = Scrubber(ground.store, self._lost, scrub_bytes_per_s)
@@ -140,7 +152,7 @@ class StrongTier:
         if consistency == _REPLICA:
             return min(round((time.monotonic() - self._applied_at) * 1000), 2**32 - 1)
         end = time.monotonic() + left_s * BARRIER_SHARE
-        await passing.read_barrier(self.ground, slots, end)
+        await manifest_ops.read_barrier(self.ground, slots, end)
         return None
 
     def look_up(
@@ -151,13 +163,13 @@ class StrongTier:
         block_tokens: int,
     ) -> list[cache_pb2.BlockState]:
         """Return the blocks of a prompt; right behind `settle`."""
-        return lookup.look_up(self.ground, entry, keys, shards, self._shard, block_tokens)
+        return manifest_ops.look_up(self.ground, entry, keys, shards, self._shard, block_tokens)
 
     def describe(
         self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef]
     ) -> list[cache_pb2.BlockStat]:
         """Return blocks as `Stat` answers them; right behind `settle`."""
-        return lookup.describe(self.ground, entry, refs)
+        return manifest_ops.describe(self.ground, entry, refs)
 
     def get(
         self, entry: NamespaceEntry, send: Send, end: float, staleness_ms: int | None
@@ -216,7 +228,9 @@ class StrongTier:
         self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef], left_s: float
     ) -> list[int]:
         """Delete blocks; see `lookup.delete`."""
-        return await lookup.delete(self.ground, entry, refs, max(left_s * BARRIER_SHARE, 0.001))
+        return await manifest_ops.delete(
+            self.ground, entry, refs, max(left_s * BARRIER_SHARE, 0.001)
+        )
 
     def put_result(self, result: Stored | KvorumError) -> cache_pb2.PutResult:
         """Return what became of one item as it travels."""
@@ -232,3 +246,107 @@ class StrongTier:
             zones=self.ground.zones_of(result.zones),
             replicas=self.ground.group.machine.ownership.zones_target,
         )
+
+
+class StrongHost:
+    """The strong tier of one node, which is there while the node serves.
+
+    Args:
+        config: says where payloads lie, and how many.
+        cluster: says who the members of the shard are.
+        channels: opens connections.
+        groups: the consensus groups of this node.
+    """
+
+    def __init__(
+        self, config: NodeConfig, cluster: ClusterFile, channels: PeerChannels, groups: Groups
+    ) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._channels = channels
+        self._groups = groups
+        self._member = cluster.map.member(config.name)
+        self._store: PayloadStore | None = None
+        self._tier: StrongTier | None = None
+        self._peers: dict[int, Sequence[PeerClient]] = {}  # of other shards
+
+    @property
+    def store(self) -> PayloadStore:
+        """This node's payloads.
+
+        Raises:
+            UnavailableError: the node is starting, or ends.
+        """
+        if self._store is None:
+            raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
+        return self._store
+
+    @property
+    def tier(self) -> StrongTier:
+        """The tier.
+
+        Raises:
+            UnavailableError: the node is starting, or ends.
+        """
+        if self._tier is None:
+            raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
+        return self._tier
+
+    async def open(self) -> None:
+        """Open the store, behind the groups.
+
+        Raises:
+            PayloadDiskError: the folder cannot be used.
+        """
+        state = self._config.state_folder
+        folder = state / FOLDER
+        capacity = self._config.payload_max or round(shutil.disk_usage(state).free * SHARE)
+        self._store = await PayloadStore.open(folder, capacity)
+        _LOG.info("payloads: count=%d bytes=%d", len(self._store), self._store.used_bytes)
+        members = members_of(self._cluster.map, self._member.shard)
+        digest = self._cluster.digest()
+        peers = [
+            PeerClient(member, bit, self._channels, digest)
+            for bit, member in enumerate(members)
+            if member is not self._member
+        ]
+        view = self._groups.view
+        ground = StrongContext(
+            self._groups.shard,
+            self._store,
+            members,
+            members.index(self._member),
+            peers,
+            view.namespaces.get,
+            view.namespaces.values,
+            self._far,
+        )
+        self._tier = StrongTier(ground, self._member.shard, self._config.scrub_max)
+
+    def _far(self, shard: int) -> Sequence[PeerClient]:
+        """Return the members of another shard, nearest first."""
+        found = self._peers.get(shard)
+        if found is None:
+            cluster_map = self._cluster.map
+            members = cluster_map.nearest(cluster_map.shard_members(shard), self._member.zone)
+            digest = self._cluster.digest()
+            found = [
+                PeerClient(member, bit, self._channels, digest)
+                for bit, member in enumerate(members)
+            ]
+            self._peers[shard] = found
+        return found
+
+    async def run(self) -> None:
+        """Do what the tier does by itself until cancelled."""
+        await self.tier.run()
+
+    def counters(self) -> Mapping[str, int]:
+        """Return what the node's status tells of the tier; nothing while it starts."""
+        return {} if self._tier is None else self._tier.counters()
+
+    async def close(self) -> None:
+        """Close the store."""
+        store, self._store, self._tier = self._store, None, None
+        if store is not None:
+            await store.close()

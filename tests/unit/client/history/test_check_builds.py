@@ -17,14 +17,14 @@ from kvorum.client.history import Outcome as Told
 from kvorum.client.history.operation import Operation
 from kvorum.consensus.machines import Kind as Command
 from kvorum.consensus.machines import Outcome, Proposal, Result, ShardMachine
-from kvorum.consensus.machines.named import NamedValue, named_key
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     Condition,
     NamedDelete,
     NamedPut,
     Ownership,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.named_values import NamedValue, named_key
 
 pytestmark = pytest.mark.slow
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.embedded.messages import (
-    Append,
+from kvorum.consensus.embedded.pysyncobj_loader import NO_OP
+from kvorum.consensus.embedded.replica import Replica
+from kvorum.consensus.embedded.settings import FORMAT_VERSION
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
     Hello,
     Message,
     PreVoteReply,
@@ -12,9 +15,6 @@ from kvorum.consensus.embedded.messages import (
     decode,
     encode,
 )
-from kvorum.consensus.embedded.replica import Replica
-from kvorum.consensus.embedded.settings import FORMAT_VERSION
-from kvorum.consensus.embedded.upstream import NO_OP
 from tests.unit.consensus.embedded.world import STEP_S, Kv, MemoryDisk, World
 
 
@@ -89,7 +89,7 @@ class Rig:
     ) -> None:
         """Let `peer` lead and send entries of these terms."""
         entries = [(entry_term, NO_OP) for entry_term in terms]
-        self.say(peer, Append(term, 1, commit, prev[0], prev[1], entries))
+        self.say(peer, AppendEntries(term, 1, commit, prev[0], prev[1], entries))
         self.settle()
 
     def terms(self) -> list[int]:

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from kvorum.consensus.consensus import Applied, AppliedThrough, Halted
+from kvorum.consensus.interface import Applied, AppliedThrough, Halted
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -19,7 +19,7 @@ from kvorum.core.errors import (
 )
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
-from tests.unit.consensus.embedded.test_handshake import lose_disk
+from tests.unit.consensus.embedded.transport.test_handshake import lose_disk
 from tests.unit.consensus.embedded.world import World
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.embedded.messages import AppendReply, PreVote
+from kvorum.consensus.embedded.transport.messages import AppendEntriesReply, PreVote
 from tests.unit.consensus.embedded.rig import Rig
 
 
@@ -29,7 +29,7 @@ def test_a_leader_that_hears_answers_after_a_stall_goes_on() -> None:
     for _ in range(10):
         rig.settle(0.2)
         seq = rig.replica.raft.seq
-        rig.say("n1", AppendReply(rig.term, seq, 0, matches=False, rejected=False))
+        rig.say("n1", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
     assert rig.replica.raft.is_leader
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.embedded.messages import (
-    Append,
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
     PreVote,
     PreVoteReply,
     RequestVote,
@@ -261,7 +261,7 @@ def test_two_leaders_in_one_term_stop_the_replica_that_sees_them() -> None:
     rig = Rig()
     rig.lead()
     with pytest.raises(AssertionError, match="two leaders in term 1"):
-        rig.say("n1", Append(1, 1, 1, 1, 0, []))
+        rig.say("n1", AppendEntries(1, 1, 1, 1, 0, []))
     assert "two leaders in term 1" in rig.replica.halted
 
 

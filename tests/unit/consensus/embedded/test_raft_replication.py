@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.embedded.messages import Append, AppendReply, Piece
-from kvorum.consensus.embedded.upstream import NO_OP
+from kvorum.consensus.embedded.pysyncobj_loader import NO_OP
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    InstallSnapshot,
+)
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
 from tests.unit.consensus.embedded.world import World
@@ -22,7 +26,7 @@ def test_h1_a_piece_of_a_snapshot_commits_nothing() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
     before = rig.replica.raft.commit_index
-    rig.say("n2", Piece(2, 50, 2, 1000, 0, b"part"))
+    rig.say("n2", InstallSnapshot(2, 50, 2, 1000, 0, b"part"))
     rig.settle()
     assert rig.replica.raft.commit_index == before == 1
 
@@ -30,7 +34,7 @@ def test_h1_a_piece_of_a_snapshot_commits_nothing() -> None:
 def test_h1_a_leader_that_only_wants_to_be_heard_commits_nothing() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
-    rig.say("n2", Append(2, 1, 99, 0, 0, []))
+    rig.say("n2", AppendEntries(2, 1, 99, 0, 0, []))
     rig.settle()
     assert (rig.replica.raft.commit_index, rig.replica.raft.leader_name) == (1, "n2")
 
@@ -55,8 +59,8 @@ def test_h2_a_late_message_takes_nothing_back() -> None:
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
     rig.append("n1", 1, (2, 1), 1)
     assert rig.terms() == [0, 1, 1, 1, 1]
-    last = rig.take(AppendReply)[-1]
-    assert isinstance(last, AppendReply)
+    last = rig.take(AppendEntriesReply)[-1]
+    assert isinstance(last, AppendEntriesReply)
     assert (last.next_index, last.matches) == (4, True)
 
 
@@ -96,7 +100,7 @@ def test_h5_stock_counts_an_answer_of_an_earlier_term() -> None:
 def test_h5_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendReply(rig.term - 1, 99, 3, matches=True, rejected=False))
+    rig.say("n1", AppendEntriesReply(rig.term - 1, 99, 3, matches=True, rejected=False))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == 0
     assert rig.replica.raft.commit_index == 1
@@ -105,7 +109,7 @@ def test_h5_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
 def test_h5_an_answer_of_a_later_term_deposes_a_leader() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendReply(7, 1, 0, matches=False, rejected=False))
+    rig.say("n1", AppendEntriesReply(7, 1, 0, matches=False, rejected=False))
     rig.settle()
     assert (rig.replica.raft.is_leader, rig.term) == (False, 7)
 
@@ -113,10 +117,10 @@ def test_h5_an_answer_of_a_later_term_deposes_a_leader() -> None:
 def test_h5_a_leader_of_an_earlier_term_is_told_so() -> None:
     rig = Rig()
     rig.append("n1", 5, (1, 0))
-    rig.take(AppendReply)
+    rig.take(AppendEntriesReply)
     rig.append("n2", 3, (1, 0), 3)
-    (told,) = rig.take(AppendReply)
-    assert isinstance(told, AppendReply)
+    (told,) = rig.take(AppendEntriesReply)
+    assert isinstance(told, AppendEntriesReply)
     assert (told.term, told.matches, rig.terms()) == (5, False, [0])
 
 
@@ -138,21 +142,21 @@ def test_h9_stock_goes_back_one_entry_at_a_time() -> None:
 def test_h9_a_follower_hints_past_the_whole_term_that_contradicts() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), *[1] * 100)
-    rig.take(AppendReply)
+    rig.take(AppendEntriesReply)
     rig.append("n2", 3, (101, 2))
-    (reply,) = rig.take(AppendReply)
-    assert isinstance(reply, AppendReply)
+    (reply,) = rig.take(AppendEntriesReply)
+    assert isinstance(reply, AppendEntriesReply)
     assert (reply.rejected, reply.next_index) == (True, 2)
 
 
 def test_h9_no_more_messages_than_allowed_are_on_their_way() -> None:
     rig = Rig(inflight_max=2)
     rig.lead()
-    for message in rig.take(Append):
-        assert isinstance(message, Append)
-        rig.say("n1", AppendReply(rig.term, message.seq, 3, matches=True, rejected=False))
+    for message in rig.take(AppendEntries):
+        assert isinstance(message, AppendEntries)
+        rig.say("n1", AppendEntriesReply(rig.term, message.seq, 3, matches=True, rejected=False))
     rig.settle()
-    rig.take(Append)
+    rig.take(AppendEntries)
     for number in range(10):
         rig.world.propose("n0", f"k{number}=v")
         rig.world.run(0.002)
@@ -160,19 +164,19 @@ def test_h9_no_more_messages_than_allowed_are_on_their_way() -> None:
     assert len(to_n1) == 2
 
 
-def _appends(rig: Rig) -> list[tuple[str, Append]]:
+def _appends(rig: Rig) -> list[tuple[str, AppendEntries]]:
     rig.settle()
-    return [(peer, m) for peer, m in rig.heard if isinstance(m, Append)]
+    return [(peer, m) for peer, m in rig.heard if isinstance(m, AppendEntries)]
 
 
 def test_h9_one_contradiction_moves_a_leader_back_once() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), *[1] * 20)
     rig.lead()
-    rig.take(Append)
+    rig.take(AppendEntries)
     seq = rig.replica.raft.seq
     for _ in range(3):  # answers to messages that were on their way together
-        rig.say("n1", AppendReply(rig.term, seq, 5, matches=False, rejected=True))
+        rig.say("n1", AppendEntriesReply(rig.term, seq, 5, matches=False, rejected=True))
         rig.settle()
     sent = [m for p, m in _appends(rig) if p == "n1" and m.entries]
     assert [m.prev_index for m in sent] == [4]
@@ -208,12 +212,16 @@ def test_h11_a_leader_counts_itself_only_by_what_is_on_disk() -> None:
 def test_a_follower_answers_only_once_the_entries_are_on_its_disk() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1)
-    rig.take(AppendReply)
+    rig.take(AppendEntriesReply)
     rig.disk.sync_s = 0.2
     rig.append("n1", 1, (2, 1), 1)
-    assert [m for m in rig.take(AppendReply) if isinstance(m, AppendReply) and m.matches] == []
+    assert [
+        m for m in rig.take(AppendEntriesReply) if isinstance(m, AppendEntriesReply) and m.matches
+    ] == []
     rig.settle(0.5)
-    assert [m.next_index for m in rig.take(AppendReply) if isinstance(m, AppendReply)][-1:] == [4]
+    assert [
+        m.next_index for m in rig.take(AppendEntriesReply) if isinstance(m, AppendEntriesReply)
+    ][-1:] == [4]
 
 
 def test_two_hundred_entries_reach_a_follower_that_lagged() -> None:
@@ -232,11 +240,15 @@ def test_two_hundred_entries_reach_a_follower_that_lagged() -> None:
 def test_a_follower_that_lost_what_it_had_acknowledged_is_given_up() -> None:
     rig = Rig()
     rig.lead()
-    rig.take(Append)
-    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 3, matches=True, rejected=False))
+    rig.take(AppendEntries)
+    rig.say(
+        "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 3, matches=True, rejected=False)
+    )
     rig.settle(0.2)
     assert rig.replica.raft.match_index("n1") == 2
-    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 2, matches=False, rejected=True))
+    rig.say(
+        "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 2, matches=False, rejected=True)
+    )
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
     assert rig.replica.raft.is_leader
@@ -246,7 +258,9 @@ def test_a_follower_that_lost_what_it_had_acknowledged_is_given_up() -> None:
 def test_a_promise_of_what_nobody_sent_costs_the_connection() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendReply(rig.term, rig.replica.raft.seq, 99, matches=True, rejected=False))
+    rig.say(
+        "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 99, matches=True, rejected=False)
+    )
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
     assert rig.replica.raft.commit_index == 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.embedded.messages import Append, AppendReply
+from kvorum.consensus.embedded.transport.messages import AppendEntries, AppendEntriesReply
 from kvorum.core.errors import DeadlineError, NotLeaderError, OverloadedError
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
@@ -30,8 +30,8 @@ def test_h10_a_barrier_waits_for_a_quorum() -> None:
 def answer(rig: Rig, peer: str, index: int) -> None:
     """Let a peer confirm the last message that it got, and have entries up to `index`."""
     rig.settle()
-    last = [m for p, m in rig.heard if p == peer and isinstance(m, Append)][-1]
-    rig.say(peer, AppendReply(rig.term, last.seq, index + 1, matches=True, rejected=False))
+    last = [m for p, m in rig.heard if p == peer and isinstance(m, AppendEntries)][-1]
+    rig.say(peer, AppendEntriesReply(rig.term, last.seq, index + 1, matches=True, rejected=False))
     rig.settle()
 
 
@@ -43,7 +43,7 @@ def test_h10_an_answer_to_an_earlier_message_confirms_nothing() -> None:
     outcomes: list[object] = []
     rig.replica.read_barrier(5.0, outcomes.append)
     rig.settle()
-    rig.say("n1", AppendReply(rig.term, before, 3, matches=True, rejected=False))
+    rig.say("n1", AppendEntriesReply(rig.term, before, 3, matches=True, rejected=False))
     rig.settle()
     assert outcomes == []
     answer(rig, "n1", 2)

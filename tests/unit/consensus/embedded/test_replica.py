@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.consensus import AppliedThrough, Event, Halted, Role
 from kvorum.consensus.embedded.ports import Append, DiskError, Sync
 from kvorum.consensus.errors import CorruptLogError, DiskFailedError, DiskFullError
+from kvorum.consensus.interface import AppliedThrough, Event, Halted, Role
 from kvorum.core.errors import (
     InvalidArgumentError,
     NotLeaderError,

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.consensus import SNAPSHOT_CHUNK_BYTES_MAX
-from kvorum.consensus.embedded import outbox, settings, streams
+from kvorum.consensus.embedded import replica, settings
 from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.embedded.transport import grpc_streams
+from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX
 from kvorum.core.errors import InvalidArgumentError
 
 GOOD = EmbeddedSettings("c", "g", "a", ("a", "b", "c"))
@@ -71,8 +72,8 @@ def test_the_document_of_limits_says_what_the_code_says() -> None:
     constants = {
         **vars(settings),
         "SNAPSHOT_CHUNK_BYTES_MAX": SNAPSHOT_CHUNK_BYTES_MAX,
-        "WAITING_MAX": outbox.WAITING_MAX,
-        "QUEUED_BYTES_MAX": streams.QUEUED_BYTES_MAX,
+        "WAITING_MAX": replica.WAITING_MAX,
+        "QUEUED_BYTES_MAX": grpc_streams.QUEUED_BYTES_MAX,
     }
     real = {name: constants[name] if name.isupper() else getattr(GOOD, name) for name in written}
     assert written == real

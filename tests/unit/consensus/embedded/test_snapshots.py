@@ -7,12 +7,16 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from kvorum.consensus.consensus import AppliedThrough
-from kvorum.consensus.embedded import snapshot_file
-from kvorum.consensus.embedded.messages import AppendReply, Piece, PieceReply
 from kvorum.consensus.embedded.ports import Append, Sync
 from kvorum.consensus.embedded.settings import FORMAT_VERSION
+from kvorum.consensus.embedded.storage import snapshot_format
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntriesReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+)
 from kvorum.consensus.errors import CorruptSnapshotError, DiskFailedError, DiskFullError
+from kvorum.consensus.interface import AppliedThrough
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
 from tests.unit.consensus.embedded.world import World
@@ -122,9 +126,9 @@ def test_h3_stock_goes_back_to_an_older_snapshot_and_loses_what_lies_behind_it()
 def test_h3_an_older_snapshot_changes_nothing() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, commit=4)
-    rig.say("n1", Piece(1, 3, 1, 500, 0, b"whatever"))
-    (reply,) = rig.take(PieceReply)
-    assert isinstance(reply, PieceReply)
+    rig.say("n1", InstallSnapshot(1, 3, 1, 500, 0, b"whatever"))
+    (reply,) = rig.take(InstallSnapshotReply)
+    assert isinstance(reply, InstallSnapshotReply)
     assert (reply.index, reply.offset) == (3, 500)
     assert rig.replica.raft.applied_index == 4
     assert "received.tmp" not in rig.disk.names()
@@ -133,12 +137,12 @@ def test_h3_an_older_snapshot_changes_nothing() -> None:
 def test_h3_a_damaged_snapshot_is_not_installed_and_asked_for_again() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", Piece(1, 60, 1, 200, 0, b"x" * 200))
+    rig.say("n1", InstallSnapshot(1, 60, 1, 200, 0, b"x" * 200))
     rig.settle(0.5)
-    assert rig.take(PieceReply) == []
+    assert rig.take(InstallSnapshotReply) == []
     rig.settle(1.0)
-    (reply,) = rig.take(PieceReply)
-    assert isinstance(reply, PieceReply)
+    (reply,) = rig.take(InstallSnapshotReply)
+    assert isinstance(reply, InstallSnapshotReply)
     assert reply.offset == 0
     assert (rig.replica.raft.applied_index, rig.machine.values) == (1, {})
     assert rig.disk.names() == ["identity", "log-0000000000000001.wal"]
@@ -149,7 +153,7 @@ def test_h3_entries_behind_a_snapshot_stay_if_they_match() -> None:
     rig = Rig()
     data = snapshot_of(3, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
-    rig.say("n1", Piece(1, 3, 1, len(data), 0, data))
+    rig.say("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
     rig.settle(0.5)
     assert rig.machine.values == {"a": "1"}
     journal = rig.replica.raft.journal
@@ -160,7 +164,7 @@ def test_h3_entries_that_contradict_a_snapshot_go() -> None:
     rig = Rig()
     data = snapshot_of(3, 2, {"a": "1"})
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
-    rig.say("n2", Piece(2, 3, 2, len(data), 0, data))
+    rig.say("n2", InstallSnapshot(2, 3, 2, len(data), 0, data))
     rig.settle(0.5)
     journal = rig.replica.raft.journal
     assert journal[:] == [(b"", 3, 2)]
@@ -173,8 +177,8 @@ def test_h3_entries_that_contradict_a_snapshot_go() -> None:
 def snapshot_of(
     index: int, term: int, values: dict[str, str], version: int = FORMAT_VERSION
 ) -> bytes:
-    head = snapshot_file.SnapshotHead(version, 77, "c", "g", index, term, {})
-    writer = snapshot_file.SnapshotWriter(head)
+    head = snapshot_format.SnapshotHeader(version, 77, "c", "g", index, term, {})
+    writer = snapshot_format.SnapshotWriter(head)
     chunk = msgspec.msgpack.encode(list(values.items()))
     return writer.head() + writer.chunk(chunk) + writer.tail()
 
@@ -288,7 +292,9 @@ def filled_rig(**settings: object) -> Rig:
     for _ in range(4):
         rig.settle()
         last = rig.replica.raft.journal.last_index + 1
-        reply = AppendReply(rig.term, rig.replica.raft.seq, last, matches=True, rejected=False)
+        reply = AppendEntriesReply(
+            rig.term, rig.replica.raft.seq, last, matches=True, rejected=False
+        )
         rig.say("n2", reply)
     rig.settle(0.3)
     return rig
@@ -297,38 +303,38 @@ def filled_rig(**settings: object) -> Rig:
 def test_a_piece_that_nobody_answers_is_sent_again() -> None:
     rig = leading_rig()
     seq = rig.replica.raft.seq
-    rig.say("n1", AppendReply(rig.term, seq, 2, matches=False, rejected=True))
+    rig.say("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
     rig.settle()
-    (piece,) = rig.take(Piece)
-    assert isinstance(piece, Piece)
+    (piece,) = rig.take(InstallSnapshot)
+    assert isinstance(piece, InstallSnapshot)
     assert (piece.offset, piece.size_bytes) == (0, len(piece.data))
     for _ in range(25):
         rig.settle(0.1)
         seq = rig.replica.raft.seq
-        rig.say("n2", AppendReply(rig.term, seq, 0, matches=False, rejected=False))
-    again = rig.take(Piece)
+        rig.say("n2", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
+    again = rig.take(InstallSnapshot)
     assert again == [piece]
 
 
 def test_answers_about_another_snapshot_or_beyond_its_end_change_nothing() -> None:
     rig = leading_rig()
     seq = rig.replica.raft.seq
-    rig.say("n1", AppendReply(rig.term, seq, 2, matches=False, rejected=True))
-    (piece,) = rig.take(Piece)
-    assert isinstance(piece, Piece)
+    rig.say("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
+    (piece,) = rig.take(InstallSnapshot)
+    assert isinstance(piece, InstallSnapshot)
     for index, offset in (
         (piece.index + 1, 10),
         (piece.index, piece.size_bytes + 1),
         (piece.index, 0),
     ):
-        rig.say("n1", PieceReply(rig.term, index, offset))
-    rig.say("n1", PieceReply(rig.term - 1, piece.index, piece.size_bytes))
+        rig.say("n1", InstallSnapshotReply(rig.term, index, offset))
+    rig.say("n1", InstallSnapshotReply(rig.term - 1, piece.index, piece.size_bytes))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == 0
-    rig.say("n1", PieceReply(rig.term, piece.index, piece.size_bytes))
+    rig.say("n1", InstallSnapshotReply(rig.term, piece.index, piece.size_bytes))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == piece.index
-    rig.say("n1", PieceReply(rig.term + 5, piece.index, 0))
+    rig.say("n1", InstallSnapshotReply(rig.term + 5, piece.index, 0))
     rig.settle()
     assert not rig.replica.raft.is_leader
 
@@ -348,7 +354,7 @@ def test_a_disk_that_fails_a_snapshot_that_comes_halts_the_replica() -> None:
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
     rig.disk.fail[Append] = DiskFailedError("EIO")
-    rig.say("n1", Piece(1, 60, 1, len(data), 0, data))
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(0.5)
     assert "EIO" in rig.replica.halted
     assert rig.machine.values == {}

@@ -7,10 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.embedded.messages import Append, Piece, PieceReply
 from kvorum.consensus.embedded.ports import Append as Write
 from kvorum.consensus.embedded.settings import FORMAT_VERSION
 from kvorum.consensus.embedded.snapshots import Snapshot, align_log, find_latest
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
+    InstallSnapshot,
+    InstallSnapshotReply,
+)
 from kvorum.consensus.errors import CorruptLogError, DiskFullError
 from tests.unit.consensus.embedded.rig import Rig
 from tests.unit.consensus.embedded.stock import Stock
@@ -95,12 +99,12 @@ def test_no_room_for_a_snapshot_that_comes_is_not_the_end() -> None:
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
     rig.disk.fail[Write] = DiskFullError("full")
-    rig.say("n1", Piece(1, 60, 1, len(data), 0, data))
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(1.5)
-    (reply,) = rig.take(PieceReply)
-    assert isinstance(reply, PieceReply)
+    (reply,) = rig.take(InstallSnapshotReply)
+    assert isinstance(reply, InstallSnapshotReply)
     assert (reply.offset, rig.replica.halted) == (0, "")
-    rig.say("n1", Piece(1, 60, 1, len(data), 0, data))
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(0.5)
     assert rig.machine.values == {"a": "1"}
 
@@ -109,18 +113,18 @@ def test_pieces_come_in_order_or_are_asked_for_again() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", Piece(1, 60, 1, len(data), 10, data[10:]))
-    (reply,) = rig.take(PieceReply)
-    assert isinstance(reply, PieceReply)
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 10, data[10:]))
+    (reply,) = rig.take(InstallSnapshotReply)
+    assert isinstance(reply, InstallSnapshotReply)
     assert reply.offset == 0
     for offset in (0, 20, 20, 10):  # what comes twice or too early changes nothing
-        rig.say("n1", Piece(1, 60, 1, len(data), offset, data[offset : offset + 20]))
+        rig.say("n1", InstallSnapshot(1, 60, 1, len(data), offset, data[offset : offset + 20]))
         rig.settle()
-    rig.take(PieceReply)
-    rig.say("n1", Piece(1, 60, 1, len(data), 40, data[40:]))
+    rig.take(InstallSnapshotReply)
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 40, data[40:]))
     rig.settle(0.5)
-    (last,) = rig.take(PieceReply)
-    assert isinstance(last, PieceReply)
+    (last,) = rig.take(InstallSnapshotReply)
+    assert isinstance(last, InstallSnapshotReply)
     assert last.offset == len(data)
     assert (rig.machine.values, rig.replica.raft.applied_index) == ({"a": "1"}, 60)
 
@@ -129,11 +133,11 @@ def test_another_leader_s_file_of_the_same_snapshot_is_not_mixed_in() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", Piece(1, 60, 1, len(data), 0, data[:20]))
-    rig.take(PieceReply)
-    rig.say("n2", Piece(2, 60, 1, len(data), 20, data[20:]))
-    (reply,) = rig.take(PieceReply)
-    assert isinstance(reply, PieceReply)
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data[:20]))
+    rig.take(InstallSnapshotReply)
+    rig.say("n2", InstallSnapshot(2, 60, 1, len(data), 20, data[20:]))
+    (reply,) = rig.take(InstallSnapshotReply)
+    assert isinstance(reply, InstallSnapshotReply)
     assert reply.offset == 0
     assert rig.machine.values == {}
 
@@ -141,7 +145,7 @@ def test_another_leader_s_file_of_the_same_snapshot_is_not_mixed_in() -> None:
 def test_a_snapshot_over_its_limit_costs_the_connection() -> None:
     rig = Rig(snapshot_bytes_max=100)
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", Piece(1, 60, 1, 10**12, 0, b"x" * 101))
+    rig.say("n1", InstallSnapshot(1, 60, 1, 10**12, 0, b"x" * 101))
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
     assert not rig.replica.halted
@@ -152,9 +156,9 @@ def test_entries_that_come_before_the_snapshot_is_verified_win() -> None:
     data = snapshot_of(3, 1, {"a": "snapshot"})
     rig.append("n1", 1, (1, 0))
     rig.disk.sync_s = 0.1
-    rig.say("n1", Piece(1, 3, 1, len(data), 0, data))
+    rig.say("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
     sent = [(1, b"\x00a=1"), (1, b"\x00b=2"), (1, b"\x00c=3")]
-    rig.say("n1", Append(1, 9, 4, 1, 0, sent))
+    rig.say("n1", AppendEntries(1, 9, 4, 1, 0, sent))
     rig.settle(1.0)
     assert rig.machine.values == {"a": "1", "b": "2", "c": "3"}
     assert rig.replica.raft.applied_index == 4
@@ -165,7 +169,7 @@ def test_a_snapshot_of_a_later_format_halts() -> None:
     rig = Rig()
     data = bytearray(snapshot_of(60, 1, {"a": "1"}, version=FORMAT_VERSION + 1))
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", Piece(1, 60, 1, len(data), 0, bytes(data)))
+    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, bytes(data)))
     rig.settle(0.5)
     assert f"format {FORMAT_VERSION + 1}" in rig.replica.halted
     assert rig.machine.values == {}

@@ -15,7 +15,6 @@ from functools import partial
 
 import msgspec
 
-from kvorum.consensus.consensus import Applied, Event
 from kvorum.consensus.embedded.ports import (
     Append,
     DiskError,
@@ -27,13 +26,14 @@ from kvorum.consensus.embedded.ports import (
     ReadDone,
     Rename,
     Sync,
-    SyncFolder,
+    SyncDirectory,
     Truncate,
     Unlink,
 )
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.errors import CorruptSnapshotError, UnknownCommandError
+from kvorum.consensus.interface import Applied, Event
 from kvorum.core.errors import KvorumError
 
 STEP_S = 0.0005
@@ -170,7 +170,7 @@ class MemoryDisk:
             case Unlink(name):
                 self.files.pop(name, None)
                 self.synced.pop(name, None)
-            case SyncFolder():
+            case SyncDirectory():
                 pass
 
     def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:

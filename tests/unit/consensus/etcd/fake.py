@@ -9,17 +9,15 @@ from typing import Any, cast
 
 import grpc
 
-from kvorum.consensus.etcd import frames
-from kvorum.consensus.etcd.applying import Applying, Proposal
+from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import CallFailedError, Connection
-from kvorum.consensus.etcd.frames import Life
-from kvorum.consensus.etcd.keys import Keys
-from kvorum.consensus.etcd.proposing import Proposing
+from kvorum.consensus.etcd.requests import Proposer
+from kvorum.consensus.etcd.schema import Keys, ReplicaIncarnation
 from kvorum.consensus.etcd.settings import EtcdSettings
-from kvorum.consensus.etcd.state import Seat, State
+from kvorum.consensus.etcd.state import Applier, PendingProposal, Registration, ReplicaState
 from tests.unit.consensus.embedded.world import Kv
 
-ME = Life("n0", bytes(8))
+ME = ReplicaIncarnation("n0", bytes(8))
 SETTINGS = EtcdSettings(
     "c", "g", "n0", ("n0", "n1"), ("127.0.0.1:1",), backoff_min_s=0.001, backoff_max_s=0.002
 )
@@ -103,26 +101,26 @@ class Bench:
         self.etcd = FakeEtcd()
         self.keys = Keys("kvorum", "g")
         self.machine = Kv()
-        self.state = State(SETTINGS, ME)
-        self.applying = Applying(self.state, self.machine)
+        self.state = ReplicaState(SETTINGS, ME)
+        self.applying = Applier(self.state, self.machine)
         connection = cast("Connection", self.etcd)
-        self.proposing = Proposing(self.state, self.keys, connection, self.applying)
+        self.proposing = Proposer(self.state, self.keys, connection, self.applying)
         self.state.heard_s = asyncio.get_running_loop().time() + 1e6
         self.state.synced = True
         self._numbers = 0
         self.lead(ME)
 
-    def lead(self, life: Life) -> None:
-        revision = self.etcd.put(self.keys.leader, frames.pack(self.keys.leader, life))
-        self.state.seat = Seat(life, revision, 1)
+    def lead(self, life: ReplicaIncarnation) -> None:
+        revision = self.etcd.put(self.keys.leader, schema.pack(self.keys.leader, life))
+        self.state.seat = Registration(life, revision, 1)
 
     def depose(self) -> None:
         """Let another one lead, which this replica hasn't heard of yet."""
         self.etcd.put(self.keys.leader, b"another")
 
-    def propose(self, command: bytes) -> Proposal:
+    def propose(self, command: bytes) -> PendingProposal:
         self._numbers += 1
-        proposal = Proposal(self._numbers.to_bytes(16), command)
+        proposal = PendingProposal(self._numbers.to_bytes(16), command)
         self.proposing.enqueue(proposal)
         return proposal
 
@@ -130,7 +128,7 @@ class Bench:
         while (key := self.keys.entry(self.state.applied_index + 1)) in self.etcd.keys:
             self.applying.take(self.state.applied_index + 1, key, self.etcd.keys[key].value)
 
-    async def settle(self, *proposals: Proposal) -> list[object]:
+    async def settle(self, *proposals: PendingProposal) -> list[object]:
         """Run until these are settled; return what became of them."""
         running = asyncio.create_task(self.proposing.run())
         outcomes = asyncio.gather(*(each.future for each in proposals), return_exceptions=True)

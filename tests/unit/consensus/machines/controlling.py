@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result
-from kvorum.consensus.machines import control_commands as commands
-from kvorum.consensus.machines.control_commands import Bootstrap, Guard
+from kvorum.consensus.machines.control import commands
+from kvorum.consensus.machines.control.commands import Bootstrap, LeaseGuard
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
+from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Reader
-from kvorum.consensus.machines.namespaces import NamespacePolicy
-from kvorum.consensus.machines.nodes import NodeState
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.placement import Member, SlotMap
 from tests.unit.consensus.machines.proposing import Log
@@ -76,5 +76,7 @@ def numbered(result: Result) -> tuple[Outcome, int]:
     return result.outcome, int.from_bytes(result.body[:8], "little")
 
 
-def remove(control: Control, name: str, incarnation: int, guard: Guard = Guard()) -> Outcome:  # noqa: B008  # frozen
+def remove(
+    control: Control, name: str, incarnation: int, guard: LeaseGuard = LeaseGuard()  # noqa: B008
+) -> Outcome:  # frozen
     return control.run(Kind.REMOVE_NODE, commands.remove_node(name, incarnation, guard)).outcome

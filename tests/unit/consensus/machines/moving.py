@@ -10,8 +10,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome
-from kvorum.consensus.machines.control_commands import Guard
-from kvorum.consensus.machines.moves import MoveEntry, PlanMoves, StepMove, cancel_moves
+from kvorum.consensus.machines.control.commands import LeaseGuard
+from kvorum.consensus.machines.control.migrations import (
+    MoveEntry,
+    PlanMoves,
+    StepMove,
+    cancel_moves,
+)
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.moves import COPYING, SWITCHED, Fence
 from tests.unit.consensus.machines.controlling import Control
@@ -22,7 +27,7 @@ SLOT = 3
 class Mover(Control):
     """A log in which slots move."""
 
-    def plan(self, *batches: Batch, guard: Guard = Guard()) -> Outcome:  # noqa: B008  # frozen
+    def plan(self, *batches: Batch, guard: LeaseGuard = LeaseGuard()) -> Outcome:  # noqa: B008  # frozen
         body = PlanMoves(self.machine.epoch, batches, guard).encode()
         return self.run(Kind.PLAN_MOVES, body).outcome
 
@@ -31,7 +36,7 @@ class Mover(Control):
         entry: MoveEntry,
         to: MoveStep,
         before: MoveStep | None = None,
-        guard: Guard = Guard(),  # noqa: B008  # frozen
+        guard: LeaseGuard = LeaseGuard(),  # noqa: B008  # frozen
     ) -> Outcome:
         at = before or self.entry(entry.number).step
         return self.run(Kind.STEP_MOVE, StepMove(entry.number, at, to, guard).encode()).outcome

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvorum.consensus.machines import Kind, Machine, Outcome, Proposal, Result
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,
     ItemResult,

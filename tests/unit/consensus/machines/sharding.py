@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from kvorum.consensus.machines import Kind, Outcome, ShardMachine
 from kvorum.consensus.machines.encoding import Writer
-from kvorum.consensus.machines.named import Reference
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     ConfirmItem,
     DeleteItem,
     NamedPut,
@@ -13,6 +12,7 @@ from kvorum.consensus.machines.shard_commands import (
     encode_confirm,
     encode_delete,
 )
+from kvorum.consensus.machines.shard.named_values import Reference
 from tests.unit.consensus.machines.proposing import (
     NAMESPACE,
     SOON_MS,

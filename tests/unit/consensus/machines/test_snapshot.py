@@ -24,13 +24,11 @@ from kvorum.consensus.machines import (
     Result,
     ShardMachine,
 )
-from kvorum.consensus.machines import control_commands as commands
+from kvorum.consensus.machines.control import commands
+from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Writer
-from kvorum.consensus.machines.manifests import PARTS
-from kvorum.consensus.machines.named import NAMED_PARTS
-from kvorum.consensus.machines.nodes import NodeState
 from kvorum.consensus.machines.sessions import SESSION_MS
-from kvorum.consensus.machines.shard_commands import (
+from kvorum.consensus.machines.shard.commands import (
     Condition,
     ConfirmItem,
     DeleteItem,
@@ -42,6 +40,8 @@ from kvorum.consensus.machines.shard_commands import (
     encode_delete,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.manifests import PARTS
+from kvorum.consensus.machines.shard.named_values import NAMED_PARTS
 from kvorum.core.errors import InternalError
 from kvorum.placement import Member, Move
 from tests.unit.consensus.machines.controlling import CANONICAL, MEMBERS, SLOTS
@@ -103,7 +103,9 @@ def control_log(rng: random.Random, count: int) -> Iterator[bytes]:
         policy = NamespacePolicy(1 + number % 3, tier=1 + number % 2)
         member = rng.choice([*MEMBERS, Member("new", "a", number, "127.0.0.1:1")])
         state = rng.choice(list(NodeState))
-        guard = commands.Guard("lease", rng.randrange(30)) if number == 3 else commands.NO_GUARD
+        guard = (
+            commands.LeaseGuard("lease", rng.randrange(30)) if number == 3 else commands.NO_GUARD
+        )
         kind, body = rng.choice(
             [
                 (Kind.CREATE_NAMESPACE, commands.create_namespace("t", name, CANONICAL, policy)),

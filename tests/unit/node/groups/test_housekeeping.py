@@ -12,9 +12,9 @@ from typing import Any, cast
 import pytest
 
 from kvorum.consensus.machines import Kind, Outcome, Result, ShardMachine
-from kvorum.consensus.machines.manifests import PARTS
+from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.node.groups import housekeeping
-from kvorum.node.groups.housekeeping import Housekeeping, Self
+from kvorum.node.groups.housekeeping import Housekeeper, LocalNode
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.consensus.machines.proposing import block
 from tests.unit.consensus.machines.sharding import Shard
@@ -80,8 +80,8 @@ async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
     atlas = SimpleNamespace(
         map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)), after=lambda _: asyncio.Event().wait()
     )
-    keeping = Housekeeping(
-        cast("Any", groups), cast("Any", Decides()), cast("Any", atlas), (), Self(MEMBER, 1),
+    keeping = Housekeeper(
+        cast("Any", groups), cast("Any", Decides()), cast("Any", atlas), (), LocalNode(MEMBER, 1),
         cast("Any", None),
     )  # fmt: skip
     task = asyncio.create_task(keeping.run())

@@ -17,7 +17,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import slot_of
-from kvorum.node import launch
+from kvorum.node import data_launcher
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     ApplyNamespace,
@@ -281,7 +281,7 @@ def test_the_bounds_are_those_of_the_documentation() -> None:
     text = (Path(__file__).parents[4] / "docs" / "limits.md").read_text(encoding="utf-8")
     section = text.partition("## Between a node's two processes")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", section, re.MULTILINE)
-    modules = (client, framing, launch, server)
+    modules = (client, framing, data_launcher, server)
     for name, value in rows:
         [found] = {getattr(module, name) for module in modules if hasattr(module, name)}
         assert found == int(value.replace(",", "")), name

@@ -22,7 +22,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.engine.events import Outcome, WriteReply
-from kvorum.node.service.guard import Context
+from kvorum.node.service.interceptor import Context
 from kvorum.node.service.put_stream import PutStream, messages
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame

@@ -23,7 +23,7 @@ from kvorum.node.engine.events import (
     Stat,
 )
 from kvorum.node.engine.pipe import Pipe
-from kvorum.node.history import HistoryWriter, Traffic
+from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
 from kvorum.node.service.replica_stream import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
@@ -62,8 +62,8 @@ async def history(made: Stand, *, passed_over: int = 0, lost: int = 0) -> Messag
     made.effects.clear()
     wire = Wire()
     losses: list[None] = []
-    traffic = Traffic()
-    writer = HistoryWriter(made.near, wire.write, lambda: losses.append(None), traffic)
+    traffic = TrafficStats()
+    writer = ReplicationEncoder(made.near, wire.write, lambda: losses.append(None), traffic)
     sent = [await writer.send(entry) for entry in pipe.take()]
     await writer.flush()
     assert (sent.count(False), len(losses)) == (passed_over, lost)

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import pytest
 
-from kvorum.node.groups.waiting import Applied
-from kvorum.node.lifecycle import Identity, Lifecycle
-from kvorum.node.membership import Membership
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.groups.replica import AppliedIndex
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.service import replication
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import common_pb2, replication_pb2
@@ -32,7 +32,7 @@ async def nothing(*_: object) -> list[bytes]:
     return []
 
 
-def serve(view: Applied) -> replication.ReplicationService:
+def serve(view: AppliedIndex) -> replication.ReplicationService:
     """Return the service of a node that has heard of the control group what `view` says."""
     driver = stand().near
     members = tuple(
@@ -41,7 +41,7 @@ def serve(view: Applied) -> replication.ReplicationService:
     desk: Any = SimpleNamespace(
         gatekeeper=SimpleNamespace(peer=lambda *_: None),
         driver=driver,
-        lifecycle=Lifecycle(Identity(members[0], 1, bytes(32)), driver.clock),
+        lifecycle=Lifecycle(NodeIdentity(members[0], 1, bytes(32)), driver.clock),
         groups=SimpleNamespace(view=view),
     )
     cluster_map = ClusterMap("c", 1, members, SlotMap.even(1))
@@ -62,7 +62,7 @@ async def test_a_peer_that_does_not_read_its_acknowledgements_loses_its_pipe(
     monkeypatch.setattr(replication, "SILENCE_S_MAX", 0.05)
     async with asyncio.timeout(PATIENCE_S) as patience:
         with pytest.raises(TimeoutError):
-            await serve(Applied(1)).Replicate(messages(), context)
+            await serve(AppliedIndex(1)).Replicate(messages(), context)
         assert asked.is_set()
     assert not patience.expired()
 
@@ -71,7 +71,7 @@ async def test_a_pipe_begins_when_the_node_knows_which_namespaces_there_are(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Else it would refuse for good what its peer stored in a namespace not heard of yet."""
-    view, read = Applied(0), asyncio.Event()
+    view, read = AppliedIndex(0), asyncio.Event()
 
     async def write(_: object) -> None:
         read.set()
@@ -86,5 +86,5 @@ async def test_a_pipe_begins_when_the_node_knows_which_namespaces_there_are(
     assert read.is_set()
     read.clear()
     monkeypatch.setattr(replication, "INFORMED_S_MAX", 0.01)
-    await serve(Applied(0)).Replicate(messages(), context)
+    await serve(AppliedIndex(0)).Replicate(messages(), context)
     assert read.is_set(), "a node that hears nobody takes what it can"

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from kvorum.core.checksum import crc32c
 from kvorum.node.strong.payload import Payload, PayloadId
-from kvorum.node.strong.store import PayloadStore
+from kvorum.node.strong.store.payload_store import PayloadStore
 
 T = TypeVar("T")
 

@@ -1,0 +1,218 @@
+"""The Raft core of pysyncobj: checked to be the audited one, and a copy of it that is ours alone.
+
+The overrides of this package reach private members, so any other version of pysyncobj, even a
+patched one, might silently not have the member that a cure needs. Hence the digests below.
+
+What is returned is a second copy of `pysyncobj.syncobj`, run under a name of its own: the names
+that it takes from its module (time, chance, pickle, the journal, the poller) are replaced in the
+copy, and whoever else uses pysyncobj in this process sees nothing of that.
+
+Importing pysyncobj replaces `socket.inet_ntop` by a function that works on Windows alone, for
+everybody in the process. That is undone here.
+"""
+
+from __future__ import annotations
+
+import _socket
+import hashlib
+import importlib
+import importlib.util
+import socket
+import sys
+from contextlib import contextmanager
+from contextvars import ContextVar
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from kvorum.consensus.errors import EngineMismatchError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from types import ModuleType
+
+    from kvorum.consensus.embedded.ports import Ports
+
+VERSION: Final = "0.3.17"
+
+SHA256: Final[dict[str, str]] = {
+    "config.py": "fbbc7ff9f18e4d15a7fd563376e42f5bd192956879d4b810b056d5248b955698",
+    "fast_queue.py": "8477fe5fdf36d9766df933310d3d66ee953d1afc195b1e6482b3a1498fc517bd",
+    "journal.py": "9cf1eaf6acc704581a4cf7d3de330a404403913107adc91c929778b7e3f35edf",
+    "node.py": "e4a3f027cd8291f558334bb9c977e952f6b6989e7e1fa1588d3005ef0b990e2c",
+    "pickle.py": "e9327780738065cec5d600484b936c91e7c13875206cb584d5ff7f5d0dc9c474",
+    "serializer.py": "4d39fde2f15000ad8f507ec229ebd4f6a86371b6f84d4dc1439a9cccd52857ee",
+    "syncobj.py": "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4",
+    "transport.py": "0c9d89f9c4781ec9772df8011d7975a1a4a1a5f541357e12eae85a813e92b50b",
+}
+"""Of the files that run, or whose classes ours extend, as released."""
+
+_world: ContextVar[Ports] = ContextVar("_world")
+
+
+@contextmanager
+def use_ports(ports: Ports) -> Iterator[None]:
+    """Let the core read time and draw chance from `ports` while the block runs."""
+    token = _world.set(ports)
+    try:
+        yield
+    finally:
+        _world.reset(token)
+
+
+def verify_sources(folder: Path, expected: Mapping[str, str] = SHA256) -> None:
+    """Check that the files of pysyncobj in `folder` are those that were audited.
+
+    Raises:
+        EngineMismatchError: a file is missing or has another SHA-256; the message names it.
+    """
+    for name, digest in expected.items():
+        path = folder / name
+        found = hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "no file"
+        if found != digest:
+            raise EngineMismatchError(
+                f"pysyncobj isn't the audited one: SHA-256 of {path} is {found}",
+                field=f"pysyncobj/{name}",
+                limit=f"pysyncobj=={VERSION}, SHA-256 {digest}",
+            )
+
+
+class _NoPickle:
+    """Stands where the core has pickle: nothing that this engine stores or receives is one."""
+
+    @staticmethod
+    def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
+        raise AssertionError("the embedded engine neither pickles nor unpickles")
+
+    dumps = loads = to_bytes = _refuse
+
+
+class _Random:
+    """Stands where the core has the module `random`."""
+
+    @staticmethod
+    def random() -> float:
+        return _world.get().chance.random()
+
+
+class _NoPoller:
+    """Stands where the core has its socket poller."""
+
+    def poll(self, _timeout_s: float) -> None:
+        """There are no sockets."""
+
+
+class _NoResolver:
+    """Stands where the core has its DNS cache."""
+
+    def setTimeouts(self, *_seconds: float) -> None:
+        """There are no names to resolve."""
+
+    def setPreferredAddrFamily(self, _family: str) -> None:
+        """There are no addresses to prefer."""
+
+
+def _now_s() -> float:
+    return _world.get().clock.now_s()
+
+
+def _given(thing: object, *_rest: object) -> object:
+    return thing
+
+
+def _load() -> ModuleType:
+    try:
+        installed = version("pysyncobj")
+    except PackageNotFoundError:
+        installed = "none"
+    if installed != VERSION:
+        raise EngineMismatchError(
+            f"pysyncobj {installed} is installed", field="pysyncobj", limit=f"=={VERSION}"
+        )
+    found = importlib.util.find_spec("pysyncobj.syncobj")
+    if found is None or found.origin is None:
+        raise EngineMismatchError(
+            "pysyncobj has no source", field="pysyncobj", limit=f"=={VERSION}"
+        )
+    path = Path(found.origin)
+    verify_sources(path.parent)
+    spec = importlib.util.spec_from_file_location("pysyncobj.syncobj_of_kvorum", path)
+    if spec is None or spec.loader is None:
+        raise EngineMismatchError(f"{path} can't be loaded", field="pysyncobj", limit=VERSION)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    replaced: dict[str, Any] = {
+        "PIPE_NOTIFIER_ENABLED": False,
+        "Serializer": _given,
+        "createJournal": _given,
+        "createPoller": lambda _kind: _NoPoller(),
+        "globalDnsResolver": _NoResolver,
+        "monotonicTime": _now_s,
+        "pickle": _NoPickle,
+        "random": _Random,
+    }
+    missing = [name for name in replaced if not hasattr(module, name)]
+    if missing:
+        raise EngineMismatchError(f"pysyncobj has no {missing}", field="pysyncobj", limit=VERSION)
+    vars(module).update(replaced)
+    return module
+
+
+@contextmanager
+def _without(package: str) -> Iterator[None]:
+    """Keep a package from being imported meanwhile: the core would, for 7 MB, and never use it."""
+    if package in sys.modules:
+        yield
+        return
+    sys.modules[package] = None  # type: ignore[assignment]  # how the import system is told so
+    try:
+        yield
+    finally:
+        del sys.modules[package]
+
+
+if TYPE_CHECKING:
+    from pysyncobj.config import SyncObjConf
+    from pysyncobj.journal import Journal
+    from pysyncobj.node import Node
+    from pysyncobj.syncobj import SyncObj
+    from pysyncobj.transport import Transport
+else:
+    try:
+        with _without("cryptography"):
+            _module = _load()
+        Journal = importlib.import_module("pysyncobj.journal").Journal
+    finally:
+        socket.inet_ntop = _socket.inet_ntop
+    SyncObj = _module.SyncObj
+    SyncObjConf = _module.SyncObjConf
+    Node = _module.Node
+    Transport = _module.Transport
+
+__all__ = [
+    "CANDIDATE",
+    "FOLLOWER",
+    "LEADER",
+    "NO_OP",
+    "READMIT",
+    "REGULAR",
+    "SHA256",
+    "VERSION",
+    "Journal",
+    "Node",
+    "SyncObj",
+    "SyncObjConf",
+    "Transport",
+    "use_ports",
+    "verify_sources",
+]
+
+FOLLOWER: Final = 0
+CANDIDATE: Final = 1
+LEADER: Final = 2
+"""Values of the core's `_RAFT_STATE`."""
+
+REGULAR: Final = b"\x00"
+NO_OP: Final = b"\x01"
+READMIT: Final = b"\x04"
+"""First byte of an entry: the core's `_COMMAND_TYPE`, and one that is ours."""

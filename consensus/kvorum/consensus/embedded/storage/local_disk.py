@@ -1,0 +1,219 @@
+"""A folder of a real file system as a `Disk`: writes and syncs happen on threads of its own."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from kvorum.consensus.embedded.ports import (
+    Append,
+    Lane,
+    Rename,
+    Sync,
+    SyncDirectory,
+    Truncate,
+    Unlink,
+)
+from kvorum.consensus.errors import DiskFailedError, DiskFullError
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from kvorum.consensus.embedded.ports import DiskError, Done, Operation, ReadDone
+
+_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+_MODE: Final = 0o600
+_T = TypeVar("_T")
+
+
+class LocalDisk:
+    """One replica's files. Only one process at a time may hold the folder.
+
+    Args:
+        path: of the folder, which is created if its parent is there.
+        loop: where callbacks are called.
+
+    Raises:
+        DiskFailedError: the folder can't be used, or another process holds it.
+    """
+
+    def __init__(self, path: Path, loop: asyncio.AbstractEventLoop) -> None:
+        self._path = path
+        self._loop = loop
+        self._closed = False
+        self._released = threading.Event()
+        self._broken: dict[Lane, DiskError] = {}
+        self._files: dict[str, int] = {}
+        with _translated(path):
+            if not path.is_dir():
+                path.mkdir(mode=0o700)
+                _sync_folder(path.parent)  # or a power loss takes it, with all that was in it
+            self._folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(self._folder)
+            raise DiskFailedError(f"{path} is in use by another process", field="disk") from error
+        self._lanes = {
+            lane: ThreadPoolExecutor(1, thread_name_prefix=f"kvorum-{lane.value}") for lane in Lane
+        }
+
+    def names(self) -> list[str]:
+        """See `Disk`."""
+        with _translated(self._path):
+            return sorted(entry.name for entry in os.scandir(self._path) if entry.is_file())
+
+    def size(self, name: str) -> int:
+        """See `Disk`."""
+        with _translated(self._path / name):
+            try:
+                return (self._path / name).stat().st_size
+            except FileNotFoundError:
+                return 0
+
+    def read(self, name: str, offset: int, size_bytes: int) -> bytes:
+        """See `Disk`."""
+        with _translated(self._path / name):
+            file = os.open(self._path / name, os.O_RDONLY)
+            try:
+                return os.pread(file, size_bytes, offset)
+            finally:
+                os.close(file)
+
+    def run(self, operations: Sequence[Operation]) -> None:
+        """See `Disk`."""
+        for operation in operations:
+            with _translated(self._path / getattr(operation, "name", "")):
+                self._do(operation)
+
+    def _do(self, operation: Operation) -> None:
+        match operation:
+            case Append(name, data):
+                _write_all(self._open(name), data)
+            case Sync(name):
+                os.fdatasync(self._open(name))
+            case Truncate(name, size_bytes):
+                os.ftruncate(self._open(name), size_bytes)
+                os.fsync(self._open(name))
+            case Rename(source, target):
+                self._forget(target)
+                (self._path / source).rename(self._path / target)
+                if source in self._files:
+                    self._files[target] = self._files.pop(source)
+            case Unlink(name):
+                self._forget(name)
+                (self._path / name).unlink(missing_ok=True)
+            case SyncDirectory():
+                os.fsync(self._folder)
+
+    def _open(self, name: str) -> int:
+        file = self._files.get(name)
+        if file is None:
+            flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+            file = self._files[name] = os.open(self._path / name, flags, _MODE)
+        return file
+
+    def _forget(self, name: str) -> None:
+        file = self._files.pop(name, None)
+        if file is not None:
+            os.close(file)
+
+    def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
+        """See `Disk`."""
+
+        def act() -> DiskError | None:
+            if lane in self._broken:
+                return self._broken[lane]
+            try:
+                self.run(operations)
+            except (DiskFullError, DiskFailedError) as error:
+                if lane is Lane.LOG or isinstance(error, DiskFailedError):
+                    self._broken[lane] = error
+                return error
+            return None
+
+        self._submit(lane, act, done)
+
+    def submit_read(
+        self, lane: Lane, name: str, offset: int, size_bytes: int, done: ReadDone
+    ) -> None:
+        """See `Disk`."""
+
+        def act() -> bytes | DiskError:
+            try:
+                return self.read(name, offset, size_bytes)
+            except DiskFailedError as error:
+                return error
+
+        self._submit(lane, act, done)
+
+    def _submit(self, lane: Lane, act: Callable[[], _T], done: Callable[[_T], None]) -> None:
+        if self._closed:
+            return
+
+        def call() -> None:
+            outcome = act()
+            if not self._closed:
+                self._loop.call_soon_threadsafe(self._deliver, done, outcome)
+
+        self._lanes[lane].submit(call)
+
+    def _deliver(self, done: Callable[[_T], None], outcome: _T) -> None:
+        if not self._closed:
+            done(outcome)
+
+    def free_bytes(self) -> int:
+        """See `Disk`."""
+        with _translated(self._path):
+            found = os.statvfs(self._path)
+        return found.f_bavail * found.f_frsize
+
+    def close(self) -> None:
+        """Let go of the folder once what is under way has ended; doesn't wait for that."""
+        if not self._closed:
+            self._closed = True
+            threading.Thread(target=self._finish, name="kvorum-close", daemon=True).start()
+
+    def _finish(self) -> None:
+        for lane in self._lanes.values():
+            lane.shutdown(wait=True, cancel_futures=True)
+        for file in self._files.values():
+            os.close(file)
+        self._files.clear()
+        os.close(self._folder)
+        self._released.set()
+
+    def wait_released(self, timeout_s: float) -> bool:
+        """Block until the folder is let go of, after `close`; tell whether it is."""
+        return self._released.wait(timeout_s)
+
+
+def _sync_folder(path: Path) -> None:
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def _write_all(file: int, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(file, rest) :]
+
+
+@contextmanager
+def _translated(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        kind = DiskFullError if error.errno in _FULL else DiskFailedError
+        raise kind(f"{path}: {error.strerror or error}", field="disk") from error

@@ -1,0 +1,1 @@
+"""Communication between embedded Raft replicas: messages, handshake and gRPC streams."""

@@ -1,0 +1,235 @@
+"""One replica on etcd, as a `Consensus`: its parts, and the doors by which its users come in."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from kvorum.consensus.etcd.connection import CallFailedError, Connection
+from kvorum.consensus.etcd.election import Election
+from kvorum.consensus.etcd.log_follower import LogFollower
+from kvorum.consensus.etcd.requests import Proposer, ReadBarriers
+from kvorum.consensus.etcd.schema import NONCE_BYTES, PROPOSAL_BYTES, Keys, ReplicaIncarnation
+from kvorum.consensus.etcd.snapshots import SnapshotLoader, SnapshotWriter
+from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState, outcome_unknown
+from kvorum.consensus.interface import Applied, PeerStatus, Role, Status
+from kvorum.core.errors import (
+    DeadlineError,
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    TooLargeError,
+    UnavailableError,
+)
+
+if TYPE_CHECKING:
+    from kvorum.consensus.etcd.settings import EtcdSettings
+    from kvorum.consensus.interface import StateMachine, Subscriber
+
+log = logging.getLogger(__name__)
+
+
+class EtcdConsensus:
+    """A replica that takes part from the moment that it is made, on the running loop.
+
+    Args:
+        settings: of the replica; checked here.
+        machine: a fresh state machine; the replica brings it to where the log ends.
+
+    Raises:
+        InvalidArgumentError: the settings don't go together.
+    """
+
+    def __init__(self, settings: EtcdSettings, machine: StateMachine) -> None:
+        settings.validate()
+        self._settings = settings
+        self._life = ReplicaIncarnation(settings.node, secrets.token_bytes(NONCE_BYTES))
+        self._numbers = itertools.count(1)
+        self._count = 0
+        self._bytes = 0
+        keys = Keys(settings.prefix, settings.group)
+        self._state = ReplicaState(settings, self._life)
+        self._connection = Connection(settings)
+        self._applying = Applier(self._state, machine)
+        self._proposing = Proposer(self._state, keys, self._connection, self._applying)
+        self._reading = ReadBarriers(self._state, keys, self._connection)
+        self._electing = Election(self._state, keys, self._connection, self._proposing)
+        restoring = SnapshotLoader(keys, self._connection, self._applying)
+        following = LogFollower(self._state, keys, self._connection, self._applying, restoring)
+        snapshotting = SnapshotWriter(self._state, keys, self._connection, machine)
+        parts = (
+            following.run,
+            self._electing.run,
+            self._proposing.run,
+            self._reading.run,
+            snapshotting.run,
+        )
+        self._woken = self._state.woken()
+        self._running = asyncio.get_running_loop().create_task(self._run(parts))
+
+    async def _run(self, parts: tuple[Callable[[], Awaitable[None]], ...]) -> None:
+        """Let the parts run until the replica stops, and end what waits."""
+        loop = asyncio.get_running_loop()
+        tasks = [loop.create_task(self._guard(part)) for part in parts]
+        while not self._state.stopped:
+            await self._woken.wait()
+            self._woken.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._proposing.abandon()
+        self._reading.abandon()
+        try:
+            await self._electing.resign()
+        except (CallFailedError, KvorumError) as error:
+            log.info("the lease runs out by itself: group=%s: %s", self._settings.group, error)
+        await self._connection.close()
+
+    async def _guard(self, part: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await part()
+        except KvorumError as error:
+            self._state.halt(str(error))
+        except Exception as error:
+            log.exception("a part failed: group=%s", self._settings.group)
+            self._state.halt(f"a defect: {error!r}")
+
+    async def propose(self, command: bytes, deadline_s: float) -> Applied:
+        """See `Consensus.propose`."""
+        _check_deadline(deadline_s)
+        self._check(command)
+        number = self._life.nonce + next(self._numbers).to_bytes(PROPOSAL_BYTES - NONCE_BYTES)
+        proposal = PendingProposal(number, command)
+        self._count += 1
+        self._bytes += len(command)
+        self._proposing.enqueue(proposal)
+        try:
+            async with asyncio.timeout(deadline_s):
+                return await proposal.future
+        except TimeoutError as error:
+            if proposal.index:
+                raise outcome_unknown("the deadline passed") from error
+            raise DeadlineError("the deadline passed; nothing was proposed") from error
+        finally:
+            self._count -= 1
+            self._bytes -= len(command)
+            self._applying.sent.pop(number, None)
+
+    def _check(self, command: bytes) -> None:
+        """Refuse a command that can't be proposed now."""
+        state, settings = self._state, self._settings
+        limit = settings.command_bytes_max
+        if state.stopped:
+            raise state.stop_error()
+        if not command:
+            raise InvalidArgumentError("the command is empty", field="command")
+        if len(command) > limit:
+            raise TooLargeError(
+                f"a command of {len(command)} bytes", field="command", limit=f"{limit} bytes"
+            )
+        if not state.leads:
+            raise state.not_leader()
+        if state.transferring_to is not None:
+            raise state.not_leader(f"leadership is on its way to {state.transferring_to}")
+        if self._count >= settings.proposals_max:
+            raise OverloadedError(
+                f"{self._count} proposals wait",
+                field="command",
+                limit=f"{settings.proposals_max} proposals",
+            )
+        if self._bytes + len(command) > settings.proposals_bytes_max:
+            raise OverloadedError(
+                f"proposals of {self._bytes} bytes wait",
+                field="command",
+                limit=f"{settings.proposals_bytes_max} bytes",
+            )
+
+    async def read_barrier(self, deadline_s: float) -> int:
+        """See `Consensus.read_barrier`."""
+        _check_deadline(deadline_s)
+        if self._state.stopped:
+            raise self._state.stop_error()
+        try:
+            async with asyncio.timeout(deadline_s):
+                return await self._reading.barrier()
+        except TimeoutError as error:
+            raise DeadlineError("the deadline passed before etcd confirmed who leads") from error
+
+    async def transfer(self, to: str, deadline_s: float) -> None:
+        """See `Consensus.transfer`."""
+        _check_deadline(deadline_s)
+        state = self._state
+        if state.stopped:
+            raise state.stop_error()
+        if to not in self._settings.peers:
+            raise InvalidArgumentError(f"{to!r} isn't another voter", field="to")
+        if not state.leads:
+            raise state.not_leader()
+        if state.transferring_to is not None:
+            raise state.not_leader(f"leadership is on its way to {state.transferring_to}")
+        if to not in state.members:
+            raise UnavailableError(f"{to} isn't connected", field="to")
+        try:
+            async with asyncio.timeout(deadline_s):
+                await self._electing.hand_over(to)
+        except TimeoutError as error:
+            raise DeadlineError(f"{to} didn't come to lead in time") from error
+
+    def leader(self) -> str | None:
+        """See `Consensus.leader`."""
+        return None if self._state.stopped else self._state.leader
+
+    @property
+    def is_leader(self) -> bool:
+        """See `Consensus.is_leader`."""
+        return self._state.leads
+
+    def spread(self) -> None:
+        """See `Consensus.spread`: etcd tells all watchers at once."""
+
+    def subscribe(self, callback: Subscriber) -> Callable[[], None]:
+        """See `Consensus.subscribe`."""
+        return self._state.subscribe(callback)
+
+    def status(self) -> Status:
+        """See `Consensus.status`; the log is etcd's, so that `log_bytes` is 0."""
+        state = self._state
+        return Status(
+            node=self._life.node,
+            group=self._settings.group,
+            role=Role.LEADER if state.leads else Role.FOLLOWER,
+            is_voter=True,
+            term=state.term,
+            leader=self.leader(),
+            first_index=state.first_index,
+            last_index=state.head_index,
+            durable_index=state.head_index,
+            commit_index=state.head_index,
+            applied_index=state.applied_index,
+            snapshot_index=state.newest.index if state.newest is not None else 0,
+            log_bytes=0,
+            pending=self._count,
+            halted=state.halted,
+            peers={
+                name: PeerStatus(
+                    connected=name in state.members, match_index=0, silent_s=0.0, refused=""
+                )
+                for name in self._settings.peers
+            },
+        )
+
+    async def close(self) -> None:
+        """Stop for good, and let the others lead at once. See `Consensus.close`."""
+        if not self._state.closed:
+            self._state.closed = True
+            self._state.stop()
+        await self._running
+
+
+def _check_deadline(deadline_s: float) -> None:
+    if not deadline_s > 0:
+        raise InvalidArgumentError("the deadline isn't above 0", field="deadline_s", limit="> 0 s")

@@ -1,0 +1,329 @@
+"""From a proposal to the log: one transaction at a time, each with all that waits.
+
+The leader's transaction compares the leader's key, so that who was deposed writes nothing, and the
+head, so that of two tries with one command only one can ever succeed. A transaction whose answer
+is lost is sent again as it was. Once etcd answers, it is known what became of it: the head is where
+it was and another one leads, so that it can never succeed; or the head has moved, and the command
+at the first index is ours or somebody else's.
+
+Linearizable reads: one reading of the head and the leader's key for all barriers that wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import grpc
+
+from kvorum.consensus.etcd import schema
+from kvorum.consensus.etcd.backoff import Backoff
+from kvorum.consensus.etcd.connection import CallFailedError, get, mod_is, put
+from kvorum.consensus.etcd.settings import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
+from kvorum.consensus.etcd.state import PendingProposal, outcome_unknown
+from kvorum.core.errors import KvorumError, OverloadedError, TooLargeError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aetcd import rpc
+
+    from kvorum.consensus.etcd.connection import Connection
+    from kvorum.consensus.etcd.schema import Keys
+    from kvorum.consensus.etcd.state import Applier, ReplicaState
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Head:
+    """The log's end as this term's leader knows it.
+
+    Attributes:
+        revision: when the key was last written; 0 if it never was.
+    """
+
+    term: int
+    index: int
+    revision: int
+
+
+class Proposer:
+    """The queue of proposals, and the one transaction that is under way."""
+
+    def __init__(
+        self, state: ReplicaState, keys: Keys, connection: Connection, applying: Applier
+    ) -> None:
+        self._state = state
+        self._keys = keys
+        self._connection = connection
+        self._applying = applying
+        self._queue: deque[PendingProposal] = deque()
+        self._head: _Head | None = None
+        self._batch_max = BATCH_COMMANDS_MAX
+        self._woken = state.woken()
+        self.is_idle = True
+
+    def enqueue(self, proposal: PendingProposal) -> None:
+        """Let it enter the log soon."""
+        self._queue.append(proposal)
+        self._woken.set()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing waits and nothing is under way."""
+        return self.is_idle and not self._queue
+
+    def abandon(self) -> None:
+        """End all waiting, because this replica stopped."""
+        refusal = self._state.stop_error()
+        for proposal in list(self._applying.sent.values()):
+            proposal.settle(outcome_unknown(str(refusal)))
+        self._applying.sent.clear()
+        self._refuse(self._queue, refusal)
+        self._queue.clear()
+
+    async def run(self) -> None:
+        """Serve the queue until cancelled."""
+        while True:
+            await self._woken.wait()
+            self._woken.clear()
+            await self._drain()
+
+    async def _drain(self) -> None:
+        backoff = Backoff(self._state.settings)
+        while self._queue:
+            if not self._state.leads:
+                self._refuse(self._queue, self._state.not_leader())
+                self._queue.clear()
+            elif not self._state.synced:
+                return  # woken again once it is, or once this replica leads no longer
+            else:
+                await self._step(backoff)
+
+    async def _step(self, backoff: Backoff) -> None:
+        term = self._state.term
+        try:
+            if self._head is None or self._head.term != term:
+                self._head = await self._read_head(term)
+        except CallFailedError as error:
+            await backoff.wait(error)
+            return
+        if self._state.term != term or not self._state.leads:
+            return
+        batch = self._take()
+        try:
+            if batch:
+                self.is_idle = False
+                await self._append(batch, self._head)
+        finally:
+            self.is_idle = True
+            self._state.changed()
+
+    async def _read_head(self, term: int) -> _Head:
+        (found,), _ = await self._connection.read(get(self._keys.head))
+        if not found:
+            return _Head(term, 0, 0)
+        head = schema.unpack(self._keys.head, found[0].value, schema.LogHead)
+        return _Head(term, head.index, found[0].mod_revision)
+
+    def _take(self) -> list[PendingProposal]:
+        batch: list[PendingProposal] = []
+        size_bytes = 0
+        while self._queue and len(batch) < self._batch_max:
+            proposal = self._queue[0]
+            if proposal.future.done():  # whoever waited for it has gone: nothing was proposed
+                self._queue.popleft()
+                continue
+            size_bytes += len(proposal.command)
+            if batch and size_bytes > BATCH_BYTES_MAX:
+                break
+            batch.append(self._queue.popleft())
+        return batch
+
+    async def _append(self, batch: list[PendingProposal], head: _Head) -> None:
+        first, last = head.index + 1, head.index + len(batch)
+        for index, proposal in enumerate(batch, first):
+            proposal.index = index
+            self._applying.sent[proposal.number] = proposal
+        compare = [mod_is(self._keys.leader, head.term), mod_is(self._keys.head, head.revision)]
+        success = [
+            *(self._put(proposal, head.term) for proposal in batch),
+            put(self._keys.head, schema.pack(self._keys.head, schema.LogHead(last))),
+        ]
+        looks = self._looks(first)
+        backoff = Backoff(self._state.settings)
+        is_lost = False
+        while True:
+            try:
+                response = await self._connection.txn(compare, success, looks)
+            except CallFailedError as error:
+                refusal = self._refusal(error, batch)
+                if refusal is None:
+                    is_lost = True
+                elif not is_lost and await self._is_refused(batch, head, refusal):
+                    return
+                await backoff.wait(error)
+                continue
+            if response.succeeded:
+                self._head = _Head(head.term, last, response.header.revision)
+            else:
+                found = [each.response_range.kvs for each in response.responses]
+                self._conflict(batch, head, found)
+            return
+
+    def _put(self, proposal: PendingProposal, term: int) -> rpc.RequestOp:
+        key = self._keys.entry(proposal.index)
+        entry = schema.Entry(term, proposal.number, proposal.command)
+        return put(key, schema.pack_entry(key, entry))
+
+    def _looks(self, first: int) -> list[rpc.RequestOp]:
+        return [get(self._keys.head), get(self._keys.leader), get(self._keys.entry(first))]
+
+    def _refusal(self, error: CallFailedError, batch: list[PendingProposal]) -> KvorumError | None:
+        """Return what etcd's answer means if it can mean that nothing was written."""
+        if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+            return OverloadedError(f"etcd has no room: {error.detail}", field="command")
+        if error.code is grpc.StatusCode.INVALID_ARGUMENT and "too " in error.detail:
+            if len(batch) > 1:
+                self._batch_max = 1  # etcd was started with lower limits than by default
+                return OverloadedError(f"etcd: {error.detail}", field="command")
+            return TooLargeError(f"etcd: {error.detail}", field="command")
+        return None
+
+    async def _is_refused(
+        self, batch: list[PendingProposal], head: _Head, refusal: KvorumError
+    ) -> bool:
+        """Refuse a batch of which every try was answered, unless it was written all the same.
+
+        etcd says that it has no room also for the transaction that took the last of it.
+        """
+        try:
+            found, _ = await self._connection.read(*self._looks(head.index + 1))
+        except CallFailedError as error:
+            log.warning("etcd: %s", error)
+            return False
+        if found[0] and found[0][0].mod_revision != head.revision:
+            self._conflict(batch, head, found)
+        else:
+            self._drop(batch, refusal)
+        return True
+
+    def _conflict(
+        self, batch: list[PendingProposal], head: _Head, found: list[Sequence[rpc.KeyValue]]
+    ) -> None:
+        """Find out what became of a batch whose transaction wrote nothing, at least this time."""
+        self._head = None
+        heads, leaders, entries = found
+        term = leaders[0].mod_revision if leaders else 0
+        if (heads[0].mod_revision if heads else 0) != head.revision:
+            if not entries:  # a snapshot has it, whoever's it was
+                self._drop(batch, outcome_unknown("the log no longer has it"))
+                return
+            key = self._keys.entry(head.index + 1)
+            if schema.unpack_entry(key, entries[0].value).proposal == batch[0].number:
+                return  # an earlier try wrote it; it is settled once it is applied
+        if term == head.term:
+            for proposal in reversed(batch):
+                self._applying.sent.pop(proposal.number, None)
+                proposal.index = 0
+                self._queue.appendleft(proposal)
+        else:
+            self._drop(batch, self._state.not_leader("another one leads; nothing was proposed"))
+
+    def _drop(self, batch: list[PendingProposal], outcome: KvorumError) -> None:
+        for proposal in batch:
+            self._applying.sent.pop(proposal.number, None)
+        self._refuse(batch, outcome)
+
+    @staticmethod
+    def _refuse(
+        batch: Sequence[PendingProposal] | deque[PendingProposal], refusal: KvorumError
+    ) -> None:
+        for proposal in list(batch):
+            proposal.settle(refusal)
+
+
+class ReadBarriers:
+    """Barriers that wait for a reading that begins after they were asked for."""
+
+    def __init__(self, state: ReplicaState, keys: Keys, connection: Connection) -> None:
+        self._state = state
+        self._keys = keys
+        self._connection = connection
+        self._asked: list[asyncio.Future[int]] = []
+        self._count = 0
+        self._woken = state.woken()
+
+    async def barrier(self) -> int:
+        """Return the index that a read has to see, once it is applied; the caller has a deadline.
+
+        Raises:
+            NotLeaderError, OverloadedError, ReplicaStoppedError: see `Consensus.read_barrier`.
+        """
+        state = self._state
+        if not state.leads:
+            raise state.not_leader()
+        if self._count >= state.settings.reads_max:
+            raise OverloadedError(
+                f"{self._count} read barriers wait", limit=f"{state.settings.reads_max} barriers"
+            )
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._asked.append(future)
+        self._woken.set()
+        self._count += 1
+        try:
+            index = await future
+            await state.wait_applied(index)
+        finally:
+            self._count -= 1
+        return index
+
+    def abandon(self) -> None:
+        """End all waiting, because this replica stopped."""
+        asked, self._asked = self._asked, []
+        _settle(asked, self._state.stop_error())
+
+    async def run(self) -> None:
+        """Answer barriers until cancelled."""
+        backoff = Backoff(self._state.settings)
+        while True:
+            await self._woken.wait()
+            self._woken.clear()
+            while self._asked:
+                asked, self._asked = self._asked, []
+                asked = [future for future in asked if not future.done()]
+                try:
+                    _settle(asked, await self._confirm() if asked else 0)
+                except CallFailedError as error:
+                    self._asked[:0] = asked  # a later reading serves them too
+                    await backoff.wait(error)
+                except BaseException:
+                    self._asked[:0] = asked
+                    raise
+                else:
+                    backoff.reset()
+
+    async def _confirm(self) -> int | KvorumError:
+        """Return how far the log reached at a moment when this replica led."""
+        state, keys = self._state, self._keys
+        if not state.leads:
+            return state.not_leader()
+        term = state.term
+        (heads, leaders), _ = await self._connection.read(get(keys.head), get(keys.leader))
+        if not leaders or leaders[0].mod_revision != term:
+            return state.not_leader("another one leads")
+        return schema.unpack(keys.head, heads[0].value, schema.LogHead).index if heads else 0
+
+
+def _settle(asked: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
+    for future in asked:
+        if future.done():
+            continue
+        if isinstance(outcome, KvorumError):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)

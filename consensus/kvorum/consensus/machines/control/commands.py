@@ -1,0 +1,214 @@
+"""Bodies of the commands of the control machine: how they are written and read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
+from kvorum.consensus.machines.control.nodes import NodeState, read_member, write_member
+from kvorum.consensus.machines.control.tables import checked_text
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.placement import Member, Move, SlotMap, SlotRun
+
+POLICY_BYTES_MAX: Final = 64 << 10
+ANY_REVISION: Final = 2**64 - 1
+"""In place of a revision: whatever is there. 0 means that nothing must be there."""
+
+
+class LeaseGuard(NamedTuple):
+    """A lease under whose token alone a command takes effect; no lease if the name is empty."""
+
+    lease: str = ""
+    token: int = 0
+
+
+NO_GUARD: Final = LeaseGuard()
+
+
+class Bootstrap(NamedTuple):
+    """What a cluster is born with: the cluster file's members and slots."""
+
+    cluster: str
+    epoch: int
+    slots: SlotMap
+    members: tuple[Member, ...]
+
+    def encode(self) -> bytes:
+        """Return the body of a `BOOTSTRAP`."""
+        writer = Writer().text(self.cluster).u64(self.epoch)
+        _write_slots(writer, self.slots)
+        writer.u32(len(self.members))
+        for member in self.members:
+            write_member(writer, member)
+        return writer.finish()
+
+    @classmethod
+    def decode(cls, body: bytes) -> Bootstrap:
+        """Return it from its body.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        cluster, epoch = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
+        slots, count = read_slots(reader), reader.u32()
+        if count > limits.MEMBERS_MAX:
+            raise MalformedError(f"{count} members")
+        members = tuple(read_member(reader) for _ in range(count))
+        reader.end()
+        return cls(cluster, epoch, slots, members)
+
+
+def create_namespace(tenant: str, name: str, fingerprint: bytes, policy: NamespacePolicy) -> bytes:
+    """Return the body of a `CREATE_NAMESPACE`; the fingerprint as its canonical bytes."""
+    return _named(tenant, name).data(fingerprint).raw(policy.encode()).finish()
+
+
+def change_namespace(
+    tenant: str, name: str, policy: NamespacePolicy, if_revision: int = 0
+) -> bytes:
+    """Return the body of a `CHANGE_NAMESPACE`; revision 0 for any."""
+    return _named(tenant, name).u64(if_revision).raw(policy.encode()).finish()
+
+
+def delete_namespace(tenant: str, name: str, if_revision: int = 0) -> bytes:
+    """Return the body of a `DELETE_NAMESPACE`; revision 0 for any."""
+    return _named(tenant, name).u64(if_revision).finish()
+
+
+def bump_generation(tenant: str, name: str, if_generation: int = 0) -> bytes:
+    """Return the body of a `BUMP_GENERATION`; generation 0 for any."""
+    return _named(tenant, name).u32(if_generation).finish()
+
+
+def set_policy(name: str, value: bytes, if_revision: int = ANY_REVISION) -> bytes:
+    """Return the body of a `SET_POLICY`; an empty value removes it."""
+    return Writer().text(name).u64(if_revision).data(value).finish()
+
+
+def set_quota(tenant: str, quota_bytes: int, if_revision: int = ANY_REVISION) -> bytes:
+    """Return the body of a `SET_QUOTA`; 0 bytes remove it."""
+    return Writer().text(tenant).u64(if_revision).u64(quota_bytes).finish()
+
+
+def set_slots(if_epoch: int, slots: SlotMap, guard: LeaseGuard = NO_GUARD) -> bytes:
+    """Return the body of a `SET_SLOTS`."""
+    writer = _guarded(guard).u64(if_epoch)
+    _write_slots(writer, slots)
+    return writer.finish()
+
+
+def move_slots(if_epoch: int, moves: Iterable[Move], guard: LeaseGuard = NO_GUARD) -> bytes:
+    """Return the body of a `MOVE_SLOTS`."""
+    rows = list(moves)
+    writer = _guarded(guard).u64(if_epoch).u32(len(rows))
+    for move in rows:
+        writer.u16(move.slot).u32(move.source).u32(move.target)
+    return writer.finish()
+
+
+def read_moves(reader: Reader) -> list[Move]:
+    """Take the moves of a `MOVE_SLOTS`.
+
+    Raises:
+        MalformedError: there are more than slots.
+    """
+    count = reader.u32()
+    if count > limits.SLOTS:
+        raise MalformedError(f"{count} moves")
+    return [Move(reader.u16(), reader.u32(), reader.u32()) for _ in range(count)]
+
+
+def join_node(member: Member, incarnation: int) -> bytes:
+    """Return the body of a `JOIN_NODE`."""
+    writer = Writer()
+    write_member(writer, member)
+    return writer.u64(incarnation).finish()
+
+
+def mark_node(name: str, incarnation: int, state: NodeState) -> bytes:
+    """Return the body of a `MARK_NODE`."""
+    return Writer().text(name).u64(incarnation).u8(state).finish()
+
+
+def remove_node(name: str, incarnation: int, guard: LeaseGuard = NO_GUARD) -> bytes:
+    """Return the body of a `REMOVE_NODE`."""
+    return _guarded(guard).text(name).u64(incarnation).finish()
+
+
+def set_leader(shard: int, node: str, term: int) -> bytes:
+    """Return the body of a `SET_LEADER`."""
+    return Writer().u32(shard).text(node).u64(term).finish()
+
+
+def acquire_lease(lease: str, holder: str, ttl_ms: int) -> bytes:
+    """Return the body of an `ACQUIRE_LEASE`."""
+    return Writer().text(lease).text(holder).u64(ttl_ms).finish()
+
+
+def renew_lease(lease: str, token: int, ttl_ms: int) -> bytes:
+    """Return the body of a `RENEW_LEASE`."""
+    return Writer().text(lease).u64(token).u64(ttl_ms).finish()
+
+
+def release_lease(lease: str, token: int) -> bytes:
+    """Return the body of a `RELEASE_LEASE`."""
+    return Writer().text(lease).u64(token).finish()
+
+
+def read_guard(reader: Reader) -> LeaseGuard:
+    """Take the lease that a command names, which may be none."""
+    return LeaseGuard(reader.text(limits.NAME_CHARS_MAX, least=0), reader.u64())
+
+
+def read_slots(reader: Reader) -> SlotMap:
+    """Take a slot map.
+
+    Raises:
+        MalformedError: the runs do not cover the slots exactly, or name no shard.
+    """
+    count = reader.u32()
+    if count > limits.SLOTS:
+        raise MalformedError(f"{count} runs")
+    runs = [SlotRun(reader.u16(), reader.u16()) for _ in range(count)]
+    try:
+        return SlotMap.from_runs(runs)
+    except InvalidArgumentError as error:
+        raise MalformedError(str(error)) from error
+
+
+def encode_slots(epoch: int, slots: SlotMap) -> bytes:
+    """Return an epoch and a slot map as a change tells of them."""
+    writer = Writer().u64(epoch)
+    _write_slots(writer, slots)
+    return writer.finish()
+
+
+def decode_slots(data: bytes) -> tuple[int, SlotMap]:
+    """Return epoch and slot map of a change.
+
+    Raises:
+        MalformedError: the bytes are none.
+    """
+    reader = Reader(data)
+    found = reader.u64(), read_slots(reader)
+    reader.end()
+    return found
+
+
+def _write_slots(writer: Writer, slots: SlotMap) -> None:
+    runs: Sequence[SlotRun] = slots.runs()
+    writer.u32(len(runs))
+    for run in runs:
+        writer.u16(run.count).u16(run.shard)
+
+
+def _named(tenant: str, name: str) -> Writer:
+    return Writer().text(tenant).text(name)
+
+
+def _guarded(guard: LeaseGuard) -> Writer:
+    return Writer().text(guard.lease).u64(guard.token)

@@ -1,0 +1,489 @@
+"""ControlMachine: what the control group agrees on: the small facts that everybody must share.
+
+Policies of the cluster and quotas of its tenants: small values with revisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar, Final
+
+from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
+from kvorum.consensus.machines.change_feed import Change
+from kvorum.consensus.machines.command import Header, Kind, Outcome, Result
+from kvorum.consensus.machines.control.commands import (
+    ANY_REVISION,
+    POLICY_BYTES_MAX,
+    Bootstrap,
+    encode_slots,
+    read_guard,
+    read_moves,
+    read_slots,
+)
+from kvorum.consensus.machines.control.migrations import (
+    Moves,
+    PlanMoves,
+    StepMove,
+    moves_of,
+    read_cancelled,
+)
+from kvorum.consensus.machines.control.namespaces import (
+    FINGERPRINT_BYTES_MAX,
+    NamespaceEntry,
+    NamespacePolicy,
+    Namespaces,
+    read_name,
+)
+from kvorum.consensus.machines.control.nodes import (
+    Leases,
+    NodeRegistry,
+    ValueEntry,
+    node_state,
+    read_member,
+)
+from kvorum.consensus.machines.control.tables import Table, checked_text
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.snapshot import PIECE_BYTES, Sections
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.placement import ClusterMap, MoveStep, SlotMap, apply
+
+POLICIES_MAX: Final = 1_024
+
+NAMESPACE: Final = 1
+POLICY: Final = 2
+QUOTA: Final = 3
+SLOTS: Final = 4
+NODE: Final = 5
+LEADER: Final = 6
+LEASE: Final = 7
+MOVE: Final = 8
+
+_COUNTERS: Final = SECTION_FIRST
+_MAP: Final = SECTION_FIRST + 1
+_TABLES: Final = SECTION_FIRST + 2  # and those after it, by the kind of their changes
+_NAME_MAX: Final = limits.NAME_CHARS_MAX
+
+
+class PolicyStore:
+    """Policies and quotas.
+
+    Attributes:
+        policies: values that the machine does not look into, by name.
+        quotas: bytes that a tenant may have in the cluster, by tenant, as eight bytes.
+    """
+
+    def __init__(self, policy_kind: int, quota_kind: int) -> None:
+        self.policies = Table(policy_kind, ValueEntry.decode)
+        self.quotas = Table(quota_kind, ValueEntry.decode)
+
+    def quota_bytes(self, tenant: str) -> int | None:
+        """Return what a tenant may have; None for any number of bytes."""
+        entry = self.quotas.get(tenant.encode())
+        return None if entry is None else int.from_bytes(entry.value, "little")
+
+    def read_policy(self, body: bytes) -> tuple[str, int, bytes]:
+        """Return name, revision and value of a `SET_POLICY`.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        name, if_revision = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
+        value = reader.data(POLICY_BYTES_MAX)
+        reader.end()
+        return name, if_revision, value
+
+    def read_quota(self, body: bytes) -> tuple[str, int, int]:
+        """Return tenant, revision and bytes of a `SET_QUOTA`.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        tenant, if_revision = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
+        quota_bytes = reader.u64()
+        reader.end()
+        return tenant, if_revision, quota_bytes
+
+    def set_policy(
+        self, name: str, value: bytes, if_revision: int, revision: int
+    ) -> tuple[Outcome, int]:
+        """Set a policy, or remove it; return the revision that is there afterwards."""
+        return _set(self.policies, name, value, if_revision, revision, POLICIES_MAX)
+
+    def set_quota(
+        self, tenant: str, quota_bytes: int, if_revision: int, revision: int
+    ) -> tuple[Outcome, int]:
+        """Set a quota, or remove it; return the revision that is there afterwards."""
+        value = Writer().u64(quota_bytes).finish() if quota_bytes else b""
+        return _set(self.quotas, tenant, value, if_revision, revision, limits.TENANTS_MAX)
+
+
+def _set(  # what both have in common
+    table: Table[ValueEntry],
+    name: str,
+    value: bytes,
+    if_revision: int,
+    revision: int,
+    entries_max: int,
+) -> tuple[Outcome, int]:
+    known = table.get(name.encode())
+    there = known.revision if known is not None else 0
+    if if_revision not in (ANY_REVISION, there):
+        return Outcome.CONDITION, there
+    if not value:
+        if known is None:
+            return Outcome.NOT_FOUND, 0
+        table.remove(name.encode())
+        return Outcome.OK, 0
+    if known is None and len(table) >= entries_max:
+        return Outcome.CAPACITY, 0
+    table.put(name.encode(), ValueEntry(revision, value))
+    return Outcome.OK, revision
+
+
+class ControlMachine(Machine):
+    """The state machine of the control group. Look at it only behind a read barrier.
+
+    `feed` tells watchers of every change; `everything` is for one that is too far behind.
+
+    Attributes:
+        cluster: the cluster's name; empty until it is born.
+        epoch: version of members and slots together.
+        slots: the owner of every slot; None until the cluster is born.
+        namespaces: all namespaces.
+        values: policies of the cluster, and quotas of its tenants.
+        registry: nodes, and who leads which shard.
+        leases: who may act alone.
+        moves: slots that are on their way to another owner.
+    """
+
+    name: ClassVar[str] = "control"
+
+    def __init__(self) -> None:
+        self.cluster = ""
+        self.epoch = 0
+        self.slots: SlotMap | None = None
+        self.namespaces = Namespaces(NAMESPACE)
+        self.values = PolicyStore(POLICY, QUOTA)
+        self.registry = NodeRegistry(NODE, LEADER)
+        self.leases = Leases(LEASE)
+        self.moves = Moves(MOVE)
+        super().__init__()
+
+    def handlers(self) -> Mapping[int, Handler]:
+        """Return what carries out each kind of command."""
+        return {
+            Kind.BOOTSTRAP: self._bootstrap,
+            Kind.CREATE_NAMESPACE: self._create_namespace,
+            Kind.CHANGE_NAMESPACE: self._change_namespace,
+            Kind.DELETE_NAMESPACE: self._delete_namespace,
+            Kind.BUMP_GENERATION: self._bump_generation,
+            Kind.SET_POLICY: self._set_policy,
+            Kind.SET_QUOTA: self._set_quota,
+            Kind.SET_SLOTS: self._set_slots,
+            Kind.MOVE_SLOTS: self._move_slots,
+            Kind.JOIN_NODE: self._join_node,
+            Kind.MARK_NODE: self._mark_node,
+            Kind.REMOVE_NODE: self._remove_node,
+            Kind.SET_LEADER: self._set_leader,
+            Kind.ACQUIRE_LEASE: self._lease,
+            Kind.RENEW_LEASE: self._lease,
+            Kind.RELEASE_LEASE: self._lease,
+            Kind.PLAN_MOVES: self._plan_moves,
+            Kind.STEP_MOVE: self._step_move,
+            Kind.CANCEL_MOVES: self._cancel_moves,
+        }
+
+    # ------------------------------------------------------------------ reads
+
+    def cluster_map(self) -> ClusterMap | None:
+        """Return members and slots at the present epoch; None until the cluster is born."""
+        if self.slots is None:
+            return None
+        return ClusterMap(self.cluster, self.epoch, self.registry.members(), self.slots)
+
+    def everything(self) -> list[Change]:
+        """Return what tells a watcher of the whole state at the present revision."""
+        found = [self._slots_change()] if self.slots is not None else []
+        for table in self._tables():
+            found += table.changes(self.revision)
+        return found
+
+    # ------------------------------------------------------------------ namespaces
+
+    def _create_namespace(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        tenant, name = read_name(reader)
+        fingerprint = reader.data(FINGERPRINT_BYTES_MAX)
+        policy = NamespacePolicy.read(reader)
+        reader.end()
+        return self._namespace(self.namespaces.create(tenant, name, fingerprint, policy))
+
+    def _change_namespace(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        (tenant, name), if_revision = read_name(reader), reader.u64()
+        policy = NamespacePolicy.read(reader)
+        reader.end()
+        return self._namespace(self.namespaces.change(tenant, name, if_revision, policy))
+
+    def _delete_namespace(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        (tenant, name), if_revision = read_name(reader), reader.u64()
+        reader.end()
+        result = self._namespace(self.namespaces.delete(tenant, name, if_revision))
+        surplus = self.namespaces.surplus()
+        if surplus is not None:
+            self.namespaces.forget(surplus)
+        return result
+
+    def _bump_generation(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        (tenant, name), if_generation = read_name(reader), reader.u32()
+        reader.end()
+        return self._namespace(self.namespaces.bump(tenant, name, if_generation))
+
+    def _namespace(self, done: tuple[Outcome, NamespaceEntry | None]) -> Result:
+        outcome, entry = done
+        if entry is None:
+            return Result(outcome)
+        if outcome is Outcome.OK:
+            self._tell(self.namespaces.table.change, entry.key)
+        writer = Writer().u32(entry.number).u64(entry.revision).u64(entry.created)
+        return Result(outcome, writer.u32(entry.generation).finish())
+
+    # ------------------------------------------------------------------ policies and quotas
+
+    def _set_policy(self, _header: Header, body: bytes) -> Result:
+        name, if_revision, value = self.values.read_policy(body)
+        done = self.values.set_policy(name, value, if_revision, self.revision + 1)
+        return self._told(done, self.values.policies.change, name.encode())
+
+    def _set_quota(self, _header: Header, body: bytes) -> Result:
+        tenant, if_revision, quota_bytes = self.values.read_quota(body)
+        done = self.values.set_quota(tenant, quota_bytes, if_revision, self.revision + 1)
+        return self._told(done, self.values.quotas.change, tenant.encode())
+
+    # ------------------------------------------------------------------ the map
+
+    def _bootstrap(self, _header: Header, body: bytes) -> Result:
+        born = Bootstrap.decode(body)
+        if self.slots is not None:
+            same = self.cluster == born.cluster
+            return self._epoch_result(Outcome.ALREADY_STORED if same else Outcome.CONFLICT)
+        try:
+            ClusterMap(born.cluster, born.epoch, born.members, born.slots)
+        except InvalidArgumentError as error:
+            raise MalformedError(str(error)) from error
+        self.cluster, self.epoch, self.slots = born.cluster, born.epoch, born.slots
+        for member in born.members:
+            self.registry.expect(member, self.clock_ms)
+            self._tell(self.registry.nodes.change, member.name.encode())
+        self._tell_slots()
+        return self._epoch_result(Outcome.OK)
+
+    def _set_slots(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        guard, if_epoch, slots = read_guard(reader), reader.u64(), read_slots(reader)
+        reader.end()
+        refusal = self._map_refusal(guard.lease, guard.token, if_epoch)
+        return self._adopt(slots) if refusal is None else refusal
+
+    def _move_slots(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        guard, if_epoch, moves = read_guard(reader), reader.u64(), read_moves(reader)
+        reader.end()
+        refusal = self._map_refusal(guard.lease, guard.token, if_epoch)
+        if refusal is not None or self.slots is None:
+            return refusal or Result(Outcome.NOT_FOUND)
+        try:
+            moved = apply(self.slots, moves)
+        except InvalidArgumentError:
+            return self._epoch_result(Outcome.CONDITION)
+        return self._adopt(moved)
+
+    def _map_refusal(self, lease: str, token: int, if_epoch: int) -> Result | None:
+        if self.slots is None:
+            return Result(Outcome.NOT_FOUND)
+        if not self.leases.allows(lease, token, self.clock_ms):
+            return Result(Outcome.STALE_TOKEN)
+        return None if if_epoch == self.epoch else self._epoch_result(Outcome.STALE_EPOCH)
+
+    def _adopt(self, slots: SlotMap) -> Result:
+        if self.moves.contradict(slots) or any(
+            not self.registry.has_shard(shard) for shard in slots.counts()
+        ):
+            return self._epoch_result(Outcome.FORBIDDEN)
+        self.slots = slots
+        self._next_epoch()
+        return self._epoch_result(Outcome.OK)
+
+    def _next_epoch(self) -> None:
+        self.epoch += 1
+        self._tell_slots()
+
+    def _tell_slots(self) -> None:
+        self.next_revision()
+        self.feed.add(self._slots_change())
+
+    def _slots_change(self) -> Change:
+        value = encode_slots(self.epoch, self.slots) if self.slots is not None else b""
+        return Change(self.revision, SLOTS, b"", value)
+
+    def _epoch_result(self, outcome: Outcome) -> Result:
+        return Result(outcome, Writer().u64(self.epoch).finish())
+
+    # ------------------------------------------------------------------ moves
+
+    def _plan_moves(self, _header: Header, body: bytes) -> Result:
+        asked = PlanMoves.decode(body)
+        refusal = self._map_refusal(*asked.guard, asked.if_epoch)
+        known = self.cluster_map()
+        if refusal is not None or known is None:
+            return refusal or Result(Outcome.NOT_FOUND)
+        outcome, names = self.moves.plan(asked.batches, known, self.revision, self.clock_ms)
+        for name in names:
+            self._tell(self.moves.table.change, name)
+        return self._epoch_result(outcome)
+
+    def _step_move(self, _header: Header, body: bytes) -> Result:
+        asked = StepMove.decode(body)
+        if not self.leases.allows(*asked.guard, self.clock_ms):
+            return Result(Outcome.STALE_TOKEN)
+        outcome, entry = self.moves.stepped(asked, self.clock_ms)
+        if entry is None or self.slots is None:
+            return self._epoch_result(outcome)
+        if entry.step is MoveStep.SWITCH:
+            self.slots = apply(self.slots, moves_of(entry.batch))
+            self._next_epoch()
+        else:
+            self.next_revision()
+        # With the slots at one revision: nobody hears of one without the other.
+        self.moves.table.put(entry.name, entry)
+        self.feed.add(self.moves.table.change(entry.name, self.revision))
+        return self._epoch_result(outcome)
+
+    def _cancel_moves(self, _header: Header, body: bytes) -> Result:
+        names = self.moves.cancel(read_cancelled(body), self.clock_ms)
+        for name in names:
+            self._tell(self.moves.table.change, name)
+        return Result(Outcome.OK, Writer().u32(len(names)).finish())
+
+    # ------------------------------------------------------------------ nodes
+
+    def _join_node(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        member, incarnation = read_member(reader), reader.u64()
+        reader.end()
+        if self.slots is None:
+            return Result(Outcome.NOT_FOUND)
+        outcome, known, news = self.registry.join(member, incarnation, self.clock_ms)
+        if news:
+            self._tell(self.registry.nodes.change, member.name.encode())
+        if outcome is Outcome.OK and known != member:
+            self._next_epoch()  # clients find nodes by the map
+        return self._incarnation_result(outcome, member.name)
+
+    def _mark_node(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        name, incarnation = reader.text(_NAME_MAX), reader.u64()
+        state = node_state(reader.u8())
+        reader.end()
+        outcome, news = self.registry.mark(name, incarnation, state, self.clock_ms)
+        if news:
+            self._tell(self.registry.nodes.change, name.encode())
+        return self._incarnation_result(outcome, name)
+
+    def _remove_node(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        guard, name, incarnation = read_guard(reader), reader.text(_NAME_MAX), reader.u64()
+        reader.end()
+        if not self.leases.allows(guard.lease, guard.token, self.clock_ms):
+            return Result(Outcome.STALE_TOKEN)
+        outcome = self.registry.remove(name, incarnation, self.moves.duties(self.slots))
+        if outcome is Outcome.OK:
+            self._tell(self.registry.nodes.change, name.encode())
+            self._next_epoch()
+        return self._incarnation_result(outcome, name)
+
+    def _incarnation_result(self, outcome: Outcome, name: str) -> Result:
+        return Result(outcome, Writer().u64(self.registry.incarnation(name)).finish())
+
+    def _set_leader(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        shard, node, term = reader.u32(), reader.text(_NAME_MAX), reader.u64()
+        reader.end()
+        done = self.registry.set_leader(shard, node, term)
+        return self._told(done, self.registry.leaders.change, self.registry.leader_name(shard))
+
+    # ------------------------------------------------------------------ leases
+
+    def _lease(self, header: Header, body: bytes) -> Result:
+        outcome, lease = self.leases.run(header.kind, body, self.revision + 1, self.clock_ms)
+        if outcome is Outcome.OK:
+            self._tell(self.leases.table.change, lease.encode())
+        held = self.leases.table.get(lease.encode())
+        token, expires_ms = (held.token, held.expires_ms) if held is not None else (0, 0)
+        return Result(outcome, Writer().u64(token).u64(expires_ms).finish())
+
+    # ------------------------------------------------------------------ changes
+
+    def _tell(self, change: Callable[[bytes, int], Change], name: bytes) -> None:
+        self.feed.add(change(name, self.next_revision()))
+
+    def _told(
+        self, done: tuple[Outcome, int], change: Callable[[bytes, int], Change], name: bytes
+    ) -> Result:
+        outcome, number = done
+        if outcome is Outcome.OK:
+            self._tell(change, name)
+        return Result(outcome, Writer().u64(number).finish())
+
+    # ------------------------------------------------------------------ snapshots
+
+    def _tables(self) -> list[Any]:
+        return [
+            self.namespaces.table,
+            self.values.policies,
+            self.values.quotas,
+            self.registry.nodes,
+            self.registry.leaders,
+            self.leases.table,
+            self.moves.table,
+        ]
+
+    def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
+        """Return counters, map and tables."""
+        counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
+        born = [] if self.slots is None else [self._encoded_map(self.slots)]
+        tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
+        return [(_COUNTERS, [counters]), (_MAP, born), *tables]
+
+    def _encoded_map(self, slots: SlotMap) -> bytes:
+        return Writer().text(self.cluster).raw(encode_slots(self.epoch, slots)).finish()
+
+    def take_own(self, section: int, data: bytes) -> None:
+        """Take one chunk of a section of this machine.
+
+        Raises:
+            MalformedError: there is no such section, or its bytes are none.
+        """
+        reader = Reader(data)
+        if section == _COUNTERS:
+            self.namespaces.numbers, self.namespaces.forgotten = reader.u32(), reader.u64()
+            reader.end()
+        elif section == _MAP:
+            self.cluster, self.epoch = reader.text(_NAME_MAX), reader.u64()
+            self.slots = read_slots(reader)
+            reader.end()
+        else:
+            for table in self._tables():
+                if section == _TABLES + table.kind:
+                    table.take(data)
+                    return
+            raise MalformedError("there is no such section")
+
+    def discarded(self) -> list[object]:
+        """Return nothing: the state is small."""
+        return []

@@ -1,0 +1,260 @@
+"""Namespaces as the control group knows them: whose blocks, made by what, kept how.
+
+The machine treats a fingerprint as bytes: whether it is a good one is decided before a command is
+proposed, so that a later release may judge otherwise without diverging from this one.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from kvorum.consensus.machines.command import Outcome
+from kvorum.consensus.machines.control.tables import Table, checked_text, name_of
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.core import limits
+from kvorum.core.fingerprint import Fingerprint
+
+FINGERPRINT_BYTES_MAX: Final = 16 << 10
+TOMBSTONES_MAX: Final = 4 * limits.NAMESPACES_MAX
+NUMBERS_MAX: Final = 2**32 - 2
+GENERATIONS_MAX: Final = 2**32 - 2
+
+_POLICY: Final = struct.Struct("<BQQQBBBB")
+_MAGIC: Final = b"kvorum.fingerprint.v1\0"
+_TIERS_MAX: Final = 2
+
+
+class NamespacePolicy(NamedTuple):
+    """How a namespace's blocks are kept; times in milliseconds, 0 for never or no limit.
+
+    Attributes:
+        replicas: zones that hold each block.
+        ttl_ms: after a block's store at which it expires.
+        idle_ttl_ms: after a block's last use at which it expires.
+        quota_bytes: that it may hold on one node.
+        codec: number of its `CodecPolicy`.
+        adaptive_ttl: 1 if a predictor chooses between the two times.
+        tier: 1 for the eventual tier, 2 for the strong one.
+        at_writer: 1 if the only copy of a block lies in its writer's zone.
+    """
+
+    replicas: int
+    ttl_ms: int = 0
+    idle_ttl_ms: int = 0
+    quota_bytes: int = 0
+    codec: int = 1
+    adaptive_ttl: int = 0
+    tier: int = 1
+    at_writer: int = 0
+
+    def encode(self) -> bytes:
+        """Return its bytes."""
+        return _POLICY.pack(*self)
+
+    @classmethod
+    def read(cls, reader: Reader) -> NamespacePolicy:
+        """Take one.
+
+        Raises:
+            MalformedError: a field is out of its range.
+        """
+        policy = cls._make(_POLICY.unpack(reader.raw(_POLICY.size)))
+        adaptive = policy.adaptive_ttl <= (0 < policy.idle_ttl_ms <= policy.ttl_ms)
+        in_range = 1 <= policy.replicas <= limits.REPLICAS_MAX and 1 <= policy.tier <= _TIERS_MAX
+        is_kept = policy.at_writer <= (policy.replicas == policy.tier == 1)
+        if not in_range or not policy.codec or not adaptive or policy.adaptive_ttl > 1:
+            raise MalformedError("a policy is out of range")
+        if not is_kept or policy.at_writer > 1:
+            raise MalformedError("a policy is out of range")
+        return policy
+
+
+class NamespaceEntry(NamedTuple):
+    """A namespace at one revision, or its tombstone.
+
+    Attributes:
+        number: that no other namespace of the cluster ever has; how shards know it.
+        tenant: who owns it.
+        name: unique within the tenant.
+        fingerprint: canonical bytes of what made its blocks.
+        policy: how they are kept.
+        revision: counts changes; a later namespace of the name goes on counting.
+        created: revision at which it was made.
+        generation: blocks of an older one are unreadable.
+        deleted: 1 for a tombstone.
+    """
+
+    number: int
+    tenant: str
+    name: str
+    fingerprint: bytes
+    policy: NamespacePolicy
+    revision: int
+    created: int
+    generation: int
+    deleted: int = 0
+
+    @property
+    def key(self) -> bytes:
+        """What it is found under."""
+        return name_of(self.tenant, self.name)
+
+    def encode(self) -> bytes:
+        """Return its bytes."""
+        writer = Writer().u32(self.number).text(self.tenant).text(self.name)
+        writer.data(self.fingerprint).raw(self.policy.encode()).u64(self.revision)
+        return writer.u64(self.created).u32(self.generation).u8(self.deleted).finish()
+
+    @classmethod
+    def decode(cls, data: bytes) -> NamespaceEntry:
+        """Return an entry from its bytes.
+
+        Raises:
+            MalformedError: they are none.
+        """
+        reader = Reader(data)
+        number, (tenant, name) = reader.u32(), read_name(reader)
+        fingerprint = reader.data(FINGERPRINT_BYTES_MAX)
+        policy = NamespacePolicy.read(reader)
+        revision, created, generation = reader.u64(), reader.u64(), reader.u32()
+        deleted = reader.flag()
+        reader.end()
+        return cls(
+            number, tenant, name, fingerprint, policy, revision, created, generation, int(deleted)
+        )
+
+
+def read_name(reader: Reader) -> tuple[str, str]:
+    """Take tenant and name.
+
+    Raises:
+        MalformedError: one of them is no name.
+    """
+    most = limits.NAME_CHARS_MAX
+    return checked_text(reader, most), checked_text(reader, most)
+
+
+class Namespaces:
+    """All namespaces, and the tombstones of the latest that were deleted.
+
+    Attributes:
+        table: the entries.
+        numbers: the highest number that was given to a namespace.
+        forgotten: the highest revision among tombstones that are not kept any more.
+    """
+
+    def __init__(self, kind: int) -> None:
+        self.table = Table(kind, NamespaceEntry.decode)
+        self.numbers = 0
+        self.forgotten = 0
+
+    def live(self) -> list[NamespaceEntry]:
+        """Return those that exist, in the order of tenant and name."""
+        return [entry for entry in self.table.records() if not entry.deleted]
+
+    def find(self, tenant: str, name: str) -> NamespaceEntry | None:
+        """Return a namespace that exists, or None."""
+        found = self.table.get(name_of(tenant, name))
+        return None if found is None or found.deleted else found
+
+    def create(
+        self, tenant: str, name: str, fingerprint: bytes, policy: NamespacePolicy
+    ) -> tuple[Outcome, NamespaceEntry | None]:
+        """Make a namespace; making an equal one again changes nothing."""
+        there = self.find(tenant, name)
+        if there is not None:
+            equal = there.fingerprint == fingerprint and there.policy == policy
+            return (Outcome.ALREADY_STORED if equal else Outcome.CONFLICT), there
+        if len(self.live()) >= limits.NAMESPACES_MAX or self.numbers >= NUMBERS_MAX:
+            return Outcome.CAPACITY, None
+        tombstone = self.table.get(name_of(tenant, name))
+        known = tombstone.revision if tombstone is not None else 0
+        revision = max(known, self.forgotten) + 1
+        self.numbers += 1
+        entry = NamespaceEntry(
+            self.numbers, tenant, name, fingerprint, policy, revision, revision, generation=1
+        )
+        return Outcome.OK, self._set(entry)
+
+    def change(
+        self, tenant: str, name: str, if_revision: int, policy: NamespacePolicy
+    ) -> tuple[Outcome, NamespaceEntry | None]:
+        """Give a namespace another policy."""
+        outcome, there = self._at(tenant, name, if_revision)
+        if there is None or outcome is not Outcome.OK:
+            return outcome, there
+        return outcome, self._set(there._replace(policy=policy, revision=there.revision + 1))
+
+    def bump(
+        self, tenant: str, name: str, if_generation: int
+    ) -> tuple[Outcome, NamespaceEntry | None]:
+        """Begin the next generation of a namespace; 0 for `if_generation` means any."""
+        there = self.find(tenant, name)
+        if there is None:
+            return Outcome.NOT_FOUND, None
+        if if_generation and there.generation != if_generation:
+            return Outcome.CONDITION, there
+        if there.generation >= GENERATIONS_MAX:
+            return Outcome.CAPACITY, there
+        return Outcome.OK, self._set(
+            there._replace(generation=there.generation + 1, revision=there.revision + 1)
+        )
+
+    def delete(
+        self, tenant: str, name: str, if_revision: int
+    ) -> tuple[Outcome, NamespaceEntry | None]:
+        """End a namespace; its number is never given again."""
+        outcome, there = self._at(tenant, name, if_revision)
+        if there is None or outcome is not Outcome.OK:
+            return outcome, there
+        return outcome, self._set(there._replace(deleted=1, revision=there.revision + 1))
+
+    def surplus(self) -> bytes | None:
+        """Return the oldest tombstone if there are too many; the caller removes it."""
+        tombstones = [entry for entry in self.table.records() if entry.deleted]
+        if len(tombstones) <= TOMBSTONES_MAX:
+            return None
+        return min(tombstones, key=lambda entry: entry.number).key
+
+    def forget(self, key: bytes) -> None:
+        """Let go of a tombstone."""
+        entry = self.table.get(key)
+        if entry is not None:
+            self.forgotten = max(self.forgotten, entry.revision)
+            self.table.remove(key)
+
+    def _at(
+        self, tenant: str, name: str, if_revision: int
+    ) -> tuple[Outcome, NamespaceEntry | None]:
+        there = self.find(tenant, name)
+        if there is None:
+            return Outcome.NOT_FOUND, None
+        met = not if_revision or there.revision == if_revision
+        return (Outcome.OK if met else Outcome.CONDITION), there
+
+    def _set(self, entry: NamespaceEntry) -> NamespaceEntry:
+        self.table.put(entry.key, entry)
+        return entry
+
+
+def fingerprint_of(canonical: bytes) -> Fingerprint:
+    """Return the fingerprint of canonical bytes; docs/keys.md specifies them.
+
+    Raises:
+        MalformedError: they are none.
+        FingerprintError: a field is missing or invalid.
+    """
+    reader = Reader(canonical)
+    if reader.raw(len(_MAGIC)) != _MAGIC:
+        raise MalformedError("no fingerprint")
+    values: dict[str, object] = {}
+    while reader.left:
+        name, tag = reader.text(limits.NAME_CHARS_MAX), reader.raw(1)
+        if tag == b"s":
+            values[name] = reader.text(limits.FINGERPRINT_TEXT_BYTES_MAX)
+        elif tag == b"u":
+            values[name] = reader.u64()
+        else:
+            raise MalformedError("a field of a fingerprint is neither text nor number")
+    return Fingerprint.from_mapping(values)

@@ -1,0 +1,358 @@
+"""Bodies of the commands of a shard's machine: how they are written and read."""
+
+from __future__ import annotations
+
+import enum
+import struct
+from typing import Final, NamedTuple
+
+from kvorum.consensus.machines.command import Outcome, outcome_of
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES
+from kvorum.consensus.machines.shard.named_values import (
+    INLINE_BYTES_MAX,
+    NAME_BYTES_MAX,
+    NAMED_SIZE_MAX,
+    REFERENCE_BYTES,
+    Reference,
+)
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+
+_EPOCH: Final = struct.Struct("<Q")
+_COMMIT: Final = struct.Struct("<I64sBQ32sQHHHIQ16s")
+_DELETE: Final = struct.Struct("<I64sHBQ")
+_CONFIRM: Final = struct.Struct("<I64sQHH")
+_ITEM_RESULT: Final = struct.Struct("<BQH")
+_TTL_MS_MAX: Final = 2**62
+SLOT_BITS_BYTES: Final = limits.SLOTS // 8
+
+
+class Condition(enum.IntEnum):
+    """When a write takes effect."""
+
+    OVERWRITE = 0
+    IF_ABSENT = 1
+    IF_VERSION = 2
+
+
+_CONDITIONS: Final = frozenset(int(one) for one in Condition)
+
+
+class CommitItem(NamedTuple):
+    """One block whose payload is staged; see `Manifest` for the fields."""
+
+    namespace: int
+    key: bytes
+    condition: int
+    if_version: int
+    digest: bytes
+    size_bytes: int
+    parts: int
+    zones: int
+    slot: int
+    generation: int
+    group: int
+    write_id: bytes
+
+
+class DeleteItem(NamedTuple):
+    """One block to delete, at a version unless the condition is `OVERWRITE`."""
+
+    namespace: int
+    key: bytes
+    slot: int
+    condition: int = Condition.OVERWRITE
+    if_version: int = 0
+
+
+class ConfirmItem(NamedTuple):
+    """Zones that have fetched, or lost, the payload of one version of a block."""
+
+    namespace: int
+    key: bytes
+    version: int
+    gained: int
+    lost: int = 0
+
+
+class ItemResult(NamedTuple):
+    """What became of one item: its outcome, and the version and zones that are there now."""
+
+    outcome: Outcome
+    version: int = 0
+    zones: int = 0
+
+
+class NamedPut(NamedTuple):
+    """A named value to write; `data` is the value, or a `Reference` in its place."""
+
+    epoch: int
+    namespace: int
+    generation: int
+    slot: int
+    name: str
+    data: bytes | Reference
+    condition: int = Condition.OVERWRITE
+    if_version: int = 0
+    ttl_ms: int = 0
+
+    def encode(self) -> bytes:
+        """Return the body of a `PUT_NAMED`.
+
+        Raises:
+            TooLargeError: the name or an inline value is too long.
+        """
+        _check_name(self.name)
+        is_reference = isinstance(self.data, Reference)
+        data = self.data.encode() if isinstance(self.data, Reference) else self.data
+        if not is_reference and len(data) > INLINE_BYTES_MAX:
+            raise TooLargeError(
+                f"an inline value of {len(data)} bytes",
+                field="value",
+                limit=f"{INLINE_BYTES_MAX} bytes",
+            )
+        head = Writer().u64(self.epoch).u32(self.namespace).u32(self.generation).u16(self.slot)
+        head.text(self.name).u8(self.condition).u64(self.if_version).u64(self.ttl_ms)
+        return head.u8(is_reference).data(data).finish()
+
+    @classmethod
+    def decode(cls, body: bytes) -> NamedPut:
+        """Return it from its body.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        epoch, namespace, generation = reader.u64(), reader.u32(), reader.u32()
+        slot, name = _slot(reader.u16()), reader.text(NAME_BYTES_MAX)
+        condition, if_version = _condition(reader.u8()), reader.u64()
+        ttl_ms, is_reference = reader.u64(), reader.flag()
+        raw = reader.data(REFERENCE_BYTES if is_reference else INLINE_BYTES_MAX)
+        reader.end()
+        data: bytes | Reference = Reference.decode(raw) if is_reference else raw
+        if isinstance(data, Reference) and data.size_bytes > NAMED_SIZE_MAX:
+            raise MalformedError(f"a value of {data.size_bytes} bytes")
+        if ttl_ms > _TTL_MS_MAX:
+            raise MalformedError(f"a time to live of {ttl_ms} ms")
+        return cls(epoch, namespace, generation, slot, name, data, condition, if_version, ttl_ms)
+
+
+class NamedDelete(NamedTuple):
+    """A named value to delete, at a version unless the condition is `OVERWRITE`."""
+
+    epoch: int
+    namespace: int
+    slot: int
+    name: str
+    condition: int = Condition.OVERWRITE
+    if_version: int = 0
+
+    def encode(self) -> bytes:
+        """Return the body of a `DELETE_NAMED`.
+
+        Raises:
+            TooLargeError: the name is too long.
+        """
+        _check_name(self.name)
+        head = Writer().u64(self.epoch).u32(self.namespace).u16(self.slot).text(self.name)
+        return head.u8(self.condition).u64(self.if_version).finish()
+
+    @classmethod
+    def decode(cls, body: bytes) -> NamedDelete:
+        """Return it from its body.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        epoch, namespace, slot = reader.u64(), reader.u32(), _slot(reader.u16())
+        name, condition, if_version = reader.text(NAME_BYTES_MAX), reader.u8(), reader.u64()
+        reader.end()
+        return cls(epoch, namespace, slot, name, _existing(condition), if_version)
+
+
+class Ownership(NamedTuple):
+    """What a shard owns at an epoch.
+
+    Attributes:
+        epoch: of the slot map.
+        zones_min: zones that must hold a payload before its manifest is committed.
+        zones_target: zones that should hold it in the end; never changes.
+        slots: bit i of byte i // 8, from the lowest, is set if slot i is owned; 2,048 bytes.
+    """
+
+    epoch: int
+    zones_min: int
+    zones_target: int
+    slots: bytes
+
+    def owns(self, slot: int) -> bool:
+        """Whether the shard owns a slot."""
+        return bool(self.slots[slot >> 3] >> (slot & 7) & 1)
+
+    def encode(self) -> bytes:
+        """Return the body of an `OWN`."""
+        head = Writer().u64(self.epoch).u8(self.zones_min).u8(self.zones_target)
+        return head.raw(self.slots).finish()
+
+    @classmethod
+    def decode(cls, body: bytes) -> Ownership:
+        """Return it from its body.
+
+        Raises:
+            MalformedError: the body is none.
+        """
+        reader = Reader(body)
+        found = cls(reader.u64(), reader.u8(), reader.u8(), reader.raw(SLOT_BITS_BYTES))
+        reader.end()
+        if not 1 <= found.zones_min <= found.zones_target <= limits.ZONES_MAX:
+            raise MalformedError("zones are out of range")
+        return found
+
+
+def slot_bits(slots: set[int] | range) -> bytes:
+    """Return the bits of `Ownership.slots`."""
+    bits = bytearray(SLOT_BITS_BYTES)
+    for slot in slots:
+        bits[slot >> 3] |= 1 << (slot & 7)
+    return bytes(bits)
+
+
+def set_namespace(namespace: int, generation: int, quota_bytes: int) -> bytes:
+    """Return the body of a `SET_NAMESPACE`; 0 bytes for no quota."""
+    return Writer().u32(namespace).u32(generation).u64(quota_bytes).finish()
+
+
+def sweep(table: int, part: int) -> bytes:
+    """Return the body of a `SWEEP` of one part of a table."""
+    return Writer().u8(table).u16(part).finish()
+
+
+def encode_commit(epoch: int, items: list[CommitItem]) -> bytes:
+    """Return the body of a `COMMIT`.
+
+    Raises:
+        InvalidArgumentError: there are no items or too many, or one has bytes of a wrong length.
+    """
+    _check_items(len(items))
+    for item in items:
+        if len(item.digest) != DIGEST_BYTES or len(item.write_id) != WRITE_ID_BYTES:
+            raise InvalidArgumentError(
+                "a digest or write id of a wrong length",
+                field="items",
+                limit=f"{DIGEST_BYTES} and {WRITE_ID_BYTES} bytes",
+            )
+    return _EPOCH.pack(epoch) + b"".join(_COMMIT.pack(*item) for item in items)
+
+
+def decode_commit(body: bytes) -> tuple[int, list[CommitItem]]:
+    """Return epoch and items of a `COMMIT`.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    epoch, rows = _rows(body, _COMMIT)
+    items = [CommitItem._make(row) for row in rows]
+    for item in items:
+        _condition(item.condition)
+        _slot(item.slot)
+        if not 1 <= item.parts <= limits.PARTS_MAX:
+            raise MalformedError(f"{item.parts} parts")
+    return epoch, items
+
+
+def encode_delete(epoch: int, items: list[DeleteItem]) -> bytes:
+    """Return the body of a `DELETE`; raises as `encode_commit` does."""
+    _check_items(len(items))
+    return _EPOCH.pack(epoch) + b"".join(_DELETE.pack(*item) for item in items)
+
+
+def decode_delete(body: bytes) -> tuple[int, list[DeleteItem]]:
+    """Return epoch and items of a `DELETE`.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    epoch, rows = _rows(body, _DELETE)
+    items = [DeleteItem._make(row) for row in rows]
+    for item in items:
+        _existing(item.condition)
+        _slot(item.slot)
+    return epoch, items
+
+
+def encode_confirm(items: list[ConfirmItem]) -> bytes:
+    """Return the body of a `CONFIRM`; raises as `encode_commit` does."""
+    _check_items(len(items))
+    return _EPOCH.pack(0) + b"".join(_CONFIRM.pack(*item) for item in items)
+
+
+def decode_confirm(body: bytes) -> list[ConfirmItem]:
+    """Return the items of a `CONFIRM`.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    _, rows = _rows(body, _CONFIRM)
+    return [ConfirmItem._make(row) for row in rows]
+
+
+def encode_item_results(results: list[ItemResult]) -> bytes:
+    """Return the body of the result of a batch."""
+    return b"".join(_ITEM_RESULT.pack(*result) for result in results)
+
+
+def decode_item_results(body: bytes) -> list[ItemResult]:
+    """Return what became of each item of a batch.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    if len(body) % _ITEM_RESULT.size:
+        raise MalformedError("a result is cut off")
+    return [
+        ItemResult(outcome_of(outcome), version, zones)
+        for outcome, version, zones in _ITEM_RESULT.iter_unpack(body)
+    ]
+
+
+def _rows(body: bytes, row: struct.Struct) -> tuple[int, list[tuple[int | bytes, ...]]]:
+    size = len(body) - _EPOCH.size
+    if size <= 0 or size % row.size or size // row.size > limits.BATCH_ITEMS_MAX:
+        raise MalformedError(f"a batch of {len(body)} bytes")
+    return _EPOCH.unpack_from(body)[0], list(row.iter_unpack(body[_EPOCH.size :]))
+
+
+def _condition(value: int) -> int:
+    if value not in _CONDITIONS:
+        raise MalformedError(f"{value} is no condition")
+    return value
+
+
+def _existing(value: int) -> int:
+    if value not in (Condition.OVERWRITE, Condition.IF_VERSION):
+        raise MalformedError(f"{value} is no condition of a deletion")
+    return value
+
+
+def _slot(value: int) -> int:
+    if value >= limits.SLOTS:
+        raise MalformedError(f"there is no slot {value}")
+    return value
+
+
+def _check_items(count: int) -> None:
+    if not 1 <= count <= limits.BATCH_ITEMS_MAX:
+        raise InvalidArgumentError(
+            f"{count} items", field="items", limit=f"1 to {limits.BATCH_ITEMS_MAX}"
+        )
+
+
+def _check_name(name: str) -> None:
+    if not 1 <= len(name.encode()) <= NAME_BYTES_MAX:
+        raise TooLargeError(
+            f"a name of {len(name.encode())} bytes",
+            field="name",
+            limit=f"1 to {NAME_BYTES_MAX} bytes of UTF-8",
+        )

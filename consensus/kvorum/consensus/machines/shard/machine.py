@@ -1,0 +1,545 @@
+"""ShardMachine: the manifests and named values of one shard, as its group agreed on them.
+
+What an orphan collector may collect
+    A payload is staged under a write id and a deadline, and a commit that names it carries a
+    deadline no later than that. `may_collect` says yes only if this replica's clock has passed the
+    deadline and no manifest or named value names the payload. The clock comes from the log: every
+    commit that could still name it lies behind that entry and is refused there as late, at every
+    replica; every one that did name it lies before, and has been applied.
+
+Crossing: carries out the commands about slots that go from one shard to another.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Mapping
+from typing import ClassVar, Final
+
+from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
+from kvorum.consensus.machines.change_feed import Change
+from kvorum.consensus.machines.command import (
+    NO_DEADLINE,
+    Header,
+    Kind,
+    Outcome,
+    Result,
+    advance_clock,
+)
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.shard import manifests, named_values
+from kvorum.consensus.machines.shard.commands import (
+    CommitItem,
+    Condition,
+    ConfirmItem,
+    DeleteItem,
+    ItemResult,
+    NamedDelete,
+    NamedPut,
+    Ownership,
+    decode_commit,
+    decode_confirm,
+    decode_delete,
+    encode_item_results,
+)
+from kvorum.consensus.machines.shard.manifests import Manifest, Manifests, manifest_key
+from kvorum.consensus.machines.shard.named_values import (
+    NamedValue,
+    NamedValues,
+    Reference,
+    named_key,
+)
+from kvorum.consensus.machines.shard.slot_export import (
+    BLOCK,
+    IMPORTED,
+    NAMED,
+    SECTIONS,
+    decode_manifest_row,
+    decode_named_row,
+    encode_slot_set,
+    part_of,
+    unpack_page,
+)
+from kvorum.consensus.machines.shard.slot_ownership import (
+    NUMBER_MAX,
+    MigrationStage,
+    SlotOwnership,
+    Transition,
+    TransitionSlots,
+    read_fenced,
+)
+from kvorum.consensus.machines.snapshot import PIECE_BYTES, Sections
+
+DISCARD_ENTRIES: Final = 4_096
+"""Entries that one command looks at, beyond its last part."""
+
+GENERATION_DELETED: Final = 2**32 - 1
+"""The generation of a namespace that was deleted: no block is as young."""
+INVALIDATIONS_MAX: Final = 65_536
+BLOCKS_TABLE: Final = 0
+NAMED_TABLE: Final = 1
+
+_OWNERSHIP: Final = SECTION_FIRST
+_FLOORS: Final = SECTION_FIRST + 1
+_MANIFESTS: Final = SECTION_FIRST + 2
+_NAMED: Final = SECTION_FIRST + 3
+_GAINS: Final = SECTION_FIRST + 4
+_PASSAGES: Final = SECTION_FIRST + 5
+_FLOOR: Final = struct.Struct("<IIQ")
+_PARTS_BY_TABLE: Final = {BLOCKS_TABLE: manifests.PARTS, NAMED_TABLE: named_values.NAMED_PARTS}
+
+
+def _transition_slots(machine: ShardMachine, body: bytes) -> Result:
+    """Carry out a `TURN_SLOTS`; the result has the machine's revision and clock in any case.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    asked = TransitionSlots.decode(body)
+    outcome = machine.territory.turn(asked)
+    if outcome is Outcome.OK:
+        machine.next_revision()
+        if asked.turn is Transition.SHOW:
+            _catch_up(machine, asked)
+    return Result(outcome, Writer().u64(machine.revision).u64(machine.clock_ms).finish())
+
+
+def _catch_up(machine: ShardMachine, asked: TransitionSlots) -> None:
+    """Go on where the former owner was: no version comes twice, and nothing that ended is back."""
+    machine.revision = max(machine.revision, asked.revision)
+    passage = machine.territory.passages.find(asked.slots[0])
+    shift_ms = passage.shift_ms if passage is not None else 0
+    machine.clock_ms = advance_clock(machine.clock_ms, asked.clock_ms + shift_ms)
+
+
+def _import_entries(machine: ShardMachine, body: bytes) -> Result:
+    """Carry out an `IMPORT`.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    reader = Reader(body)
+    fence, slots = read_fenced(reader)
+    kind, rows = reader.u8(), unpack_page(reader.rest())
+    if kind not in (BLOCK, NAMED):
+        raise MalformedError(f"there are no entries of the kind {kind}")
+    blocks = [decode_manifest_row(*row) for row in rows] if kind == BLOCK else []
+    values = [decode_named_row(*row) for row in rows] if kind == NAMED else []
+    if not {one.slot for _, one in (*blocks, *values) if one is not None} <= set(slots):
+        raise MalformedError("an entry is of another slot")
+    passages = machine.territory.passages
+    if passages.is_overtaken(fence, slots):
+        return Result(Outcome.STALE_TOKEN)
+    passage = passages.find(slots[0])
+    if passage is None or not passages.are_at(slots, MigrationStage.COMING):
+        return Result(Outcome.FORBIDDEN)
+    passages.advance(slots, fence)
+    machine.next_revision()
+    has_room = True
+    for key, manifest in blocks:
+        has_room &= _put_block(machine, key, manifest, passage.shift_ms)
+    for key, value in values:
+        if value is None:
+            _remove_value(machine, key, slots)
+        else:
+            has_room &= _put_value(machine, key, value, passage.shift_ms)
+    return Result(Outcome.OK if has_room else Outcome.CAPACITY)
+
+
+def _put_block(machine: ShardMachine, key: bytes, found: Manifest, shift_ms: int) -> bool:
+    """Put a manifest, unless there is no room for it; zones count those that hold it here."""
+    if not machine.manifests.has_room_for(key):
+        return False
+    old = machine.manifests.remains(key)
+    zones = old.zones if old is not None and old.version == found.version else 0
+    here = found._replace(zones=zones, changed_ms=_moment(found.changed_ms + shift_ms))
+    machine.feed.add(Change(machine.revision, BLOCK, key, machine.manifests.put(key, here)))
+    return True
+
+
+def _remove_value(machine: ShardMachine, key: bytes, slots: Collection[int]) -> None:
+    old = machine.named.remains(key)
+    if old is not None and old.slot in slots:
+        machine.named.remove(key)
+
+
+def _put_value(machine: ShardMachine, key: bytes, found: NamedValue, shift_ms: int) -> bool:
+    """Put a named value, unless there is no room for it."""
+    reference = found.reference
+    here = found._replace(
+        data=found.data if reference is None else reference._replace(zones=0).encode(),
+        expires_ms=max(_moment(found.expires_ms + shift_ms), 1) if found.expires_ms else 0,
+        changed_ms=max(_moment(found.changed_ms + shift_ms), 0),
+    )
+    if not machine.named.has_room_for(key, here):
+        return False
+    machine.named.put(key, here)
+    machine.feed.add(Change(machine.revision, IMPORTED, key, here.encode()))
+    return True
+
+
+def _moment(time_ms: int) -> int:
+    """Return a time that a record can have."""
+    return max(-NUMBER_MAX, min(time_ms, NUMBER_MAX))
+
+
+def _discard_entries(machine: ShardMachine, body: bytes) -> Result:
+    """Carry out a `DISCARD`.
+
+    Raises:
+        MalformedError: the body is none.
+    """
+    reader = Reader(body)
+    (fence, slots), number = read_fenced(reader), reader.u16()
+    reader.end()
+    if number >= SECTIONS:
+        raise MalformedError(f"there is no part {number}")
+    passages = machine.territory.passages
+    if passages.is_overtaken(fence, slots):
+        return Result(Outcome.STALE_TOKEN)
+    if not passages.are_at(slots, MigrationStage.LEFT):
+        return Result(Outcome.FORBIDDEN)
+    passages.advance(slots, fence)
+    bits, looked = encode_slot_set(slots), 0
+    while number < SECTIONS and looked < DISCARD_ENTRIES:
+        table, part = part_of(machine, number)
+        number += 1
+        if size := table.part_size(part):
+            looked += size
+            for key, _ in table.of_slots(part, bits):
+                table.remove(key)
+    if number == SECTIONS:
+        passages.advance(slots, fence, MigrationStage.CALM)
+        number = 0
+    return Result(Outcome.OK, Writer().u16(number).u64(machine.clock_ms).finish())
+
+
+class ShardMachine(Machine):
+    """The state machine of a shard's group.
+
+    Attributes:
+        territory: which slots it owns, and which come or go.
+        quotas: bytes that a namespace may have here; absent for any number.
+        manifests: the strong tier's blocks; look at them only behind a read barrier.
+        named: the strong tier's named values, likewise.
+    """
+
+    name: ClassVar[str] = "shard"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.territory = SlotOwnership()
+        self.quotas: dict[int, int] = {}
+        self.manifests = Manifests()
+        self.named = NamedValues(self.manifests.floors)
+
+    def handlers(self) -> Mapping[int, Handler]:
+        """Return what carries out each kind of command."""
+        return {
+            Kind.COMMIT: self._commit,
+            Kind.DELETE: self._delete,
+            Kind.CONFIRM: self._confirm,
+            Kind.SET_NAMESPACE: self._set_namespace,
+            Kind.OWN: self._own,
+            Kind.SWEEP: self._sweep,
+            Kind.TURN_SLOTS: lambda _, body: _transition_slots(self, body),
+            Kind.IMPORT: lambda _, body: _import_entries(self, body),
+            Kind.DISCARD: lambda _, body: _discard_entries(self, body),
+            Kind.PUT_NAMED: self._put_named,
+            Kind.DELETE_NAMED: self._delete_named,
+        }
+
+    # ------------------------------------------------------------------ reads
+
+    @property
+    def ownership(self) -> Ownership:
+        """Which slots the shard owns, at which epoch."""
+        return self.territory.ownership
+
+    def block(self, namespace: int, key: bytes) -> Manifest | None:
+        """Return the manifest that is readable under a block key, or None."""
+        return self.manifests.find(manifest_key(namespace, key))
+
+    def value(self, namespace: int, name: str) -> NamedValue | None:
+        """Return the named value that is readable under a name, or None."""
+        return self.named.find(named_key(namespace, name), self.clock_ms)
+
+    def may_collect(self, namespace: int, key: bytes, write_id: bytes, deadline_ms: int) -> bool:
+        """Whether nothing names a block's staged payload, and nothing ever will.
+
+        Args:
+            namespace: number of the namespace.
+            key: the block key that the payload was staged for, 64 bytes.
+            write_id: under which it was staged.
+            deadline_ms: the latest deadline, by the log's clock, of a commit that may name it.
+        """
+        if self.clock_ms <= deadline_ms:
+            return False
+        found = self.block(namespace, key)
+        return found is None or found.write_id != write_id
+
+    def may_collect_named(
+        self, namespace: int, name: str, write_id: bytes, deadline_ms: int
+    ) -> bool:
+        """Whether nothing names a named value's staged payload, and nothing ever will."""
+        if self.clock_ms <= deadline_ms:
+            return False
+        found = self.value(namespace, name)
+        reference = found.reference if found is not None else None
+        return reference is None or reference.write_id != write_id
+
+    # ------------------------------------------------------------------ blocks
+
+    def _commit(self, header: Header, body: bytes) -> Result:
+        epoch, items = decode_commit(body)
+        if header.deadline_ms == NO_DEADLINE:
+            raise MalformedError("a commit without a deadline could come after any collection")
+        results = [self._commit_one(item, epoch) for item in items]
+        return Result(Outcome.OK, encode_item_results(results))
+
+    def _commit_one(self, item: CommitItem, epoch: int) -> ItemResult:
+        refusal = self._refusal(item.namespace, item.generation, item.slot, epoch)
+        if refusal is not Outcome.OK:
+            return ItemResult(refusal)
+        key = manifest_key(item.namespace, item.key)
+        refused = self._refused(item, key)
+        if refused is not None:
+            return refused
+        written = Manifest(self.next_revision(), *item[4:], changed_ms=self.clock_ms)
+        self._put(key, written)
+        return ItemResult(Outcome.OK, written.version, written.zones)
+
+    def _refused(self, item: CommitItem, key: bytes) -> ItemResult | None:
+        present = self.manifests.find(key)
+        version = present.version if present is not None else 0
+        if item.zones.bit_count() < self.ownership.zones_min:
+            return ItemResult(Outcome.FORBIDDEN)
+        if present is not None and item.condition == Condition.IF_ABSENT:
+            return ItemResult(Outcome.ALREADY_STORED, version, present.zones)
+        if item.condition == Condition.IF_VERSION and version != item.if_version:
+            return ItemResult(Outcome.CONDITION, version)
+        if not self.manifests.has_room_for(key):
+            return ItemResult(Outcome.CAPACITY)
+        grown = item.size_bytes - (present.size_bytes if present is not None else 0)
+        return None if self._has_quota(item.namespace, grown) else ItemResult(Outcome.QUOTA)
+
+    def _has_quota(self, namespace: int, grown_bytes: int) -> bool:
+        quota = self.quotas.get(namespace)
+        if quota is None or grown_bytes <= 0:
+            return True
+        return self.manifests.usage(namespace).size_bytes + grown_bytes <= quota
+
+    def _delete(self, _header: Header, body: bytes) -> Result:
+        epoch, items = decode_delete(body)
+        results = [self._delete_one(item, epoch) for item in items]
+        return Result(Outcome.OK, encode_item_results(results))
+
+    def _delete_one(self, item: DeleteItem, epoch: int) -> ItemResult:
+        refusal = self.territory.refusal(item.slot, epoch)
+        if refusal is not Outcome.OK:
+            return ItemResult(refusal)
+        key = manifest_key(item.namespace, item.key)
+        present = self.manifests.find(key)
+        if present is None:
+            return ItemResult(Outcome.NOT_FOUND)
+        if item.condition == Condition.IF_VERSION and present.version != item.if_version:
+            return ItemResult(Outcome.CONDITION, present.version, present.zones)
+        tombstone = Manifest(
+            version=self.next_revision(), digest=bytes(32), size_bytes=0, parts=0, zones=0,
+            slot=present.slot, generation=present.generation, group=0, write_id=bytes(16),
+            changed_ms=self.clock_ms, deleted=1,
+        )  # fmt: skip
+        self._put(key, tombstone)
+        return ItemResult(Outcome.OK, tombstone.version)
+
+    def _confirm(self, _header: Header, body: bytes) -> Result:
+        results = [self._confirm_one(item) for item in decode_confirm(body)]
+        return Result(Outcome.OK, encode_item_results(results))
+
+    def _confirm_one(self, item: ConfirmItem) -> ItemResult:
+        key = manifest_key(item.namespace, item.key)
+        present = self.manifests.find(key)
+        if present is None:
+            return ItemResult(Outcome.NOT_FOUND)
+        if present.version != item.version:
+            return ItemResult(Outcome.CONDITION, present.version, present.zones)
+        zones = (present.zones | item.gained) & ~item.lost
+        if zones != present.zones:  # the version stays: the payload is the same
+            self.next_revision()
+            self._put(key, present._replace(zones=zones))
+        return ItemResult(Outcome.OK, present.version, zones)
+
+    def _put(self, key: bytes, manifest: Manifest) -> None:
+        record = self.manifests.put(key, manifest)
+        self.feed.add(Change(self.revision, BLOCK, key, record))
+
+    # ------------------------------------------------------------------ named values
+
+    def _put_named(self, header: Header, body: bytes) -> Result:
+        put = NamedPut.decode(body)
+        if isinstance(put.data, Reference) and header.deadline_ms == NO_DEADLINE:
+            raise MalformedError("a commit without a deadline could come after any collection")
+        refusal = self._refusal(put.namespace, put.generation, put.slot, put.epoch)
+        if refusal is not Outcome.OK:
+            return Result(refusal)
+        if (
+            isinstance(put.data, Reference)
+            and put.data.zones.bit_count() < self.ownership.zones_min
+        ):
+            return Result(Outcome.FORBIDDEN)
+        key = named_key(put.namespace, put.name)
+        present = self.named.find(key, self.clock_ms)
+        version = present.version if present is not None else 0
+        if (put.condition == Condition.IF_ABSENT and version) or (
+            put.condition == Condition.IF_VERSION and version != put.if_version
+        ):
+            return _versioned(Outcome.CONDITION, version)
+        is_reference = isinstance(put.data, Reference)
+        data = put.data.encode() if isinstance(put.data, Reference) else put.data
+        expires_ms = self.clock_ms + put.ttl_ms if put.ttl_ms else 0
+        value = NamedValue(
+            self.revision + 1, expires_ms, self.clock_ms, put.generation, put.slot,
+            int(is_reference), data,
+        )  # fmt: skip
+        if not self.named.has_room_for(key, value):
+            return Result(Outcome.CAPACITY)
+        self.next_revision()
+        self.named.put(key, value)
+        self.feed.add(Change(self.revision, NAMED, key, value.encode()))
+        return _versioned(Outcome.OK, value.version)
+
+    def _delete_named(self, _header: Header, body: bytes) -> Result:
+        delete = NamedDelete.decode(body)
+        refusal = self.territory.refusal(delete.slot, delete.epoch)
+        if refusal is not Outcome.OK:
+            return Result(refusal)
+        key = named_key(delete.namespace, delete.name)
+        present = self.named.find(key, self.clock_ms)
+        if present is None:
+            return _versioned(Outcome.NOT_FOUND, 0)
+        if delete.condition == Condition.IF_VERSION and present.version != delete.if_version:
+            return _versioned(Outcome.CONDITION, present.version)
+        self._remove_named(key)
+        return _versioned(Outcome.OK, self.revision)
+
+    def _remove_named(self, key: bytes) -> None:
+        self.named.remove(key)
+        self.feed.add(Change(self.next_revision(), NAMED, key, b""))
+
+    # ------------------------------------------------------------------ the shard
+
+    def _set_namespace(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        namespace, generation, quota_bytes = reader.u32(), reader.u32(), reader.u64()
+        reader.end()
+        floor = self.manifests.floors.get(namespace, 0)
+        if generation < floor:
+            return Result(Outcome.STALE_GENERATION, Writer().u32(floor).finish())
+        if namespace not in self.manifests.floors and (
+            len(self.manifests.floors) >= INVALIDATIONS_MAX
+        ):
+            return Result(Outcome.CAPACITY)
+        self.next_revision()
+        self.manifests.raise_floor(namespace, generation)
+        self.quotas.pop(namespace, None)
+        if quota_bytes and generation != GENERATION_DELETED:
+            self.quotas[namespace] = quota_bytes
+        return Result(Outcome.OK)
+
+    def _own(self, _header: Header, body: bytes) -> Result:
+        told, before = Ownership.decode(body), self.ownership
+        outcome = self.territory.own(told)
+        if outcome is Outcome.STALE_EPOCH:
+            return Result(outcome, Writer().u64(before.epoch).finish())
+        if self.ownership != before:
+            self.next_revision()
+            self.manifests.zones_target = told.zones_target
+        return Result(outcome)
+
+    def _sweep(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        table, part = reader.u8(), reader.u16()
+        reader.end()
+        if part >= _PARTS_BY_TABLE.get(table, 0):
+            raise MalformedError(f"there is no part {part} of the table {table}")
+        if table == BLOCKS_TABLE:
+            count = self.manifests.sweep(part, self.clock_ms)
+        else:
+            gone = self.named.sweep(part, self.clock_ms)
+            for key, value in gone:
+                self.next_revision()
+                if self.ownership.owns(value.slot):  # else its owner may have another one by now
+                    self.feed.add(Change(self.revision, NAMED, key, b""))
+            count = len(gone)
+        return Result(Outcome.OK, Writer().u32(count).finish())
+
+    def _refusal(self, namespace: int, generation: int, slot: int, epoch: int) -> Outcome:
+        misplaced = self.territory.refusal(slot, epoch)
+        if misplaced is not Outcome.OK:
+            return misplaced
+        floor = self.manifests.floors.get(namespace, 0)
+        # One from the future would be readable by nobody who does not know of it.
+        if generation < floor or generation == GENERATION_DELETED:
+            return Outcome.STALE_GENERATION
+        return Outcome.OK
+
+    # ------------------------------------------------------------------ snapshots
+
+    def sections(self, views: Views, *, frozen: bool) -> Sections:
+        """Return settings, manifests and named values."""
+        blocks, values = self.manifests.view(frozen=frozen), self.named.view(frozen=frozen)
+        views += [blocks, values]
+        return [
+            (_OWNERSHIP, [self.ownership.encode()]),
+            (_FLOORS, self._encoded_floors()),
+            (_MANIFESTS, manifests.encoded(blocks, PIECE_BYTES)),
+            (_NAMED, named_values.encoded(values, PIECE_BYTES)),
+            (_GAINS, self.territory.gains.encoded()),
+            (_PASSAGES, self.territory.passages.encoded()),
+        ]
+
+    def _encoded_floors(self) -> list[bytes]:
+        rows = [
+            _FLOOR.pack(namespace, generation, self.quotas.get(namespace, 0))
+            for namespace, generation in sorted(self.manifests.floors.items())
+        ]
+        step = PIECE_BYTES // _FLOOR.size
+        return [b"".join(rows[start : start + step]) for start in range(0, len(rows), step)]
+
+    def take_own(self, section: int, data: bytes) -> None:
+        """Take one chunk of a section of this machine.
+
+        Raises:
+            MalformedError: there is no such section, or its bytes are none.
+        """
+        if section == _MANIFESTS:
+            self.manifests.take(data)
+        elif section == _NAMED:
+            self.named.take(data)
+        elif section == _GAINS:
+            self.territory.gains.take(data)
+        elif section == _PASSAGES:
+            self.territory.passages.take(data)
+        elif section == _FLOORS:
+            self._take_floors(data)
+        elif section == _OWNERSHIP:
+            self.territory.ownership = Ownership.decode(data)
+            self.manifests.zones_target = self.ownership.zones_target
+        else:
+            raise MalformedError("there is no such section")
+
+    def _take_floors(self, data: bytes) -> None:
+        if len(data) % _FLOOR.size:
+            raise MalformedError("a floor is cut off")
+        for namespace, generation, quota_bytes in _FLOOR.iter_unpack(data):
+            self.manifests.floors[namespace] = generation
+            if quota_bytes:
+                self.quotas[namespace] = quota_bytes
+
+    def discarded(self) -> list[object]:
+        """Return the parts of both tables."""
+        return [*self.manifests.discarded(), *self.named.discarded()]
+
+
+def _versioned(outcome: Outcome, version: int) -> Result:
+    return Result(outcome, Writer().u64(version).finish())

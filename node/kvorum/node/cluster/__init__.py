@@ -1,0 +1,1 @@
+"""A node's view of the cluster: membership, the slot map, hot slots and peer connections."""

@@ -1,0 +1,184 @@
+"""Heartbeats: every other member is asked each second whether it lives.
+
+Timekeeping: what time it is, as far as the members of the cluster agree.
+
+Stores and deletes of different nodes are ordered by time. The clock of one machine may be wrong, at
+its start or by a sudden step; that of the median of three or more members is right as long as most
+are. A node that hears fewer than two others has only its own clock to go by.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import statistics
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NoReturn
+
+import grpc.aio
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.clock import Clock
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.config import HEARTBEAT_DEADLINE_S
+from kvorum.node.engine.clock import AHEAD_MS_MAX
+from kvorum.node.engine.events import SetSkew
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.placement import Member
+from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
+
+_LOG: Final = logging.getLogger(__name__)
+
+PERIOD_S: Final = 1.0
+"""Seconds between two looks at the clocks."""
+
+RETELL: Final = 5
+"""Looks after which the engine is told again although nothing changed: it may have learned since of
+times from the future, from its disk."""
+
+CHANGE_MS: Final = 100
+"""Milliseconds of change that the engine is told of at once."""
+
+FRESH_MS: Final = 10_000
+"""Milliseconds that a member's word on the time counts."""
+
+_OTHERS_MIN: Final = 2
+
+
+class ClockSkewEstimator:
+    """Tells the engine by how much the time differs from this node's steady clock.
+
+    Args:
+        clock: time.
+        tell: tells the engine.
+    """
+
+    def __init__(self, clock: Clock, tell: Callable[[SetSkew], Awaitable[None]]) -> None:
+        self._clock = clock
+        self._tell = tell
+        self._heard: dict[str, tuple[int, int]] = {}
+
+    def heard(self, name: str, unix_ms: int, took_ms: float) -> None:
+        """Note what a member's clock said, in an answer that took so long."""
+        now_ms = self._clock.now_ms()
+        self._heard[name] = now_ms, unix_ms + round(took_ms / 2) - now_ms
+
+    def skew(self) -> SetSkew:
+        """Return what the engine is to be told."""
+        now_ms = self._clock.now_ms()
+        own_ms = self._clock.unix_ms() - now_ms
+        others = [skew for at_ms, skew in self._heard.values() if now_ms - at_ms <= FRESH_MS]
+        if len(others) < _OTHERS_MIN:
+            # A step forward that was undone is sure; of any other step nobody knows which is right.
+            return SetSkew(own_ms, is_sure=abs(own_ms) <= AHEAD_MS_MAX)
+        skew_ms = statistics.median_low([own_ms, *others])
+        return SetSkew(skew_ms, is_sure=True)
+
+    async def run(self) -> NoReturn:
+        """Watch the clocks until cancelled."""
+        told, looks = SetSkew(0, is_sure=False), 0
+        while True:
+            skew, looks = self.skew(), looks + 1
+            is_news = abs(skew.skew_ms - told.skew_ms) >= CHANGE_MS or skew.is_sure != told.is_sure
+            if is_news or looks >= RETELL:
+                if abs(skew.skew_ms - told.skew_ms) >= AHEAD_MS_MAX:
+                    _LOG.warning("the time changed by %d ms", skew.skew_ms - told.skew_ms)
+                try:
+                    await self._tell(skew)
+                    told, looks = skew, 0
+                except KvorumError as error:
+                    _LOG.debug("time not told: %s", error)
+            await asyncio.sleep(PERIOD_S)
+
+
+class Heartbeats:
+    """Speaks with every other member.
+
+    Args:
+        members: the other members.
+        channels: opens connections.
+        lifecycle: who this node is.
+        membership: remembers who answered.
+        interval_s: seconds between two heartbeats to one member.
+        timekeeping: hears what the members' clocks say.
+    """
+
+    def __init__(
+        self,
+        members: tuple[Member, ...],
+        channels: PeerChannels,
+        lifecycle: Lifecycle,
+        membership: Membership,
+        interval_s: float,
+        timekeeping: ClockSkewEstimator,
+    ) -> None:
+        self._members = members
+        self._metadata = channels.metadata
+        self._lifecycle = lifecycle
+        self._membership = membership
+        self._interval_s = interval_s
+        self._timekeeping = timekeeping
+        self._errors: dict[str, str] = {}
+        self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
+            member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
+            for member in members
+        }
+
+    async def run(self) -> None:
+        """Send heartbeats until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for member in self._members:
+                group.create_task(self._beat_on(member), name=f"heartbeat {member.name}")
+
+    async def _beat_on(self, member: Member) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            due = loop.time() + self._interval_s
+            try:
+                await self._beat(member)
+            except grpc.aio.AioRpcError as error:
+                self._note(member, status.from_rpc_error(error, member.name))
+            except KvorumError as error:
+                self._note(member, error)
+            else:
+                self._note(member, None)
+            await asyncio.sleep(max(due - loop.time(), 0))
+
+    async def _beat(self, member: Member) -> None:
+        request = replication_pb2.HelloRequest(
+            context=self._context(),
+            caller=self._lifecycle.answerer(),
+            draining=self._lifecycle.draining,
+        )
+        loop = asyncio.get_running_loop()
+        begun_s = loop.time()
+        response = await self._stubs[member.name].Hello(
+            request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
+        )
+        answerer = response.answerer
+        if answerer.node != member.name:
+            raise UnavailableError(f"{answerer.node} answers at {member.address}", field="address")
+        self._membership.heard(member.name, answerer.incarnation, draining=response.draining)
+        self._membership.hot.heard(member.name, response.hot_slots)
+        if response.unix_ms:
+            took_ms = 1_000 * (loop.time() - begun_s)
+            self._timekeeping.heard(member.name, response.unix_ms, took_ms)
+
+    def _context(self) -> common_pb2.RequestContext:
+        return common_pb2.RequestContext(
+            protocol_version=limits.PROTOCOL_VERSION,
+            map_digest=self._lifecycle.identity.map_digest,
+        )
+
+    def _note(self, member: Member, error: KvorumError | None) -> None:
+        """Log what changed, not every lost heartbeat."""
+        text = "" if error is None else type(error).__name__
+        if text == self._errors.get(member.name, ""):
+            return
+        self._errors[member.name] = text
+        if error is None:
+            _LOG.info("member answers: name=%s", member.name)
+        else:
+            _LOG.warning("member does not answer: name=%s: %s", member.name, error)

@@ -1,0 +1,250 @@
+"""Launch: starts the data process with its settings, waits until it serves, sees to its end.
+
+Lagging: tells the data process how far this replica lags, for its answers to lookups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NoReturn
+
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node import heap
+from kvorum.node.arena import Arena
+from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
+from kvorum.node.data.settings import DataSettings, Endpoints
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.port.client import ENDED, RemoteDriver
+from kvorum.node.port.messages import Boot
+from kvorum.placement import DEFAULT_TENANT, ClusterFile, SlotMap, split_address
+
+_LOG: Final = logging.getLogger(__name__)
+
+START_S: Final = 300.0
+"""Seconds that the data process may take to start; it reads the cold tier's footers meanwhile."""
+
+END_S: Final = 10.0
+"""Seconds that it may take to end before it is killed; what the cold tier took is safe by then."""
+
+_POLL_S: Final = 0.01
+_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+PAUSE_S: Final = 0.05
+"""Seconds at least between two tellings, so that a pipe full of news costs no more than that."""
+
+
+class DataProcessHandle:
+    """The data process, from outside.
+
+    Attributes:
+        driver: this end of the port.
+        endpoints: where its bulk plane can be reached.
+
+    Args:
+        process: the process.
+        driver: see above.
+        endpoints: see above.
+    """
+
+    def __init__(
+        self, process: subprocess.Popen[bytes], driver: RemoteDriver, endpoints: Endpoints
+    ) -> None:
+        self.endpoints = endpoints
+        self._process = process
+        self.driver = driver
+
+    @property
+    def private_bytes(self) -> int:
+        """Memory that the process has to itself; the arena, which both share, is not in it."""
+        try:
+            fields = Path(f"/proc/{self._process.pid}/statm").read_text().split()
+        except OSError:
+            return 0  # gone, or not Linux
+        return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES
+
+    async def watch(self) -> None:
+        """Wait until the process fails.
+
+        Raises:
+            UnavailableError: it ended, or does not answer any more.
+        """
+        try:
+            await self.driver.watch()
+        except UnavailableError as error:
+            status = await _ended(self._process, 1.0)
+            how = "" if status is None else f" with status {status}"
+            raise UnavailableError(f"{error.message}{how}; the node ends, too") from error
+
+    async def end(self) -> None:
+        """Let the process end, and wait until it has."""
+        self.driver.close()
+        await _reap(self._process)
+
+
+async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> DataProcessHandle:
+    """Start the data process, connect `driver` with it, and wait until it serves.
+
+    Raises:
+        InvalidArgumentError: it cannot follow its settings.
+        UnavailableError: it cannot be started, or ended at once.
+    """
+    ours, theirs = socket.socketpair()
+    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    driver.areas.open(near)
+    with theirs, far:
+        process = _spawn(theirs, arena, far)
+    try:
+        loop = asyncio.get_running_loop()
+        await loop.create_unix_connection(lambda: driver, sock=ours)
+        async with asyncio.timeout(START_S):
+            endpoints = await driver.tell(Boot(settings))
+    except BaseException as error:
+        driver.close()
+        status = await _reap(process)
+        if isinstance(error, TimeoutError):
+            raise UnavailableError(
+                f"the data process did not start in {START_S:.0f} s", field="node"
+            ) from error
+        if isinstance(error, UnavailableError) and error.message == ENDED:
+            raise UnavailableError(f"{ENDED} with status {status} before it served") from error
+        raise
+    return DataProcessHandle(process, driver, endpoints)
+
+
+def data_settings(
+    config: NodeConfig, cluster: ClusterFile, identity: NodeIdentity, slots: SlotMap
+) -> DataSettings:
+    """Return what the data process is told at its start."""
+    member = identity.member
+    return DataSettings(
+        name=member.name,
+        zone=member.zone,
+        shard=member.shard,
+        has_peers=len(cluster.map.members) > 1,
+        incarnation=identity.incarnation,
+        map_digest=identity.map_digest,
+        slots=runs_of(slots),
+        capacity_bytes=config.capacity_bytes,
+        part_bytes_max=config.part_bytes_max,
+        index_bytes_max=config.index_max,
+        pinned_bytes_max=config.pinned_max,
+        eviction=config.eviction,
+        bulk=config.bulk,
+        bulk_host=split_address(config.listen or member.address)[0],
+        bulk_port=config.bulk_port,
+        unix_dir=config.unix_dir,
+        staging_bytes_max=config.staging_max,
+        tls_cert=config.tls_cert,
+        tls_key=config.tls_key,
+        tls_ca=config.tls_ca,
+        tenants=tuple(tenant.name for tenant in cluster.tenants) or (DEFAULT_TENANT,),
+        share_arena_across_tenants=config.share_arena_across_tenants,
+        poll_s=config.poll_s,
+        state_dir=str(config.state_folder),
+        cold_dir=config.cold_dir,
+        cold_bytes_max=config.cold_max,
+        restore_after_s=_hearing_s(config, cluster),
+        cold_store=config.cold_store,
+        offload=config.offload,
+        scrub_bytes_per_s=config.scrub_max,
+        log_level=logging.getLogger().getEffectiveLevel(),
+    )
+
+
+def runs_of(slots: SlotMap) -> tuple[tuple[int, int], ...]:
+    """Return who owns the slots as the data process is told it."""
+    return tuple((run.count, run.shard) for run in slots.runs())
+
+
+def _hearing_s(config: NodeConfig, cluster: ClusterFile) -> float:
+    """Return the seconds after which all others have been heard, or are not there."""
+    if len(cluster.map.members) == 1:
+        return 0.0
+    return config.heartbeat_s + 2 * HEARTBEAT_DEADLINE_S
+
+
+def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subprocess.Popen[bytes]:
+    descriptors = (port.fileno(), arena.file, aside.fileno())
+    command = [sys.executable, "-m", "kvorum.node.data", *map(str, descriptors)]
+    try:
+        # In our process group: whoever stops, resumes or kills the group means the whole node.
+        with _signals_blocked():
+            return subprocess.Popen(  # noqa: S603  # our own command
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=descriptors,
+                env={**os.environ, **heap.environment()},
+            )
+    except OSError as error:
+        raise UnavailableError(f"the data process cannot be started: {error}") from error
+
+
+@contextmanager
+def _signals_blocked() -> Iterator[None]:
+    """Hold signals back; a child is born with them held back, too, until it ignores them."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+async def _reap(process: subprocess.Popen[bytes]) -> int | None:
+    """Wait for a process that was told to end; kill it when it takes too long."""
+    try:
+        status = await _ended(process, END_S)
+        if status is None:
+            _LOG.warning("the data process does not end: killing it")
+    finally:
+        process.kill()  # nothing happens to one that has ended
+    return status if status is not None else await _ended(process, END_S)
+
+
+async def _ended(process: subprocess.Popen[bytes], timeout_s: float) -> int | None:
+    """Return the exit status as `subprocess` gives it; None if the process still runs."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while process.poll() is None and loop.time() < deadline:  # noqa: ASYNC110  # nothing tells of it
+        await asyncio.sleep(_POLL_S)
+    return process.returncode
+
+
+class LagReporter:
+    """Watches a node's lag.
+
+    Args:
+        lifecycle: knows the lag.
+        tell: is told since when this replica lags, in Unix milliseconds; 0 if it doesn't.
+    """
+
+    def __init__(self, lifecycle: Lifecycle, tell: Callable[[int], Awaitable[None]]) -> None:
+        self._lifecycle = lifecycle
+        self._tell = tell
+        self._changed = asyncio.Event()
+        lifecycle.on_lag = self._changed.set
+
+    async def run(self) -> NoReturn:
+        """Tell of changes until cancelled."""
+        told = 0
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            if (since_ms := self._lifecycle.behind_since_ms) != told:
+                try:
+                    await self._tell(since_ms)
+                    told = since_ms
+                except KvorumError as error:
+                    _LOG.debug("lag not told: since_ms=%d: %s", since_ms, error)
+                    self._changed.set()
+                await asyncio.sleep(PAUSE_S)

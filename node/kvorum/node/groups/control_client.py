@@ -1,0 +1,147 @@
+"""Control: has the control group decide, from any node, and waits until nodes obey."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import Final
+
+from kvorum.consensus.machines import Kind, Outcome, Result
+from kvorum.consensus.machines.shard.commands import set_namespace
+from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
+from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
+from kvorum.node.groups.host import Groups
+from kvorum.placement import ClusterMap
+
+_LOG: Final = logging.getLogger(__name__)
+
+SETTLE_S: Final = 1.0
+"""Seconds that other nodes get to obey before whoever asked is answered without them."""
+
+HEAR_S: Final = 3.0
+"""Seconds for which a node that was started just now is waited for to hear what there is."""
+
+
+class ControlClient:
+    """The control group for the services of one node.
+
+    Args:
+        groups: this node's.
+        cluster_map: all members.
+        own_name: this node.
+
+    Attributes:
+        others: names of all other nodes.
+    """
+
+    def __init__(self, groups: Groups, cluster_map: ClusterMap, own_name: str) -> None:
+        self.others = tuple(one.name for one in cluster_map.members if one.name != own_name)
+        self._groups = groups
+        self._controllers = [one.name for one in members_of(cluster_map, CONTROL_SHARD)]
+        self._shards: dict[int, list[str]] = {}
+        for member in cluster_map.members:
+            self._shards.setdefault(member.shard, []).append(member.name)
+        self._own_shard = cluster_map.member(own_name).shard
+
+    async def decide(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
+        """Carry a command out.
+
+        Returns:
+            Its result, and a revision of the control group's state that has it.
+
+        Raises:
+            UnavailableError: it took no effect.
+            OutcomeUnknownError: it may have taken effect.
+            KvorumError: see `Group.submit`.
+        """
+        control = self._groups.control
+        if control is not None:
+            result = await control.submit(kind, body, deadline_s)
+            return result, control.machine.revision
+        return await self._far(self._controllers, CONTROL, (kind, body), deadline_s)
+
+    async def heard(self, deadline_s: float) -> bool:
+        """Wait a moment until this node has heard what there is; return whether it has."""
+        view = self._groups.view
+        if not view.revision:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(deadline_s / 2, HEAR_S)):
+                    await view.reached(1)
+        return view.revision > 0
+
+    async def tell_shards(self, what: tuple[int, int, int], deadline_s: float) -> None:
+        """Make every shard's group obey a namespace's generation.
+
+        Args:
+            what: number of the namespace, its generation, its quota in bytes.
+            deadline_s: seconds from now, above 0.
+
+        Raises:
+            KvorumError: a shard does not, yet: whoever leads it will see to it.
+        """
+        body = set_namespace(*what)
+        await asyncio.gather(*(self._tell_shard(one, body, deadline_s) for one in self._shards))
+
+    async def _tell_shard(self, shard: int, body: bytes, deadline_s: float) -> None:
+        if shard == self._own_shard:
+            result = await self._groups.shard.submit(Kind.SET_NAMESPACE, body, deadline_s)
+        else:
+            names, group = self._shards[shard], shard_group(shard)
+            result, _ = await self._far(names, group, (Kind.SET_NAMESPACE, body), deadline_s)
+        if result.outcome not in (Outcome.OK, Outcome.STALE_GENERATION):  # a later one is obeyed
+            raise UnavailableError(
+                f"shard {shard} refused: {result.outcome.name}", field="group", retry_after_s=0.5
+            )
+
+    async def _far(
+        self, names: list[str], group: str, what: tuple[Kind, bytes], deadline_s: float
+    ) -> tuple[Result, int]:
+        """Have a member of a group that has no replica here carry a command out."""
+        ends_s = asyncio.get_running_loop().time() + deadline_s
+        last: KvorumError = UnavailableError("the deadline passed", field="group")
+        for position, name in enumerate(tuple(names)):
+            left_s = ends_s - asyncio.get_running_loop().time()
+            if left_s <= 0:
+                break
+            share_s = left_s / (len(names) - position)
+            try:
+                result, revision = await self._groups.calls.submit(name, group, what, share_s)
+            except OutcomeUnknownError:
+                names.append(names.pop(0))  # another one goes first the next time
+                raise
+            except UnavailableError as error:
+                last = error
+            else:
+                return Result.decode(result), revision
+        raise last
+
+    async def settle(self, revision: int, deadline_s: float) -> frozenset[str]:
+        """Wait until this node obeys a revision, and a little while for all others.
+
+        Returns:
+            Names of the other nodes that obey it.
+
+        Raises:
+            UnavailableError: this node does not.
+        """
+        others = asyncio.gather(*(self._settled(name, revision) for name in self.others))
+        try:
+            async with asyncio.timeout(deadline_s):
+                await self._groups.view.reached(revision)
+            return frozenset(filter(None, await others))
+        except TimeoutError:
+            raise UnavailableError(
+                "this node has not heard of the change yet", field="group", retry_after_s=0.5
+            ) from None
+        finally:
+            others.cancel()
+
+    async def _settled(self, name: str, revision: int) -> str:
+        """Return the node's name once it obeys; nothing if it does not in time."""
+        try:
+            await self._groups.calls.settle(name, revision, SETTLE_S)
+        except KvorumError as error:
+            _LOG.info("not settled: node=%s revision=%d: %s", name, revision, error)
+            return ""
+        return name

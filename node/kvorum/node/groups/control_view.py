@@ -1,0 +1,298 @@
+"""ControlView: the control group's state as this node obeys it, whether or not it is a member.
+
+Feeding: tells whoever follows of the control group's state, and of every change of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from kvorum.consensus.machines import Change, ControlMachine, MalformedError, NamespaceEntry
+from kvorum.consensus.machines.control.commands import decode_slots
+from kvorum.consensus.machines.control.machine import LEADER, MOVE, NAMESPACE, NODE, QUOTA, SLOTS
+from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy, fingerprint_of
+from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
+from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
+from kvorum.node.groups.replica import AppliedIndex
+from kvorum.node.port.messages import SetInformed
+from kvorum.placement import SlotMap
+
+STEP_CHANGES_MAX: Final = 256
+STEP_BYTES_MAX: Final = 2 << 20
+
+_LOG: Final = logging.getLogger(__name__)
+
+_AGAIN_S: Final = 0.2
+SILENCE_S_MAX: Final = 5.0
+"""Seconds without a step after which another source is asked: one comes each second."""
+Adopt = Callable[[int, SlotMap], Awaitable[None]]
+"""Makes this node go by a slot map of an epoch; see `Atlas.adopt`."""
+Shift = Callable[[int, MoveEntry | None], Awaitable[None]]
+"""Makes this node go by what a batch of slots is at, or forget it; see `Standing.shift`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ControlUpdate:
+    """A step of the control group's state.
+
+    Attributes:
+        changes: in order; of the whole state if `whole`.
+        revision: of the state after them.
+        whole: whether what the changes don't name isn't there.
+        more: whether the step goes on with the next one; all have the revision of the last.
+    """
+
+    changes: tuple[Change, ...]
+    revision: int
+    whole: bool = False
+    more: bool = False
+
+
+class ControlFeed:
+    """The state of this node's replica of the control group, step by step.
+
+    Args:
+        control: the replica.
+    """
+
+    def __init__(self, control: Group[ControlMachine]) -> None:
+        self._changes = ChangeNotifier(control)
+
+    async def steps(self, revision: int) -> AsyncIterator[ControlUpdate]:
+        """Yield what happened after `revision`, then what happens, without an end.
+
+        Who knows nothing, or is too far behind, is told of the whole state first. A step without
+        changes comes after a second in which nothing happened.
+        """
+        pace = KeepaliveTimer()
+        async for machine in self._changes.rounds():
+            told = False
+            while not told:
+                changes = machine.feed.since(revision, STEP_CHANGES_MAX) if revision else None
+                told = changes is None or len(changes) < STEP_CHANGES_MAX
+                if not pace.is_due(has_news=changes != []):
+                    continue
+                if changes is None:
+                    revision = machine.revision
+                    for step in _pages(machine.everything(), revision):
+                        yield step
+                else:
+                    revision = changes[-1].revision if changes else revision
+                    yield ControlUpdate(tuple(changes), revision)
+
+
+def _pages(changes: list[Change], revision: int) -> Iterator[ControlUpdate]:
+    page: list[Change] = []
+    room = STEP_BYTES_MAX
+    for change in changes:
+        size = len(change.name) + len(change.value)
+        if size > room and page:
+            yield ControlUpdate(tuple(page), revision, whole=True, more=True)
+            page, room = [], STEP_BYTES_MAX
+        page.append(change)
+        room -= size
+    yield ControlUpdate(tuple(page), revision, whole=True)
+
+
+Source = Callable[[int], AsyncIterator[ControlUpdate]]
+"""Yields the steps after a revision."""
+
+
+class ControlView:
+    """What the control group decided, as far as this node has heard; it tells the engine.
+
+    Args:
+        source: where the steps come from.
+        driver: is told of namespaces.
+        adopt: is told of an epoch, and of who owns which slot at it.
+        shift: is told of slots on their way to another shard.
+
+    Attributes:
+        namespaces: entries of those that exist, by name.
+        nodes: entries of nodes by name.
+        leaders: who leads a shard's group, by its number.
+        quotas: bytes that a tenant may hold on one node, by its name.
+    """
+
+    def __init__(self, source: Source, driver: AsyncDriver, adopt: Adopt, shift: Shift) -> None:
+        self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
+        self.nodes: dict[str, NodeEntry] = {}
+        self.leaders: dict[int, LeaderEntry] = {}
+        self.quotas: dict[str, int] = {}
+        self._source = source
+        self._driver = driver
+        self._adopt = adopt
+        self._shift = shift
+        self._moves: set[int] = set()
+        self._applied = AppliedIndex(0)
+        self._seen: set[tuple[int, bytes]] = set()
+        self._failed = ""
+
+    @property
+    def revision(self) -> int:
+        """The revision that this node obeys; 0 before the first word."""
+        return self._applied.index
+
+    async def reached(self, revision: int) -> None:
+        """Return once this node obeys the state as of `revision`; the caller bounds the wait."""
+        await self._applied.reached(revision)
+
+    def numbered(self, number: int) -> NamespaceEntry | None:
+        """Return the namespace of a number, if it exists."""
+        for entry in self.namespaces.values():
+            if entry.number == number:
+                return entry
+        return None
+
+    async def run(self) -> None:
+        """Follow the control group until cancelled."""
+        while True:
+            try:
+                await self._follow()
+            except (KvorumError, TimeoutError) as error:
+                self._note(f"{type(error).__name__}: {error}")
+            await asyncio.sleep(_AGAIN_S)
+
+    async def _follow(self) -> None:
+        steps = self._source(self.revision)
+        try:
+            while True:
+                async with asyncio.timeout(SILENCE_S_MAX):
+                    step = await anext(steps, None)
+                if step is None:
+                    raise UnavailableError("the control group's feed ended")
+                await self._take(step)
+                self._note("")
+        finally:
+            close = getattr(steps, "aclose", None)
+            if close is not None:
+                await close()
+
+    def _note(self, failed: str) -> None:
+        """Log what changed, not every attempt."""
+        if failed and failed != self._failed:
+            _LOG.warning("the control group is not heard: %s", failed)
+        self._failed = failed
+
+    async def _take(self, step: ControlUpdate) -> None:
+        for change in step.changes:
+            await self._change(change)
+            if step.whole:
+                self._seen.add((change.kind, change.name))
+        if step.more:
+            return
+        if step.whole:
+            await self._end_the_unseen()
+            self._seen.clear()
+        if not self.revision:
+            await self._driver.tell(SetInformed())
+        self._applied.advance(step.revision)
+
+    async def _change(self, change: Change) -> None:
+        try:
+            if change.kind == NAMESPACE:
+                await self._take_namespace(NamespaceEntry.decode(change.value))
+            elif change.kind == NODE:
+                self._take_node(change)
+            elif change.kind == QUOTA:
+                value = ValueEntry.decode(change.value).value if change.value else b""
+                await self._take_quota(change.name.decode(), int.from_bytes(value, "little"))
+            elif change.kind == LEADER:
+                shard = int.from_bytes(change.name, "big")
+                self.leaders[shard] = LeaderEntry.decode(change.value)
+            elif change.kind == SLOTS:
+                await self._adopt(*decode_slots(change.value))
+            elif change.kind == MOVE:
+                entry = MoveEntry.decode(change.value) if change.value else None
+                await self._take_move(int.from_bytes(change.name, "big"), entry)
+        except MalformedError as error:  # of a later release, which the machine let pass
+            _LOG.error("a change is not understood: kind=%d: %s", change.kind, error)
+
+    def _take_node(self, change: Change) -> None:
+        name = change.name.decode()
+        if change.value:
+            self.nodes[name] = NodeEntry.decode(change.value)
+        else:
+            self.nodes.pop(name, None)
+
+    async def _take_move(self, number: int, entry: MoveEntry | None) -> None:
+        await self._shift(number, entry)
+        self._moves.discard(number)
+        if entry is not None:
+            self._moves.add(number)
+
+    async def _take_quota(self, tenant: str, quota_bytes: int) -> None:
+        await self._driver.tell(SetQuota(tenant, quota_bytes))
+        self.quotas.pop(tenant, None)
+        if quota_bytes:
+            self.quotas[tenant] = quota_bytes
+
+    async def _take_namespace(self, entry: NamespaceEntry) -> None:
+        record = record_of(entry)
+        await self._driver.tell(ApplyNamespace(record))
+        if entry.deleted:
+            self.namespaces.pop(record.id, None)
+        else:
+            self.namespaces[record.id] = entry
+
+    async def _end_the_unseen(self) -> None:
+        """End what the whole state does not have: not even tombstones are left."""
+        for tenant in list(self.quotas):
+            if (QUOTA, tenant.encode()) not in self._seen:
+                await self._take_quota(tenant, 0)
+        for number in list(self._moves):
+            if (MOVE, name_of(number)) not in self._seen:
+                await self._take_move(number, None)
+        for entry in list(self.namespaces.values()):
+            if (NAMESPACE, entry.key) not in self._seen:
+                ended = entry._replace(deleted=1, revision=entry.revision + 1)
+                await self._take_namespace(ended)
+
+
+def record_of(entry: NamespaceEntry) -> NamespaceRecord:
+    """Return a namespace as the engine knows it.
+
+    To the engine an invalidation is the end of the namespace and its creation anew: what was stored
+    before it is gone, and what still comes from before is refused. Creations and invalidations both
+    count revisions, so no two of one name have the same number.
+    """
+    policy = entry.policy
+    return NamespaceRecord(
+        NamespaceId(entry.tenant, entry.name),
+        fingerprint_of(entry.fingerprint),
+        Policy(
+            replicas=policy.replicas,
+            ttl_ms=policy.ttl_ms,
+            idle_ttl_ms=policy.idle_ttl_ms,
+            quota_bytes=policy.quota_bytes,
+            codec=policy.codec,
+            adaptive_ttl=bool(policy.adaptive_ttl),
+            tier=policy.tier,
+            at_writer=bool(policy.at_writer),
+        ),
+        entry.revision,
+        bool(entry.deleted),
+        entry.created + entry.generation - 1,
+    )
+
+
+def entry_policy(policy: Policy) -> NamespacePolicy:
+    """Return a policy as the control group keeps it."""
+    return NamespacePolicy(
+        replicas=policy.replicas,
+        ttl_ms=policy.ttl_ms,
+        idle_ttl_ms=policy.idle_ttl_ms,
+        quota_bytes=policy.quota_bytes,
+        codec=policy.codec,
+        adaptive_ttl=int(policy.adaptive_ttl),
+        tier=policy.tier,
+        at_writer=int(policy.at_writer),
+    )

@@ -1,0 +1,180 @@
+"""Calls: what one member asks of another's groups, over gRPC."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+
+import grpc.aio
+
+from kvorum.core import limits
+from kvorum.core.errors import (
+    DeadlineError,
+    ErrorCode,
+    KvorumError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.placement import Member
+from kvorum.v1 import common_pb2, group_pb2, group_pb2_grpc, status
+
+_DEFINITE = frozenset(
+    {
+        ErrorCode.NOT_LEADER,
+        ErrorCode.REPLICA_STOPPED,
+        ErrorCode.OVERLOADED,
+        ErrorCode.TOO_LARGE,
+        ErrorCode.INVALID_ARGUMENT,
+        ErrorCode.MAP_MISMATCH,
+        ErrorCode.UNAUTHENTICATED,
+        ErrorCode.PERMISSION_DENIED,
+        ErrorCode.PROTOCOL_VERSION,
+    }
+)
+"""What a member says only if it proposed nothing."""
+
+
+class GroupClient:
+    """Speaks with other members about their groups.
+
+    Args:
+        members: who may be asked; this node's own entry is harmless.
+        channels: opens connections.
+        map_digest: digest of the cluster file.
+    """
+
+    def __init__(
+        self, members: Iterable[Member], channels: PeerChannels, map_digest: bytes
+    ) -> None:
+        self._members = {member.name: member for member in members}
+        self._channels = channels
+        self._map_digest = map_digest
+        self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
+
+    def knows(self, name: str) -> bool:
+        """Return whether a member can be asked."""
+        return name in self._members
+
+    async def propose(
+        self, name: str, group: str, command: bytes, timeout_s: float
+    ) -> tuple[int, bytes]:
+        """Have the leader `name` propose a command; return its index and its result.
+
+        Raises:
+            OutcomeUnknownError: no answer came, or one that says so.
+            KvorumError: it was not proposed.
+        """
+        request = group_pb2.ProposeRequest(context=self._context(), group=group, command=command)
+        try:
+            response = await self._stub(name).Propose(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise _outcome(error, name) from error
+        return response.index, response.result
+
+    async def barrier(self, name: str, group: str, timeout_s: float) -> int:
+        """Have the leader `name` confirm that it leads; return what a read has to see.
+
+        Raises:
+            KvorumError: it doesn't lead, or didn't answer.
+        """
+        request = group_pb2.BarrierRequest(context=self._context(), group=group)
+        try:
+            response = await self._stub(name).Barrier(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, name) from error
+        return response.index
+
+    async def submit(
+        self, name: str, group: str, what: tuple[int, bytes], timeout_s: float
+    ) -> tuple[bytes, int]:
+        """Have the member `name` of a group carry a command out.
+
+        Args:
+            name: the member.
+            group: name of the group.
+            what: kind and body of the command.
+            timeout_s: seconds that it may take.
+
+        Returns:
+            Its result, and the revision of the machine's state after it.
+
+        Raises:
+            OutcomeUnknownError: no answer came, or one that says so.
+            KvorumError: it took no effect.
+        """
+        kind, body = what
+        request = group_pb2.SubmitRequest(
+            context=self._context(), group=group, kind=kind, body=body
+        )
+        try:
+            response = await self._stub(name).Submit(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise _outcome(error, name) from error
+        return response.result, response.revision
+
+    async def settle(self, name: str, revision: int, timeout_s: float) -> None:
+        """Wait until a node obeys the control group's state as of a revision.
+
+        Raises:
+            KvorumError: it does not, yet, or did not answer.
+        """
+        request = group_pb2.SettleRequest(context=self._context(), revision=revision)
+        try:
+            await self._stub(name).Settle(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, name) from error
+
+    async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
+        """Yield the steps of the control group's state after `revision`, as `name` applies them.
+
+        Raises:
+            KvorumError: the member is no member of the control group, or cannot be reached.
+        """
+        request = group_pb2.FollowRequest(context=self._context(), revision=revision)
+        call = self._stub(name).Follow(request, metadata=self._channels.metadata)
+        try:
+            async for step in call:
+                yield step
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, name) from error
+        finally:
+            call.cancel()
+
+    def _context(self) -> common_pb2.RequestContext:
+        return common_pb2.RequestContext(
+            protocol_version=limits.PROTOCOL_VERSION, map_digest=self._map_digest
+        )
+
+    def _stub(self, name: str) -> group_pb2_grpc.GroupServiceAsyncStub:
+        stub = self._stubs.get(name)
+        if stub is None:
+            member = self._members.get(name)
+            if member is None:
+                raise UnavailableError(f"{name} is no member of the cluster file")
+            stub = group_pb2_grpc.GroupServiceStub(self._channels.open(member))
+            self._stubs[name] = stub
+        return stub
+
+
+def _outcome(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
+    """Return what a failed proposal came to: unless the member says otherwise, nobody knows."""
+    found = status.from_rpc_error(error, name)
+    has_detail = any(key == status.DETAILS_KEY for key, _ in error.trailing_metadata() or ())
+    if isinstance(found, OutcomeUnknownError):
+        return found
+    if has_detail and (found.code in _DEFINITE or _was_refused(found)):
+        return found
+    return OutcomeUnknownError(f"{name} did not say what became of the command: {found}")
+
+
+def _was_refused(error: KvorumError) -> bool:
+    """Whether a member said that it proposed nothing: it has no such group, or no time was left."""
+    return type(error) in (UnavailableError, DeadlineError) and error.field == "group"

@@ -1,0 +1,13 @@
+"""Former import path of `kvorum.node.migration`."""
+
+from kvorum.node.migration.context import MigrationContext
+from kvorum.node.migration.coordinator import MigrationCoordinator, TierMigrator
+from kvorum.node.migration.host import MigrationHost
+
+__all__ = ["Carrier", "Ground", "Mover", "Moving"]
+
+# Names released in 0.1.0.
+Carrier = TierMigrator
+Ground = MigrationContext
+Mover = MigrationCoordinator
+Moving = MigrationHost

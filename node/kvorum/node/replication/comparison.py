@@ -1,0 +1,306 @@
+"""Comparer: finds out which blocks of a namespace another node lacks, with few bytes.
+
+Both nodes keep sums of what they hold (`engine/comparison.py`). Of slots whose sums differ, the
+other node sends a sketch, from which this one's engine tells which of its own blocks are missing.
+
+Auditor: has another member check what this node holds, so that deletes and conflicts settle.
+
+Members that evict differ in many blocks, and a sketch doesn't tell an evicted block from a deleted
+one. So this node names its blocks, a bounded number at a time; see `engine/audit.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import grpc.aio
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.audit import CLAIMS_MAX, AskPage, Claim, Findings
+from kvorum.node.engine.comparison import BUCKETS, COMPARED_MAX, slots_of
+from kvorum.node.engine.events import (
+    ApplyTombstone,
+    AskDigest,
+    AskMissing,
+    Contents,
+    NamespaceId,
+    NamespaceRecord,
+    Replicate,
+    Stat,
+)
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.placement import Member
+from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
+
+CALL_S: Final = 5.0
+"""Seconds that the other node may take to answer."""
+
+_WIDTH_MIN: Final = 8
+_WIDTH_MAX: Final = COMPARED_MAX
+_WIDTH_BYTES: Final = 36
+
+PAGES_MAX: Final = 8
+"""Pages of one namespace in one turn."""
+
+
+class SketchRequest(NamedTuple):
+    """Slots whose blocks differ, and the width of a sketch that probably says how."""
+
+    slots: Sequence[int]
+    width: int
+
+
+def plan_sketches(
+    ours: Contents, theirs: Contents, slots: Collection[int]
+) -> Iterator[SketchRequest]:
+    """Return what is to be asked to find out which blocks of some slots are here and not there.
+
+    That is nothing where their blocks are alike, or none is here.
+
+    Args:
+        ours: what this node holds.
+        theirs: what the other one holds.
+        slots: those that both nodes should hold.
+    """
+    buckets: dict[int, list[int]] = {}
+    for slot in slots:
+        buckets.setdefault(slot % BUCKETS, []).append(slot)
+    unlike = [
+        members
+        for bucket, members in sorted(buckets.items())
+        if ours.sums[bucket]
+        # The sum of a bucket says nothing of a part of it.
+        and (ours.sums[bucket] != theirs.sums[bucket] or len(members) < len(slots_of(bucket)))
+    ]
+    if not unlike:
+        return
+    # So many differences leave so many buckets alike, if they fall anywhere; half a bucket more,
+    # because none that is alike may mean any number.
+    alike = len(buckets) - len(unlike) + 0.5
+    unknown = len(buckets) * math.log(len(buckets) / alike) if alike < len(buckets) else 1.0
+    # A move asks for a few slots of each bucket, and so for as few of the blocks.
+    share = len(slots) / sum(len(slots_of(bucket)) for bucket in buckets)
+    likely = (abs(ours.blocks - theirs.blocks) + unknown) * share
+    blocks = max(ours.blocks, theirs.blocks) * share
+    turns = max(1, math.ceil(2 * blocks * len(unlike) / len(buckets) / COMPARED_MAX))
+    together = math.ceil(len(unlike) / turns)
+    for start in range(0, len(unlike), together):
+        some = unlike[start : start + together]
+        width = _width(likely * len(some) / len(unlike))
+        yield SketchRequest(tuple(slot for members in some for slot in members), width)
+
+
+class ReplicaComparer:
+    """Compares this node with one other.
+
+    Args:
+        peer: the other node.
+        channels: opens a connection for this alone.
+        driver: the engine.
+        lifecycle: who this node is.
+    """
+
+    def __init__(
+        self, peer: Member, channels: PeerChannels, driver: AsyncDriver, lifecycle: Lifecycle
+    ) -> None:
+        self._peer = peer
+        self._metadata = channels.metadata
+        self._driver = driver
+        self._lifecycle = lifecycle
+        self._stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
+            replication_pb2_grpc.ReplicationServiceStub(channels.open(peer))
+        )
+
+    async def missing(
+        self, namespace: NamespaceId, slots: Collection[int], *, for_good: bool = False
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
+        """Yield the blocks of some slots that are here and not there; none if it has no room.
+
+        Args:
+            namespace: whose blocks.
+            slots: those that both nodes should hold.
+            for_good: whether this node is about to lose the slots: then neither a block's age nor
+                the other node's lack of room counts.
+
+        Raises:
+            KvorumError: the other node does not answer, or refuses.
+        """
+        theirs = await self._digest(namespace)
+        if not theirs.has_room and not for_good:
+            return
+        pending = deque(plan_sketches(await self._driver.tell(AskDigest(namespace)), theirs, slots))
+        while pending:
+            ask = pending.popleft()
+            try:
+                sketch = bytes(_WIDTH_BYTES * ask.width)
+                if theirs.blocks:
+                    sketch = await self._outline(namespace, ask)
+                event = AskMissing(namespace, tuple(ask.slots), sketch, for_good)
+                found = await self._driver.tell(event)
+            except TooLargeError:
+                found = None
+                ask = ask._replace(width=_WIDTH_MAX)
+            if found is not None:
+                yield found
+            elif ask.width < _WIDTH_MAX:
+                pending.appendleft(ask._replace(width=2 * ask.width))
+            elif len(ask.slots) > 1:
+                half = len(ask.slots) // 2
+                pending.extendleft(
+                    ask._replace(slots=part) for part in (ask.slots[:half], ask.slots[half:])
+                )
+
+    async def unlike(self, namespace: NamespaceId, slots: Collection[int]) -> tuple[int, ...]:
+        """Return those of some slots in which this node may hold what the other one doesn't.
+
+        Raises:
+            KvorumError: the other node does not answer, or refuses.
+        """
+        theirs = (await self._digest(namespace)).sums
+        ours = (await self._driver.tell(AskDigest(namespace))).sums
+        buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
+        return tuple(slot for slot in slots if slot % BUCKETS in buckets)
+
+    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> Findings:
+        """Return what the other node says to some blocks; one of an earlier release says nothing.
+
+        Raises:
+            KvorumError: it does not answer, or refuses.
+        """
+        request = replication_pb2.AuditRequest(
+            context=self._context(),
+            tenant=namespace.tenant,
+            namespace=namespace.name,
+            claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
+        )
+        try:
+            answer = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                return Findings({}, [], [])
+            raise status.from_rpc_error(error, self._peer.name) from error
+        found = Findings(dict(answer.deleted), list(answer.doubtful), list(answer.better))
+        if any(at >= len(claims) for positions in found for at in positions):
+            raise InvalidArgumentError(
+                f"{self._peer.name} answered what was not asked", field="claims"
+            )
+        return found
+
+    async def _digest(self, namespace: NamespaceId) -> Contents:
+        request = replication_pb2.DigestRequest(
+            context=self._context(), tenant=namespace.tenant, namespace=namespace.name
+        )
+        try:
+            answer = await self._stub.Digest(request, timeout=CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, self._peer.name) from error
+        sums = tuple(answer.sums)
+        if len(sums) != BUCKETS:
+            raise InvalidArgumentError(
+                f"{self._peer.name} sent {len(sums)} sums", field="sums", limit=f"{BUCKETS}"
+            )
+        return Contents(sums, answer.blocks, answer.has_room)
+
+    async def _outline(self, namespace: NamespaceId, ask: SketchRequest) -> bytes:
+        buckets = {slot % BUCKETS for slot in ask.slots}
+        is_whole = len(ask.slots) == sum(len(slots_of(bucket)) for bucket in buckets)
+        request = replication_pb2.OutlineRequest(
+            context=self._context(),
+            tenant=namespace.tenant,
+            namespace=namespace.name,
+            buckets=buckets if is_whole else (),
+            slots=() if is_whole else ask.slots,
+            width=ask.width,
+        )
+        try:
+            answer = await self._stub.Outline(request, timeout=CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, self._peer.name) from error
+        return answer.sketch
+
+    def _context(self) -> common_pb2.RequestContext:
+        return common_pb2.RequestContext(
+            protocol_version=limits.PROTOCOL_VERSION,
+            map_digest=self._lifecycle.identity.map_digest,
+        )
+
+
+def _width(differences: float) -> int:
+    """Return the width of a sketch that tells so many differences: two for each unit of it."""
+    wanted = max(_WIDTH_MIN, min(differences / 2, _WIDTH_MAX))
+    return 1 << math.ceil(math.log2(wanted))
+
+
+class DeleteAuditor:
+    """Asks one other member. What that one knows to be deleted is deleted here.
+
+    Args:
+        comparer: calls the member.
+        driver: the engine.
+    """
+
+    def __init__(self, comparer: ReplicaComparer, driver: AsyncDriver) -> None:
+        self._comparer = comparer
+        self._driver = driver
+        self._starts: dict[NamespaceId, int] = {}
+
+    async def turn(
+        self, namespace: NamespaceId, slots: Collection[int]
+    ) -> AsyncIterator[Replicate]:
+        """Go on through the blocks of some slots; yield those of which it holds a losing group.
+
+        Raises:
+            KvorumError: the member does not answer, or refuses.
+        """
+        if not slots or not (unlike := await self._comparer.unlike(namespace, slots)):
+            return
+        for _ in range(PAGES_MAX):
+            start = self._starts.pop(namespace, 0)
+            page = await self._driver.tell(AskPage(namespace, unlike, start))
+            if page.following:  # first, so that a page that always fails holds up no other
+                self._starts[namespace] = page.following
+            if page.blocks:
+                for at in (await self._check(namespace, page.blocks, page.groups)).better:
+                    yield page.blocks[at]
+            if not page.following:
+                return
+
+    def keep_only(self, namespaces: Collection[NamespaceId]) -> None:
+        """Forget how far all other namespaces have come."""
+        self._starts = {name: self._starts[name] for name in namespaces if name in self._starts}
+
+    async def suspect(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> set[bytes]:
+        """Return the keys of those blocks that were deleted, or may be, for all the member knows.
+
+        Raises:
+            KvorumError: it does not answer, or refuses.
+        """
+        suspect = set[bytes]()
+        for start in range(0, len(blocks), CLAIMS_MAX):
+            some = blocks[start : start + CLAIMS_MAX]
+            keys = tuple(block.key for block in some)
+            told = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), keys))
+            found = await self._check(record.id, some, [info.group for info in told])
+            suspect.update(keys[at] for at in (*found.deleted, *found.doubtful))
+        return suspect
+
+    async def _check(
+        self, namespace: NamespaceId, blocks: Sequence[Replicate], groups: Sequence[int]
+    ) -> Findings:
+        claims = [
+            Claim(block.key, block.slot, group, block.clock, block.overwrite)
+            for block, group in zip(blocks, groups, strict=True)
+        ]
+        found = await self._comparer.audit(namespace, claims)
+        for at, clock in found.deleted.items():
+            block = blocks[at]
+            await self._driver.tell(
+                ApplyTombstone(namespace, block.key, slot=block.slot, clock=clock)
+            )
+        return found

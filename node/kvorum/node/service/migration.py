@@ -1,0 +1,236 @@
+"""ShardService: operators spread slots over shards.
+
+MoveService: what the driver of moves asks of this node.
+
+PassageService: what a shard has of slots that go to another one, for whoever moves them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterable
+from typing import Final
+
+from kvorum.consensus.machines import ShardMachine
+from kvorum.consensus.machines.shard import slot_export
+from kvorum.core import limits
+from kvorum.core.checks import check_count, check_range
+from kvorum.node.admission import ConcurrencyLimit
+from kvorum.node.migration.executor import MigrationExecutor
+from kvorum.node.migration.rebalance import Rebalancer, RebalanceTarget
+from kvorum.node.service.context import Authorizer
+from kvorum.node.service.interceptor import Context, remaining_s
+from kvorum.node.strong.tier import StrongHost
+from kvorum.placement.moves import BATCH_SLOTS_MAX
+from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc
+
+BYTES_PER_S_MAX: Final = 1 << 40
+
+BARRIER_S: Final = 5.0
+"""Seconds that a read barrier may take."""
+EXPORTS_MAX: Final = 16
+"""Exports at one time. Each lasts as long as its caller needs to hand on what it reads."""
+FETCH_SHARE: Final = 0.9
+"""Share of a call's time in which payloads are fetched."""
+ROWS_MIN: Final = 512
+"""Entries that are packed together: there may be few of some slots in each section."""
+STEP_ENTRIES: Final = 4_096
+"""Entries that are looked at in one go."""
+_BYTES_PER_S_MAX: Final = 1 << 50
+
+
+class ShardService(shard_pb2_grpc.ShardServiceServicer):
+    """The handlers of `ShardService`.
+
+    Args:
+        gatekeeper: checks who calls.
+        rebalancing: has the control group decide.
+    """
+
+    def __init__(self, gatekeeper: Authorizer, rebalancing: Rebalancer) -> None:
+        self._gatekeeper = gatekeeper
+        self._rebalancing = rebalancing
+
+    async def Rebalance(
+        self, request: shard_pb2.RebalanceRequest, context: Context
+    ) -> shard_pb2.RebalanceResponse:
+        """Plan, and have the plan begin."""
+        self._gatekeeper.admin(request.context, context)
+        check_count(request.add, limits.SHARDS_MAX, "add", low=0)
+        check_count(request.remove, limits.SHARDS_MAX, "remove", low=0)
+        check_range(request.bytes_per_s, 0, BYTES_PER_S_MAX, "bytes_per_s")
+        wish = RebalanceTarget(
+            request.add, request.remove, dict(request.weights), request.bytes_per_s
+        )
+        planned = await self._rebalancing.rebalance(wish, remaining_s(), dry_run=request.dry_run)
+        slots = Counter[tuple[int, int]]()
+        for batch in planned:
+            slots[batch.source, batch.target] += len(batch.slots)
+        return shard_pb2.RebalanceResponse(
+            moves=[
+                shard_pb2.PlannedMove(source=source, target=target, slots=count)
+                for (source, target), count in sorted(slots.items())
+            ]
+        )
+
+    async def GetMoves(
+        self, request: shard_pb2.GetMovesRequest, context: Context
+    ) -> shard_pb2.GetMovesResponse:
+        """Say how far the latest plan is."""
+        self._gatekeeper.admin(request.context, context)
+        state = await self._rebalancing.state(remaining_s())
+        return shard_pb2.GetMovesResponse(
+            slots=state.progress.slots,
+            moved=state.progress.moved,
+            cancelled=state.progress.cancelled,
+            eta_s=state.progress.eta_s,
+            bytes_per_s=state.bytes_per_s,
+            driver=state.driver,
+            batches=[
+                shard_pb2.MoveBatch(
+                    number=entry.number,
+                    source=entry.batch.source,
+                    target=entry.batch.target,
+                    slots=len(entry.batch.slots),
+                    step=entry.step.name.lower(),
+                    since_s=max(state.now_ms - entry.changed_ms, 0) / 1000,
+                )
+                for entry in state.entries
+            ],
+        )
+
+    async def ThrottleMoves(
+        self, request: shard_pb2.ThrottleMovesRequest, context: Context
+    ) -> shard_pb2.ThrottleMovesResponse:
+        """Let moves copy so fast."""
+        self._gatekeeper.admin(request.context, context)
+        check_range(request.bytes_per_s, 1, BYTES_PER_S_MAX, "bytes_per_s")
+        await self._rebalancing.throttle(request.bytes_per_s, remaining_s())
+        return shard_pb2.ThrottleMovesResponse()
+
+    async def CancelMoves(
+        self, request: shard_pb2.CancelMovesRequest, context: Context
+    ) -> shard_pb2.CancelMovesResponse:
+        """Send slots back."""
+        self._gatekeeper.admin(request.context, context)
+        check_count(request.batches, limits.SLOTS, "batches", low=0)
+        count = await self._rebalancing.cancel(request.batches, remaining_s())
+        return shard_pb2.CancelMovesResponse(batches=count)
+
+
+class MoveService(shard_pb2_grpc.MoveServiceServicer):
+    """The handlers of `MoveService`.
+
+    Args:
+        gatekeeper: checks who calls.
+        departing: carries out what is asked for.
+    """
+
+    def __init__(self, gatekeeper: Authorizer, departing: MigrationExecutor) -> None:
+        self._gatekeeper = gatekeeper
+        self._departing = departing
+
+    async def Bring(
+        self, request: shard_pb2.BringRequest, context: Context
+    ) -> shard_pb2.BringResponse:
+        """Bring another shard what it lacks."""
+        self._gatekeeper.peer(request.context, context)
+        brought = await self._departing.bring(request.order, request.scope)
+        return shard_pb2.BringResponse(entries=brought.entries, more=brought.more)
+
+    async def Leave(
+        self, request: shard_pb2.LeaveRequest, context: Context
+    ) -> shard_pb2.LeaveResponse:
+        """Let slots go."""
+        self._gatekeeper.peer(request.context, context)
+        return shard_pb2.LeaveResponse(more=await self._departing.leave(request.order))
+
+
+class PassageService(strong_pb2_grpc.PassageServiceServicer):
+    """The handlers of `PassageService`.
+
+    Args:
+        gatekeeper: checks who calls.
+        host: the node's strong tier.
+    """
+
+    def __init__(self, gatekeeper: Authorizer, host: StrongHost) -> None:
+        self._gatekeeper = gatekeeper
+        self._host = host
+        self._exports = ConcurrencyLimit("exports", EXPORTS_MAX)
+
+    async def ExportSlots(  # type: ignore[override]  # it writes, and returns nothing
+        self, request: strong_pb2.ExportSlotsRequest, context: Context
+    ) -> None:
+        """Send the entries of some slots: all of them, or those that changed."""
+        self._gatekeeper.peer(request.context, context)
+        _check_slots(request.slots)
+        group = self._host.tier.ground.group
+        with self._exports.enter():
+            await group.barrier(BARRIER_S)
+            await _export(request, group.machine, context)
+
+    async def FetchSlots(
+        self, request: strong_pb2.FetchSlotsRequest, context: Context
+    ) -> strong_pb2.FetchSlotsResponse:
+        """Fetch the payloads that this member lacks of some slots."""
+        self._gatekeeper.peer(request.context, context)
+        _check_slots(request.slots)
+        check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
+        tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
+        await tier.ground.group.barrier(min(remaining_s(), BARRIER_S))
+        missing = await tier.arrivals.fetch(set(request.slots), request.bytes_per_s, end)
+        return strong_pb2.FetchSlotsResponse(missing=missing)
+
+
+async def _export(
+    request: strong_pb2.ExportSlotsRequest, machine: ShardMachine, context: Context
+) -> None:
+    """Send what was asked for; right behind a barrier."""
+    slots = slot_export.encode_slot_set(request.slots)
+    # What changes while everything is read may be in it or not, and is asked for later.
+    head = strong_pb2.ExportSlotsResponse(revision=machine.revision)
+    if not request.after_revision:
+        await context.write(head)
+        async for kind, rows in _everything(machine, slots):
+            await _send(context, kind, rows)
+        return
+    changes = slot_export.changes_since(machine, request.after_revision, slots)
+    if changes is None:
+        head = strong_pb2.ExportSlotsResponse(outrun=True)
+    await context.write(head)
+    for kind, rows in changes or ():
+        await _send(context, kind, rows)
+
+
+async def _everything(
+    machine: ShardMachine, slots: frozenset[bytes]
+) -> AsyncIterator[slot_export.Rows]:
+    """Yield all entries of some slots, and let others run in between."""
+    waiting: dict[int, list[slot_export.Row]] = {slot_export.BLOCK: [], slot_export.NAMED: []}
+    looked = 0
+    for number in range(slot_export.SECTIONS):
+        kind, rows = slot_export.read_section(machine, number, slots)
+        waiting[kind] += rows
+        if len(waiting[kind]) >= ROWS_MIN:
+            yield kind, waiting[kind]
+            waiting[kind] = []
+        looked += slot_export.section_size(machine, number)
+        if looked >= STEP_ENTRIES:
+            looked = 0
+            await asyncio.sleep(0)
+    for kind, rows in waiting.items():
+        yield kind, rows
+
+
+async def _send(context: Context, kind: int, rows: Iterable[slot_export.Row]) -> None:
+    for page in slot_export.pack_pages(kind, rows):
+        await context.write(strong_pb2.ExportSlotsResponse(page=page))
+
+
+def _check_slots(slots: Collection[int]) -> None:
+    check_count(slots, BATCH_SLOTS_MAX, "slots")
+    for slot in slots:
+        check_range(slot, 0, limits.SLOTS - 1, "slots")

@@ -1,0 +1,355 @@
+"""NamedService: small mutable values under names: versioned, or the latest on the eventual tier."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Final
+
+from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines.shard.commands import Condition
+from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX, NAMED_SIZE_MAX
+from kvorum.core import limits
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import (
+    ChecksumError,
+    InvalidArgumentError,
+    NamespaceNotFoundError,
+    OverloadedError,
+    TooLargeError,
+    UnavailableError,
+)
+from kvorum.core.keys import named_slot
+from kvorum.core.names import check_name
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.eventual_values import LastWriterValues
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.service.validation import check_range
+from kvorum.node.strong.named_values import ValueName, WatchUpdate, WriteResult, changed, size_of
+from kvorum.node.strong.tier import TIER_STRONG, StrongHost
+from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
+
+PAGE_MAX: Final = 1_000
+BUFFERED_BYTES_MAX: Final = NAMED_SIZE_MAX
+"""Bytes of values that are on their way through this node at one time."""
+WATCHES_MAX: Final = 1_024
+_TTL_MS_MAX: Final = 2**62
+_PIECE_BYTES: Final = limits.FRAME_BYTES
+
+
+class NamedService(named_pb2_grpc.NamedServiceServicer):
+    """The handlers of `NamedService`.
+
+    Args:
+        desk: what the handlers share.
+        host: the node's strong tier.
+    """
+
+    def __init__(self, desk: ServiceContext, host: StrongHost) -> None:
+        self._desk = desk
+        self._host = host
+        self._buffered_bytes = 0
+        self._watches = WatchStreams("watches", WATCHES_MAX)
+        self._latest = LastWriterValues(desk.driver, desk.standing)
+
+    def end(self) -> None:
+        """End every watch: the node goes."""
+        self._watches.end()
+
+    async def PutNamed(
+        self, requests: AsyncIterator[named_pb2.PutNamedRequest], context: Context
+    ) -> named_pb2.PutNamedResponse:
+        """Write a value, if its condition holds."""
+        first = await anext(aiter(requests), None)
+        if first is None or not first.HasField("open"):
+            raise InvalidArgumentError(
+                "the first message does not open the write", field="open", limit="the first message"
+            )
+        opening = first.open
+        target = self._target(opening.context, opening.ref, context)
+        when = _condition(opening)
+        check_range(opening.ttl_ms, 0, _TTL_MS_MAX, "open.ttl_ms")
+        if opening.size_bytes > NAMED_SIZE_MAX:
+            raise TooLargeError(
+                f"a value of {opening.size_bytes} bytes",
+                field="open.size_bytes",
+                limit=f"{NAMED_SIZE_MAX} bytes",
+            )
+        self._desk.lifecycle.require_serving()
+        self._reserve(opening.size_bytes)
+        try:
+            if isinstance(target, NamespaceRecord):
+                _check_plain(opening)
+            value = memoryview(await _received(first.data, requests, opening))
+            if isinstance(target, NamespaceRecord):
+                version = await self._latest.put(target, opening.ref.name, value)
+                written = WriteResult(applied=True, version=version)
+            else:
+                written = await self._host.tier.naming.put(
+                    target, value, when, opening.ttl_ms, remaining_s()
+                )
+        finally:
+            self._buffered_bytes -= opening.size_bytes
+        return named_pb2.PutNamedResponse(
+            answerer=self._answerer(), applied=written.applied, version=written.version
+        )
+
+    async def GetNamed(  # type: ignore[override]  # it writes, and returns nothing
+        self, request: named_pb2.GetNamedRequest, context: Context
+    ) -> None:
+        """Read a value."""
+        target = self._target(request.context, request.ref, context)
+        if isinstance(target, NamespaceRecord):
+            await self._get_latest(target, request.ref.name, context)
+            return
+        tier = self._host.tier
+        slots = (target.slot,) if self._desk.owns(target.slot) else ()
+        staleness_ms = await tier.settle(request.consistency, remaining_s(), slots)
+        found = tier.naming.find(target)
+        answerer = self._answerer(staleness_ms)
+        if found is None:
+            await context.write(named_pb2.GetNamedResponse(answerer=answerer))
+            return
+        size = size_of(found)
+        self._reserve(size)
+        try:
+            value = memoryview(await tier.naming.load(found, remaining_s()))
+            await _send(value, found.version, answerer, context)
+        finally:
+            self._buffered_bytes -= size
+
+    async def _get_latest(self, record: NamespaceRecord, name: str, context: Context) -> None:
+        reserved = 0
+
+        def reserve(size: int) -> None:
+            nonlocal reserved
+            self._reserve(size)
+            reserved = size
+
+        try:
+            found = await self._latest.get(record, name, reserve)
+            if found is None:
+                await context.write(named_pb2.GetNamedResponse(answerer=self._answerer()))
+            else:
+                await _send(memoryview(found.value), found.version, self._answerer(), context)
+        finally:
+            self._buffered_bytes -= reserved
+
+    async def DeleteNamed(
+        self, request: named_pb2.DeleteNamedRequest, context: Context
+    ) -> named_pb2.DeleteNamedResponse:
+        """Delete a value, if its condition holds."""
+        target = self._target(request.context, request.ref, context)
+        if isinstance(target, NamespaceRecord):
+            check_range(request.if_version, 0, 0, "if_version")  # nobody knows what others have
+            written = WriteResult(await self._latest.delete(target, request.ref.name), 0)
+        else:
+            written = await self._host.tier.naming.delete(target, request.if_version, remaining_s())
+        return named_pb2.DeleteNamedResponse(
+            answerer=self._answerer(),
+            applied=written.applied,
+            version=0 if written.applied else written.version,
+        )
+
+    async def ListNamed(
+        self, request: named_pb2.ListNamedRequest, context: Context
+    ) -> named_pb2.ListNamedResponse:
+        """Return a page of the values of this node's shard."""
+        identity = self._namespace(request.context, request.namespace, "namespace", context)
+        check_range(request.count, 0, PAGE_MAX, "count")
+        _check_text(request.prefix, "prefix")
+        _check_text(request.after, "after")
+        tier, entry = self._host.tier, self._entry(identity, "namespace")
+        staleness_ms = await tier.settle(request.consistency, remaining_s())
+        found, revision = tier.naming.page(
+            entry, request.prefix, request.after, request.count or PAGE_MAX
+        )
+        return named_pb2.ListNamedResponse(
+            answerer=self._answerer(staleness_ms),
+            entries=[
+                named_pb2.NamedEntry(name=name, version=value.version, size_bytes=size_of(value))
+                for name, value in found
+            ],
+            revision=revision,
+        )
+
+    async def WatchNamed(  # type: ignore[override]  # it writes, and returns nothing
+        self, request: named_pb2.WatchNamedRequest, context: Context
+    ) -> None:
+        """Tell of every change of the values of this node's shard."""
+        identity = self._namespace(request.context, request.namespace, "namespace", context)
+        _check_text(request.prefix, "prefix")
+        tier, entry = self._host.tier, self._entry(identity, "namespace")
+        await tier.settle(common_pb2.READ_CONSISTENCY_UNSPECIFIED, remaining_s())
+        answerer: common_pb2.Answerer | None = self._answerer()
+        async with self._watches.one():
+            async for step in tier.naming.watch(entry, request.prefix, request.after_revision):
+                await send_update(context, _watched(step, answerer))
+                answerer = None
+
+    # ------------------------------------------------------------------ what requests share
+
+    def _namespace(
+        self, request: common_pb2.RequestContext, name: str, field: str, context: Context
+    ) -> NamespaceId:
+        tenant = self._desk.gatekeeper.tenant(request, context)
+        return NamespaceId(tenant, check_name(name, field))
+
+    def _entry(self, identity: NamespaceId, field: str) -> NamespaceEntry:
+        entry = self._host.tier.namespace(identity)
+        if entry is not None:
+            return entry
+        record = self._desk.driver.record(identity)
+        if record is None or record.deleted:
+            raise NamespaceNotFoundError(f"no namespace {identity.name!r}", field=field)
+        if record.policy.tier != TIER_STRONG:
+            raise InvalidArgumentError(
+                f"the namespace {identity.name!r} is of the eventual tier",
+                field=field,
+                limit="a namespace of the strong tier",
+            )
+        raise UnavailableError(
+            "the control group has not told of the namespace yet", field=field, retry_after_s=0.5
+        )
+
+    def _target(
+        self, request: common_pb2.RequestContext, ref: named_pb2.NamedRef, context: Context
+    ) -> ValueName | NamespaceRecord:
+        """Return which value is meant; its namespace, if that is of the eventual tier."""
+        identity = self._namespace(request, ref.namespace, "ref.namespace", context)
+        if not ref.name:
+            raise InvalidArgumentError(
+                "the value has no name", field="ref.name", limit=f"1 to {NAME_BYTES_MAX} bytes"
+            )
+        _check_text(ref.name, "ref.name")
+        record = self._desk.driver.record(identity)
+        if (
+            record is not None
+            and not record.deleted
+            and record.policy.tier == common_pb2.TIER_EVENTUAL
+        ):
+            return record
+        entry = self._entry(identity, "ref.namespace")
+        return ValueName(entry, ref.name, named_slot(identity.name, ref.name))
+
+    def _reserve(self, size_bytes: int) -> None:
+        """Take part of what values may take on their way; the caller gives it back.
+
+        Raises:
+            OverloadedError: others have it.
+        """
+        if self._buffered_bytes + size_bytes > BUFFERED_BYTES_MAX:
+            raise OverloadedError(
+                "too many bytes of named values are on their way",
+                field="value",
+                limit=f"{BUFFERED_BYTES_MAX} bytes",
+                retry_after_s=0.1,
+            )
+        self._buffered_bytes += size_bytes
+
+    def _answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
+        named = self._desk.lifecycle.answerer()
+        named.staleness_ms = staleness_ms or 0
+        return named
+
+
+def _check_text(text: str, field: str) -> None:
+    size = len(text.encode())
+    if size > NAME_BYTES_MAX or "\0" in text:
+        raise InvalidArgumentError(
+            f"{field} has {size} bytes, or a zero byte",
+            field=field,
+            limit=f"at most {NAME_BYTES_MAX} bytes of UTF-8 without zero bytes",
+        )
+
+
+def _condition(opening: named_pb2.PutNamedOpen) -> tuple[Condition, int]:
+    try:
+        condition = Condition(int(opening.condition))
+    except ValueError:
+        raise InvalidArgumentError(
+            f"there is no condition {opening.condition}", field="open.condition"
+        ) from None
+    if (condition is Condition.IF_VERSION) != bool(opening.if_version):
+        raise InvalidArgumentError(
+            "a version is named if, and only if, the condition is about one",
+            field="open.if_version",
+            limit="above 0 with IF_VERSION, else 0",
+        )
+    return condition, opening.if_version
+
+
+def _check_plain(opening: named_pb2.PutNamedOpen) -> None:
+    """Check that a write asks nothing that only members who agree can promise.
+
+    Raises:
+        InvalidArgumentError: it does.
+    """
+    for field in ("condition", "ttl_ms"):
+        if getattr(opening, field):
+            raise InvalidArgumentError(
+                f"{field} is set, and the namespace is of the eventual tier",
+                field=f"open.{field}",
+                limit="a namespace of the strong tier",
+            )
+
+
+async def _send(
+    value: memoryview, version: int, answerer: common_pb2.Answerer, context: Context
+) -> None:
+    """Send a value in pieces."""
+    first = named_pb2.GetNamedResponse(
+        answerer=answerer,
+        version=version,
+        size_bytes=len(value),
+        crc32c=crc32c(value),
+        data=bytes(value[:_PIECE_BYTES]),
+    )
+    await context.write(first)
+    for at in range(_PIECE_BYTES, len(value), _PIECE_BYTES):
+        piece = bytes(value[at : at + _PIECE_BYTES])
+        await context.write(named_pb2.GetNamedResponse(data=piece))
+
+
+async def _received(
+    data: bytes, requests: AsyncIterator[named_pb2.PutNamedRequest], opening: named_pb2.PutNamedOpen
+) -> bytearray:
+    """Return the whole value.
+
+    Raises:
+        InvalidArgumentError: it is not as long as announced.
+        ChecksumError: it is another one.
+    """
+    value = bytearray(data)
+    async for request in requests:
+        value += request.data
+        if len(value) > opening.size_bytes:
+            break
+    if len(value) != opening.size_bytes:
+        raise InvalidArgumentError(
+            f"{len(value)} bytes came",
+            field="open.size_bytes",
+            limit=f"{opening.size_bytes} bytes, as announced",
+        )
+    if crc32c(value) != opening.crc32c:
+        raise ChecksumError("the value is not the one that was announced", field="data")
+    return value
+
+
+def _watched(
+    step: WatchUpdate, answerer: common_pb2.Answerer | None
+) -> named_pb2.WatchNamedResponse:
+    changes = []
+    for one in step.changes:
+        name, value = changed(one)
+        changes.append(
+            named_pb2.NamedChange(
+                name=name,
+                version=value.version if value is not None else 0,
+                size_bytes=size_of(value) if value is not None else 0,
+                revision=one.revision,
+            )
+        )
+    return named_pb2.WatchNamedResponse(
+        answerer=answerer, changes=changes, revision=step.revision, missed=step.missed
+    )

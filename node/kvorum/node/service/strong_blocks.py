@@ -1,0 +1,288 @@
+"""StrongBlocks: `CacheService` for namespaces of the strong tier.
+
+The service has checked who calls, and what; here its requests meet the tier.
+
+HandedStores: stores of the strong tier that clients staged in memory which this node shares.
+
+What is stored is a copy of what the client staged, made at once: nobody can change it any more, and
+every byte of it is checked on its way, as if it had come over gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from struct import iter_unpack
+from typing import Any, Final, TypeAlias
+
+from kvorum.consensus.machines import NamespaceEntry
+from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, UnavailableError
+from kvorum.core.keys import blocks_per_segment, slot_of
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
+from kvorum.node.handover import Handed, Handover
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.service.interceptor import Context
+from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.service.put_stream import check_frame
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.manifest_ops import fingerprint_digest
+from kvorum.node.strong.tier import TIER_STRONG, StrongHost
+from kvorum.v1 import cache_pb2, common_pb2, status
+from kvorum.v1.bulk import REFUSED, PutItem, PutResult
+from kvorum.v1.frames import Frame
+from kvorum.v1.packing import pack
+
+MARGIN_S: Final = 0.05
+"""Seconds of a call's time that are left for the answer's way."""
+
+_LOG: Final = logging.getLogger(__name__)
+
+Frames: TypeAlias = "AsyncIterator[Frame[cache_pb2.PutRequest]]"
+Store: TypeAlias = (
+    "Callable[[NamespaceId, cache_pb2.PutOpen, Frames, float], "
+    "Coroutine[Any, Any, cache_pb2.PutResponse]]"
+)
+"""Stores what was announced, within so many seconds."""
+
+
+class StrongBlocks:
+    """See the module.
+
+    Args:
+        host: the node's strong tier.
+        lifecycle: who this node is.
+        call_s_max: what a call may take when its caller sets no earlier deadline.
+    """
+
+    def __init__(self, host: StrongHost, lifecycle: Lifecycle, call_s_max: float) -> None:
+        self._host = host
+        self._lifecycle = lifecycle
+        self._call_s_max = call_s_max
+
+    def holds(self, record: NamespaceRecord) -> bool:
+        """Whether a namespace's blocks are of this tier."""
+        return record.policy.tier == TIER_STRONG
+
+    def entry(self, record: NamespaceRecord) -> NamespaceEntry:
+        """Return a namespace of this tier as the control group knows it.
+
+        Raises:
+            UnavailableError: this node has not heard of it from the control group yet.
+        """
+        found = self._host.tier.namespace(record.id)
+        if found is None:
+            raise UnavailableError(
+                f"the control group has not told of the namespace {record.id.name} yet",
+                field="namespace",
+                retry_after_s=0.5,
+            )
+        return found
+
+    def left_s(self, context: Context) -> float:
+        """Return the seconds that a call may still take."""
+        remaining: float | None = context.time_remaining()
+        return self.share_s(self._call_s_max if remaining is None else remaining)
+
+    def share_s(self, left_s: float) -> float:
+        """Return how many of a caller's last seconds a call may take, so that it is answered."""
+        left_s = min(left_s, self._call_s_max)
+        return max(left_s - min(MARGIN_S, left_s / 4), 0.001)
+
+    def answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
+        """Return how this node names itself, and how old what it read may be."""
+        named = self._lifecycle.answerer()
+        named.staleness_ms = staleness_ms or 0
+        return named
+
+    async def lookup(
+        self,
+        request: cache_pb2.LookupRequest,
+        record: NamespaceRecord,
+        keys: Sequence[bytes],
+        shards: Sequence[int],
+        context: Context,
+    ) -> cache_pb2.LookupResponse:
+        """Find the longest prefix that is present."""
+        entry, tier = self.entry(record), self._host.tier
+        tokens = record.fingerprint.block_tokens
+        size, own = blocks_per_segment(tokens), self._lifecycle.identity.member.shard
+        heads = zip(keys[::size], shards[::size], strict=True)
+        slots = [slot_of(key) for key, shard in heads if shard == own]
+        staleness_ms = await tier.settle(request.consistency, self.left_s(context), slots)
+        if request.namespace.fingerprint_digest == fingerprint_digest(entry.fingerprint):
+            states = tier.look_up(entry, keys, shards, tokens)
+        else:
+            miss = miss_value(Miss.FINGERPRINT)
+            states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
+        return cache_pb2.LookupResponse(
+            answerer=self.answerer(staleness_ms),
+            present_blocks=manifest_ops.present(states),
+            blocks=states if request.describe else (),
+        )
+
+    async def get(
+        self,
+        request: cache_pb2.GetRequest,
+        record: NamespaceRecord,
+        owned: Sequence[bool],
+        context: Context,
+    ) -> None:
+        """Send parts of blocks."""
+        entry, tier = self.entry(record), self._host.tier
+        left_s = self.left_s(context)
+        end = time.monotonic() + left_s
+        slots = {item.block.slot for item, ours in zip(request.items, owned, strict=True) if ours}
+        staleness_ms = await tier.settle(request.consistency, left_s, slots)
+        is_other = request.namespace.fingerprint_digest != fingerprint_digest(entry.fingerprint)
+        get = tier.get(entry, context.write, end, staleness_ms)
+        if is_other:
+            await get.miss(len(request.items), Miss.FINGERPRINT)
+        else:
+            await get.run(request.items, owned)
+
+    async def put(
+        self,
+        opening: cache_pb2.PutOpen,
+        record: NamespaceRecord,
+        owned: Sequence[bool],
+        frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
+        left_s: float,
+    ) -> cache_pb2.PutResponse:
+        """Store parts of blocks."""
+        entry, tier = self.entry(record), self._host.tier
+        end = time.monotonic() + left_s
+        checked = _checked(frames, len(opening.items))
+        results = await tier.put(entry, opening, owned, checked, end)
+        return cache_pb2.PutResponse(
+            answerer=self.answerer(), results=[tier.put_result(result) for result in results]
+        )
+
+    async def delete(
+        self,
+        refs: Sequence[common_pb2.BlockRef],
+        record: NamespaceRecord,
+        context: Context,
+    ) -> list[int]:
+        """Delete blocks; return for each 1 if it went, else 0."""
+        return await self._host.tier.delete(self.entry(record), refs, self.left_s(context))
+
+    async def stats(
+        self,
+        refs: Sequence[common_pb2.BlockRef],
+        record: NamespaceRecord,
+        consistency: common_pb2.ReadConsistency.ValueType,
+        digest: bytes,
+        context: Context,
+    ) -> tuple[list[cache_pb2.BlockStat], int | None]:
+        """Describe blocks; return how old that may be, too, None if it is not."""
+        entry, tier = self.entry(record), self._host.tier
+        staleness_ms = await tier.settle(consistency, self.left_s(context))
+        if digest != fingerprint_digest(entry.fingerprint):
+            miss = miss_value(Miss.FINGERPRINT)
+            return [cache_pb2.BlockStat(miss=miss) for _ in refs], staleness_ms
+        return tier.describe(entry, refs), staleness_ms
+
+
+async def _checked(
+    frames: AsyncIterator[Frame[cache_pb2.PutRequest]], items: int
+) -> AsyncIterator[Frame[cache_pb2.PutRequest]]:
+    async for frame in frames:
+        check_frame(frame, items)
+        yield frame
+        del frame  # before the next one is read
+
+
+class ForwardedPuts:
+    """See the module.
+
+    Args:
+        driver: tells the data process what became of a store.
+        find: returns the bytes of a staging area.
+        store: stores blocks of the strong tier.
+    """
+
+    def __init__(
+        self, driver: AsyncDriver, find: Callable[[int], memoryview], store: Store
+    ) -> None:
+        self._driver = driver
+        self._find = find
+        self._store = store
+        self._stores: set[asyncio.Task[None]] = set()
+
+    def take(self, told: Handover) -> None:
+        """Carry a store out, and say what became of it."""
+        try:
+            area = self._find(told.area)
+        except (InternalError, OSError) as error:  # this process has no descriptors left, or memory
+            _LOG.warning("a store cannot be taken from its staging area: %s", error)
+            self._refuse(told, UnavailableError("the node cannot read what was staged"))
+            return
+        messages = pack([area[item.offset : item.offset + item.size]] for item in told.items)
+        frames = [Frame(one.head, memoryview(b"".join(one.pieces))) for one in messages]
+        task = asyncio.ensure_future(self._carry_out(told, frames))
+        self._stores.add(task)
+        task.add_done_callback(self._stores.discard)
+
+    async def _carry_out(
+        self, told: Handover, frames: Sequence[Frame[cache_pb2.PutRequest]]
+    ) -> None:
+        left_s = told.left_ms / 1000
+        error: KvorumError
+        try:
+            async with asyncio.timeout(left_s):
+                answer = await self._store(told.namespace, _opening(told), _each(frames), left_s)
+        except KvorumError as refusal:
+            error = refusal
+        except TimeoutError:
+            error = OutcomeUnknownError("the deadline passed while the blocks were stored")
+        except Exception:  # noqa: BLE001  # a defect ends its store, not the node
+            _LOG.exception("a store that was handed over failed")
+            error = OutcomeUnknownError("the node failed; its log says how")
+        else:
+            self._driver.post(Handed(told.number, tuple(map(_result, answer.results))))
+            return
+        self._refuse(told, error)
+
+    def _refuse(self, told: Handover, error: KvorumError) -> None:
+        refused = PutResult(REFUSED, error)
+        self._driver.post(Handed(told.number, (refused,) * len(told.items)))
+
+
+def _opening(told: Handover) -> cache_pb2.PutOpen:
+    return cache_pb2.PutOpen(
+        namespace=common_pb2.NamespaceRef(
+            name=told.namespace.name, fingerprint_digest=told.fingerprint_digest
+        ),
+        items=map(_item, told.items),
+        condition=cache_pb2.PutCondition.ValueType(told.condition),
+        writer=told.writer,
+    )
+
+
+def _item(item: PutItem) -> cache_pb2.PutItem:
+    return cache_pb2.PutItem(
+        block=common_pb2.BlockRef(key=item.key, slot=item.slot),
+        parent=item.parent,
+        index=item.index,
+        part=item.part,
+        parts=item.parts,
+        frame_sizes=item.frame_sizes,
+        frame_crc32c=[checksum for (checksum,) in iter_unpack("<I", item.frame_crc32c)],
+        if_group=item.if_group,
+        codec=item.codec,
+    )
+
+
+def _result(result: cache_pb2.PutResult) -> PutResult:
+    error = status.from_detail(result.error) if result.HasField("error") else None
+    return PutResult(
+        result.outcome, error, result.tier, result.group, tuple(result.zones), result.replicas
+    )
+
+
+async def _each(frames: Sequence[Frame[cache_pb2.PutRequest]]) -> Frames:
+    for frame in frames:
+        yield frame

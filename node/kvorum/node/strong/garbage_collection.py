@@ -1,0 +1,200 @@
+"""Collector: removes from this node's store what no manifest names, and none ever will.
+
+There is one rule for all payloads, whether they were staged and never committed, deleted, replaced,
+expired or invalidated: `may_collect` of the shard's machine. Until a payload's deadline has passed
+by the log's clock a commit may still name it, so what is deleted early stays until then.
+
+To ask that of a payload takes its head from the disk. So a round marks what is named, and asks of
+the others alone.
+
+Expiry: the leader deletes what has outlived its namespace's TTL, and sweeps what is dead.
+
+Whoever reads looks at the TTL itself, so nothing expired is ever read; this returns its room. Times
+are those of the log's clock. A deletion names the version that expired, so that it cannot meet a
+newer one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final, NoReturn
+
+from kvorum.consensus.machines import Kind, NamespaceEntry
+from kvorum.consensus.machines.shard.commands import Condition, DeleteItem, encode_delete
+from kvorum.consensus.machines.shard.manifests import PARTS, split_key
+from kvorum.consensus.machines.shard.manifests import PARTS as MANIFEST_PARTS
+from kvorum.consensus.machines.shard.named_values import named_of
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.context import StrongContext, named_records, payload_ids
+from kvorum.node.strong.payload import Payload, PayloadId
+
+_LOG: Final = logging.getLogger(__name__)
+
+STEP_ENTRIES: Final = 512
+"""Manifests or payloads that are looked at in one go."""
+STEP_S: Final = 0.05
+"""Seconds between two of them, so that a million payloads take a twentieth of a core."""
+CYCLE_S: Final = 5.0
+"""Seconds from the end of one round to the next."""
+
+EXPIRY_CYCLE_S: Final = 1.0
+"""Seconds from the end of one round to the next."""
+EXPIRY_STEP_S: Final = 0.02
+"""Seconds between two parts of a round over many manifests."""
+_SUBMIT_S: Final = 10.0
+
+
+class PayloadCollector:
+    """See the module.
+
+    Attributes:
+        collected: payloads that were removed.
+
+    Args:
+        ground: what the tier stands on.
+    """
+
+    def __init__(
+        self, ground: StrongContext, step_s: float = STEP_S, cycle_s: float = CYCLE_S
+    ) -> None:
+        self.collected = 0
+        self._ground = ground
+        self._step_s = step_s
+        self._cycle_s = cycle_s
+        self._looked = 0
+
+    async def run(self) -> NoReturn:
+        """Collect until cancelled."""
+        while True:
+            try:
+                await self.cycle()
+            except KvorumError as error:
+                _LOG.warning("payloads are not collected: %s", error)
+            await asyncio.sleep(self._cycle_s)
+
+    async def cycle(self) -> int:
+        """Look at every payload once; return how many went.
+
+        Raises:
+            PayloadDiskError: the disk failed.
+        """
+        before, machine = self.collected, self._ground.group.machine
+        store, clock_ms = self._ground.store, machine.clock_ms
+        if not len(store):
+            return 0
+        for part in range(MANIFEST_PARTS):
+            looked = 0
+            for manifest in machine.manifests.readable(part):
+                looked += 1
+                for payload_id in payload_ids(manifest):
+                    store.places.mark(payload_id)
+            await self._pause(looked)
+        for _, record in named_records(machine):
+            reference = named_of(record).reference
+            if reference is not None:
+                store.places.mark(PayloadId(reference.write_id, 0))
+        for part in store.places.filled():
+            looked, unnamed = store.places.unmarked(part, clock_ms)
+            if unnamed:
+                await self._collect(unnamed)
+            await self._pause(looked)
+        return self.collected - before
+
+    async def _pause(self, looked: int) -> None:
+        self._looked += looked
+        if self._looked >= STEP_ENTRIES:
+            self._looked = 0
+            await asyncio.sleep(self._step_s)
+
+    async def _collect(self, unnamed: Sequence[PayloadId]) -> None:
+        """Remove those of some payloads that may go."""
+        store = self._ground.store
+        heads = await store.heads(unnamed)
+        # What has no head is damaged, or was removed shortly before a crash.
+        gone = [
+            payload_id
+            for payload_id, head in zip(unnamed, heads, strict=True)
+            if head is None or self._may_collect(head)
+        ]
+        await store.remove(gone)
+        self.collected += len(gone)
+
+    def _may_collect(self, payload: Payload) -> bool:
+        machine, (write_id, _) = self._ground.group.machine, payload.id
+        namespace, deadline_ms = payload.namespace, payload.deadline_ms
+        if payload.is_named:
+            name = payload.key.decode()
+            return machine.may_collect_named(namespace, name, write_id, deadline_ms)
+        return machine.may_collect(namespace, payload.key, write_id, deadline_ms)
+
+
+class ExpirySweeper:
+    """See the module.
+
+    Attributes:
+        expired: blocks that this node deleted because of their age.
+
+    Args:
+        ground: what the tier stands on.
+    """
+
+    def __init__(self, ground: StrongContext) -> None:
+        self.expired = 0
+        self._ground = ground
+
+    async def run(self) -> NoReturn:
+        """Delete what expires until cancelled."""
+        while True:
+            await asyncio.sleep(EXPIRY_CYCLE_S)
+            if not self._ground.group.is_leader:
+                continue
+            try:
+                await self.cycle()
+            except KvorumError as error:
+                _LOG.info("expired blocks are deleted later: %s", error)
+
+    async def cycle(self) -> None:
+        """Look at every manifest once.
+
+        Raises:
+            KvorumError: the group did not take a deletion.
+        """
+        mortal = {e.number: e for e in self._ground.namespaces() if e.policy.ttl_ms}
+        if not mortal:
+            return
+        batch: list[DeleteItem] = []
+        for part in range(PARTS):
+            batch += self._expired(part, mortal)
+            while len(batch) >= limits.BATCH_ITEMS_MAX:
+                await self._delete(batch[: limits.BATCH_ITEMS_MAX])
+                del batch[: limits.BATCH_ITEMS_MAX]
+            await asyncio.sleep(
+                EXPIRY_STEP_S if len(self._ground.group.machine.manifests) > PARTS else 0
+            )
+        if batch:
+            await self._delete(batch)
+
+    def _expired(self, part: int, mortal: Mapping[int, NamespaceEntry]) -> list[DeleteItem]:
+        machine = self._ground.group.machine
+        found = []
+        for key, manifest in machine.manifests.items(part):
+            namespace, block = split_key(key)
+            entry = None if manifest.deleted else mortal.get(namespace)
+            if entry is None or not machine.ownership.owns(manifest.slot):
+                continue
+            if manifest_ops.is_expired(entry, manifest, machine.clock_ms):
+                found.append(
+                    DeleteItem(
+                        namespace, block, manifest.slot, Condition.IF_VERSION, manifest.version
+                    )
+                )
+        return found
+
+    async def _delete(self, items: list[DeleteItem]) -> None:
+        body = encode_delete(self._ground.group.machine.ownership.epoch, items)
+        await self._ground.group.submit(Kind.DELETE, body, _SUBMIT_S)
+        self.expired += len(items)

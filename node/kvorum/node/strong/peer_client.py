@@ -1,0 +1,131 @@
+"""Peers: the other members of the shard, to stage payloads at and to fetch them from."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator
+from typing import Any, Final, TypeAlias
+
+import grpc.aio
+
+from kvorum.core import limits
+from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.strong.payload import Payload, PayloadId
+from kvorum.placement import Member
+from kvorum.v1 import common_pb2, strong_pb2
+from kvorum.v1.frames import Frame, stage_frames, strong_fetch_frames
+from kvorum.v1.status import from_rpc_error
+
+IDLE_MAX: Final = 16
+"""Calls to one peer that wait for their next staging, at most."""
+IDLE_S: Final = 20.0
+"""Seconds after which such a call is not used any more: the peer may be about to end it."""
+PIECE_S: Final = 2.0
+"""Seconds in which the next bytes of a fetch must come."""
+
+Staging: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
+
+
+class PeerClient:
+    """One other member of the shard.
+
+    Args:
+        member: which.
+        bit: its number among the members, by zone.
+        channels: opens connections, with this node's credentials.
+        map_digest: digest of the cluster map, on which both must agree.
+    """
+
+    def __init__(self, member: Member, bit: int, channels: PeerChannels, map_digest: bytes) -> None:
+        self.member = member
+        self.bit = bit
+        self._map_digest = map_digest
+        self._metadata = channels.metadata
+        channel = channels.open(member)
+        self._stage = stage_frames(channel)
+        self._idle: list[tuple[Staging, float]] = []
+        self._fetch = strong_fetch_frames(channels.open(member))
+
+    def context(self) -> common_pb2.RequestContext:
+        """Return what every request says about its caller."""
+        return common_pb2.RequestContext(
+            protocol_version=limits.PROTOCOL_VERSION, map_digest=self._map_digest
+        )
+
+    def stage(self) -> Staging:
+        """Return a call to stage payloads by: an idle one, if there is any.
+
+        It is the caller's alone until it was cancelled, or given to `keep`.
+        """
+        while self._idle:
+            call, since = self._idle.pop()
+            if time.monotonic() - since < IDLE_S and not call.done():
+                return call
+            call.cancel()
+        return self._stage(metadata=self._metadata)
+
+    def keep(self, call: Staging) -> None:
+        """Take a call back whose last staging was durable as a whole."""
+        if len(self._idle) < IDLE_MAX:
+            self._idle.append((call, time.monotonic()))
+        else:
+            call.cancel()
+
+    async def fetch(
+        self, payload_id: PayloadId, deadline_s: float
+    ) -> AsyncGenerator[Payload | memoryview, None]:
+        """Yield what a payload is, then its bytes, at most 1 MiB at once; nothing is verified yet.
+
+        Raises:
+            ChecksumError: the peer does not hold it, or its copy is damaged.
+            KvorumError: what became of the call.
+        """
+        request = strong_pb2.FetchRequest(
+            context=self.context(), write_id=payload_id.write_id, part=payload_id.part
+        )
+        call = self._fetch(request, metadata=self._metadata, timeout=deadline_s)
+        try:
+            first = await self._next(call)
+            if first is None or not first.head.HasField("head"):
+                raise ChecksumError(f"{self.member.name} sent no payload", field="head")
+            payload = Payload.of_message(first.head.head, "head")
+            if payload.id != payload_id:
+                raise ChecksumError(f"{self.member.name} sent another payload", field="head")
+            yield payload
+            frame: Frame[strong_pb2.FetchResponse] | None = first
+            while frame is not None:
+                if frame.payload.nbytes:
+                    yield frame.payload
+                frame = await self._next(call)
+        finally:
+            call.cancel()
+
+    async def _next(
+        self, call: grpc.aio.UnaryStreamCall[Any, Any]
+    ) -> Frame[strong_pb2.FetchResponse] | None:
+        try:
+            async with asyncio.timeout(PIECE_S):
+                frame: Any = await call.read()
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error, self.member.name) from error
+        except TimeoutError as error:
+            raise UnavailableError(
+                f"{self.member.name} sent nothing for {PIECE_S:g} s", field="payload"
+            ) from error
+        except asyncio.CancelledError as error:
+            raise closed(self.member.name, error) from error
+        return None if frame is grpc.aio.EOF else frame
+
+
+def closed(name: str, error: asyncio.CancelledError) -> KvorumError:
+    """Return the error for a call whose channel was closed under it.
+
+    Raises:
+        CancelledError: it was no such thing: somebody cancelled the task that runs.
+    """
+    task = asyncio.current_task()
+    if task is None or task.cancelling():
+        raise error
+    return UnavailableError(f"the channel to {name} was closed", field="node")

@@ -1,0 +1,251 @@
+"""StrongService: takes payloads from the other members of the shard, and hands them out."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES
+from kvorum.core import limits
+from kvorum.core.checks import check_count, check_range
+from kvorum.core.errors import (
+    ChecksumError,
+    InvalidArgumentError,
+    KvorumError,
+    UnavailableError,
+)
+from kvorum.node.admission import ConcurrencyLimit
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.interceptor import Context
+from kvorum.node.service.validation import check_payload
+from kvorum.node.strong.payload import Payload, PayloadId
+from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
+from kvorum.node.strong.store.segments import PayloadVerifier
+from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
+from kvorum.v1.frames import Frame
+
+STAGES_MAX: Final = 64
+"""Calls that stage payloads at once; each takes up to 3 MB of memory."""
+FETCHES_MAX: Final = 32
+"""Calls that fetch payloads at once; the same holds."""
+SILENCE_S_MAX: Final = 10.0
+"""Seconds without a message after which a staging is over."""
+IDLE_S_MAX: Final = 60.0
+"""Seconds for which a call waits for its next staging; its caller gives it up sooner."""
+
+
+class StrongService(strong_pb2_grpc.StrongServiceServicer):
+    """The handlers of `StrongService`.
+
+    Args:
+        desk: what the handlers share.
+        store: returns this node's payloads, or raises `UnavailableError` while there are none.
+    """
+
+    def __init__(self, desk: ServiceContext, store: Callable[[], PayloadStore]) -> None:
+        self._desk = desk
+        self._open_store = store
+        self._stages = ConcurrencyLimit("strong stages", STAGES_MAX)
+        self._fetches = ConcurrencyLimit("strong fetches", FETCHES_MAX)
+        self._idle: set[asyncio.Timeout] = set()
+        self._ended = False
+
+    def end(self) -> None:
+        """End the calls that wait for their next staging: the node goes."""
+        self._ended = True
+        for waiting in self._idle:
+            waiting.reschedule(0)
+
+    async def Stage(  # type: ignore[override]  # frames, not messages  # noqa: N802
+        self, requests: AsyncIterator[Frame[strong_pb2.StageRequest]], context: Context
+    ) -> None:
+        """Make payloads durable here, one staging behind another."""
+        while (first := await self._first(requests)) is not None:
+            answer = await self.stage(first, requests, context)
+            await context.write(answer)
+            if not all(result.durable for result in answer.results):
+                # What else of it is on its way cannot be told from the next one. The caller has to
+                # end the call: gRPC may forget the answer if this end does.
+                while await _next(requests) is not None:
+                    pass
+                return
+
+    async def _first(
+        self, requests: AsyncIterator[Frame[strong_pb2.StageRequest]]
+    ) -> Frame[strong_pb2.StageRequest] | None:
+        """Return the message that opens the next staging; None if there is none."""
+        waiting = asyncio.timeout(0 if self._ended else IDLE_S_MAX)
+        try:
+            async with waiting:
+                self._idle.add(waiting)
+                return await anext(requests, None)
+        except TimeoutError:
+            return None
+        finally:
+            self._idle.discard(waiting)
+
+    async def stage(
+        self,
+        first: Frame[strong_pb2.StageRequest],
+        requests: AsyncIterator[Frame[strong_pb2.StageRequest]],
+        context: Context,
+    ) -> strong_pb2.StageResponse:
+        """Take one staging; return what became of every payload.
+
+        Raises:
+            KvorumError: it was malformed, or its caller is no member.
+        """
+        with self._stages.enter():
+            frame: Frame[strong_pb2.StageRequest] | None = first
+            opening = _opening(first)
+            self._desk.gatekeeper.peer(opening.context, context)
+            check_count(opening.payloads, limits.BATCH_ITEMS_MAX, "open.payloads")
+            payloads = [
+                Payload.of_message(message, f"open.payloads[{index}]")
+                for index, message in enumerate(opening.payloads)
+            ]
+            arriving = _StageReceiver(self._open_store(), payloads)
+            try:
+                while frame is not None:
+                    await arriving.take(frame)
+                    frame = None if arriving.is_complete else await _next(requests)
+                results = await arriving.settle()
+            finally:
+                arriving.close()
+        return strong_pb2.StageResponse(
+            answerer=self._desk.lifecycle.answerer(),
+            results=[
+                strong_pb2.StageResult(durable=True)
+                if error is None
+                else strong_pb2.StageResult(error=status.to_detail(error))
+                for error in results
+            ],
+        )
+
+    async def Fetch(  # type: ignore[override]  # frames, not messages  # noqa: N802
+        self, request: strong_pb2.FetchRequest, context: Context
+    ) -> None:
+        """Send one payload; what is damaged here is removed, and the caller told."""
+        with self._fetches.enter():
+            self._desk.gatekeeper.peer(request.context, context)
+            check_range(len(request.write_id), WRITE_ID_BYTES, WRITE_ID_BYTES, "write_id")
+            check_range(request.part, 0, limits.PARTS_MAX - 1, "part")
+            payload_id = PayloadId(request.write_id, request.part)
+            store = self._open_store()
+            if store.find(payload_id) is None:
+                raise ChecksumError("the payload is not here", field="write_id")
+            try:
+                head = await store.head(payload_id)
+                frame = Frame(strong_pb2.FetchResponse(head=head.to_message()))
+                await context.write(frame)
+                async for piece in store.pieces(payload_id):
+                    await context.write(Frame(strong_pb2.FetchResponse(), pieces=[piece]))
+            except ChecksumError:
+                if store.find(payload_id) is not None:
+                    await store.spoiled(payload_id)
+                raise
+
+
+class _StageReceiver:
+    """The payloads of one staging as they arrive."""
+
+    def __init__(self, store: PayloadStore, payloads: Sequence[Payload]) -> None:
+        self._store = store
+        self._payloads = payloads
+        self._incoming: dict[int, tuple[IncomingPayload, PayloadVerifier]] = {}
+        self._results: dict[int, KvorumError | None] = {}
+        self._finishing: dict[int, asyncio.Task[object]] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing more can come."""
+        return len(self._finishing.keys() | self._results.keys()) == len(self._payloads)
+
+    async def take(self, frame: Frame[strong_pb2.StageRequest]) -> None:
+        """Take one message.
+
+        Raises:
+            InvalidArgumentError: it does not fit the stream.
+            TooLargeError: more than 1 MiB of payload.
+        """
+        check_payload(frame.payload.nbytes, [chunk.length for chunk in frame.head.chunks])
+        last = len(self._payloads) - 1
+        start = 0
+        for chunk in frame.head.chunks:
+            check_range(chunk.item, 0, last, "chunks.item")
+            data = frame.payload[start : start + chunk.length]
+            start += chunk.length
+            if chunk.item not in self._results:
+                try:
+                    await self._write(chunk.item, chunk.offset, data)
+                except KvorumError as error:
+                    self._refuse(chunk.item, error)
+        for end in frame.head.ends:
+            check_range(end.item, 0, last, "ends.item")
+            check_range(len(end.digest), DIGEST_BYTES, DIGEST_BYTES, "ends.digest")
+            self._end(end.item, end.digest)
+
+    async def _write(self, index: int, offset: int, data: memoryview) -> None:
+        if index not in self._incoming:
+            payload = self._payloads[index]
+            self._incoming[index] = (
+                self._store.begin(payload),
+                PayloadVerifier(payload, hashed=False),
+            )
+        incoming, check = self._incoming[index]
+        if offset != incoming.written:
+            raise InvalidArgumentError(
+                f"bytes of offset {offset} came after {incoming.written} bytes",
+                field="chunks.offset",
+                limit="in order and without a gap",
+            )
+        await self._store.write(incoming, data, lambda: check.feed(data), is_brief=True)
+
+    def _end(self, index: int, digest: bytes) -> None:
+        if index in self._incoming and index not in self._results:
+            finish = self._store.finish(self._incoming[index][0], digest)
+            self._finishing.setdefault(index, asyncio.ensure_future(finish))
+
+    def _refuse(self, index: int, error: KvorumError) -> None:
+        self._results[index] = error
+        if index in self._incoming:
+            self._store.abort(self._incoming[index][0])
+
+    async def settle(self) -> list[KvorumError | None]:
+        """Return why each payload is not durable, or None, once that is known."""
+        for index, task in self._finishing.items():
+            try:
+                await task
+            except KvorumError as error:
+                self._refuse(index, error)
+            else:
+                self._results[index] = None
+        cut_short = UnavailableError("the payload was not sent to its end", field="chunks")
+        return [self._results.get(index, cut_short) for index in range(len(self._payloads))]
+
+    def close(self) -> None:
+        """Give up what is not durable, or on its way to it."""
+        for index, (incoming, _) in self._incoming.items():
+            if index not in self._finishing:
+                self._store.abort(incoming)
+
+
+async def _next(
+    requests: AsyncIterator[Frame[strong_pb2.StageRequest]],
+) -> Frame[strong_pb2.StageRequest] | None:
+    try:
+        async with asyncio.timeout(SILENCE_S_MAX):
+            return await anext(requests, None)
+    except TimeoutError as error:
+        raise UnavailableError(
+            f"nothing came for {SILENCE_S_MAX:g} s", field="chunks", limit=f"{SILENCE_S_MAX:g} s"
+        ) from error
+
+
+def _opening(frame: Frame[strong_pb2.StageRequest]) -> strong_pb2.StageOpen:
+    if not frame.head.HasField("open"):
+        raise InvalidArgumentError(
+            "the first message does not open the staging", field="open", limit="the first message"
+        )
+    return frame.head.open

@@ -1,0 +1,1 @@
+"""The strong tier's local payload store: segment files, their index, and recovery."""

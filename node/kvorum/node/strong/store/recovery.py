@@ -1,0 +1,274 @@
+"""What a start finds in the files of payloads: whole records, and room that nobody uses.
+
+A record counts if its head is sound and, for those of the last syncs, of which nobody can say that
+they ended, if all its bytes are what its writer announced. What was ever called durable is among
+them. The room in between is given back to the disk.
+
+The index of the payloads on disk, so that a start reads it and not the head of every payload.
+
+It is written while the index goes on changing, and says from which record on a start has to look
+for itself: what comes behind it is found in the files, and what was removed meanwhile is noticed by
+whoever looks for it. If the file is lost or damaged, all of it is found in the files.
+
+    head    magic KVPI, segment and granule of that record, number of the last sync, CRC-32C
+    parts   each: number, length, CRC-32C, rows; behind the last one the number of all parts
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import struct
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import ArenaFullError, ChecksumError
+from kvorum.node.strong.payload import GRANULE_BYTES, Payload
+from kvorum.node.strong.store.index import PARTS, Extent, IndexEntry, PayloadIndex
+from kvorum.node.strong.store.segments import (
+    PayloadDiskError,
+    PayloadVerifier,
+    Segments,
+    disk_errors,
+    punch,
+    sync_folder,
+)
+
+FIRST: Final = Extent(0, 1, 0)
+"""Before all records that there can be."""
+
+_LOG: Final = logging.getLogger(__name__)
+
+NAME: Final = "index"
+CHANGES_MIN: Final = 4_096
+"""Payloads that come or go before the index is written again, at least."""
+CHANGES_SHARE: Final = 64
+"""One of so many payloads must have come or gone, too."""
+
+_HEAD: Final = struct.Struct("<4sIIQI")
+_PART: Final = struct.Struct("<III")
+_MAGIC: Final = b"KVPI"
+
+
+class Recovered(NamedTuple):
+    """How many records were found, and the number of the last sync."""
+
+    records: int
+    batch: int
+
+
+class _Found(NamedTuple):
+    extent: Extent
+    payload: Payload
+    head_bytes: int
+    batch: int
+
+
+def recover(segments: Segments, places: PayloadIndex, since: Extent) -> Recovered:
+    """Add the records from an extent on to the index; all of them are durable when it returns.
+
+    Raises:
+        PayloadDiskError: the disk failed.
+    """
+    records = batch = durable = 0
+    doubtful: list[_Found] = []
+    for number in segments.numbers():
+        if number < since.segment:
+            continue
+        first = since.granule if number == since.segment else 1
+        extents = []
+        for found, synced in _scan(segments, number, first):
+            records, batch, durable = records + 1, max(batch, found.batch), max(durable, synced)
+            extents.append(found.extent)
+            doubtful.append(found)
+            for sure in [each for each in doubtful if each.batch <= durable]:
+                doubtful.remove(sure)
+                _put(segments, places, sure)
+        _tidy(segments, number, first, extents)
+    for found in doubtful:
+        if _is_whole(segments, found):
+            _put(segments, places, found)
+        else:
+            records -= 1
+            _give_back(segments, found.extent)
+    return Recovered(records, batch)
+
+
+def _scan(segments: Segments, number: int, granule: int) -> Iterator[tuple[_Found, int]]:
+    """Yield the records of a file with sound heads, each with the last sync known to have ended."""
+    with segments.opened(number) as fd:
+        with disk_errors("read payloads"):
+            size = os.fstat(fd).st_size
+        while granule * GRANULE_BYTES < size:
+            try:
+                head = segments.head(fd, Extent(number, granule, 0))
+            except ChecksumError:
+                granule = _next_data(fd, granule + 1)
+                continue
+            length = head.size_bytes + head.payload.size_bytes
+            extent = Extent(number, granule, -(-length // GRANULE_BYTES))
+            if extent.offset + length <= size:
+                yield _Found(extent, head.payload, head.size_bytes, head.batch), head.durable
+            granule += extent.granules
+
+
+def _next_data(fd: int, granule: int) -> int:
+    """Return the next granule that is no hole."""
+    try:
+        return os.lseek(fd, granule * GRANULE_BYTES, os.SEEK_DATA) // GRANULE_BYTES
+    except OSError as error:
+        if error.errno == errno.ENXIO:  # there is none
+            return 1 << 40
+        with disk_errors("read payloads"):
+            raise
+
+
+def _is_whole(segments: Segments, found: _Found) -> bool:
+    check, end = PayloadVerifier(found.payload), found.extent.offset + found.head_bytes
+    with segments.opened(found.extent.segment) as fd:
+        try:
+            for size in found.payload.frame_sizes:
+                check.read(fd, end, size)
+                end += size
+            check.finish()
+        except ChecksumError:
+            return False
+    return True
+
+
+def _put(segments: Segments, places: PayloadIndex, found: _Found) -> None:
+    before = places.put(found.payload.id, IndexEntry(found.extent, found.payload.deadline_ms))
+    if before is not None and before.extent != found.extent:
+        _give_back(segments, before.extent)
+
+
+def _give_back(segments: Segments, extent: Extent) -> None:
+    with segments.opened(extent.segment) as fd, disk_errors("give room back"):
+        punch(fd, extent.offset, extent.room_bytes)
+
+
+def _tidy(segments: Segments, number: int, granule: int, extents: Sequence[Extent]) -> None:
+    """Make what was found in a file durable, and give back what lies in between."""
+    with segments.opened(number) as fd, disk_errors("give room back"):
+        for extent in extents:
+            if extent.granule > granule:
+                size = (extent.granule - granule) * GRANULE_BYTES
+                punch(fd, granule * GRANULE_BYTES, size)
+            granule = extent.granule + extent.granules
+        os.ftruncate(fd, granule * GRANULE_BYTES)
+        os.fdatasync(fd)
+
+
+class ReplayPoint(NamedTuple):
+    """What a checkpoint does not tell.
+
+    Attributes:
+        extent: records from here on may be missing in it.
+        batch: number of the last sync before it.
+    """
+
+    extent: Extent
+    batch: int
+
+
+def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> None:
+    """Write the index; `since` was read before any of it. Safe in any thread.
+
+    Raises:
+        ArenaFullError: the disk is full; the checkpoint before is still there.
+        PayloadDiskError: the disk failed.
+    """
+    aside = folder / f"{NAME}.new"
+    head = _HEAD.pack(_MAGIC, since.extent.segment, since.extent.granule, since.batch, 0)[:-4]
+    with disk_errors("write the index of the payloads"):
+        with aside.open("wb", buffering=1 << 20) as file:
+            file.write(head + crc32c(head).to_bytes(4, "little"))
+            for number, part in places.encoded():
+                file.write(_PART.pack(number, len(part), crc32c(part)))
+                file.write(part)
+            file.write(_PART.pack(PARTS, 0, 0))
+            file.flush()
+            os.fdatasync(file.fileno())
+        aside.rename(folder / NAME)
+        sync_folder(folder)
+
+
+def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
+    """Return what was saved last; None if there is nothing sound.
+
+    Raises:
+        PayloadDiskError: the disk failed.
+    """
+    places = PayloadIndex()
+    with disk_errors("read the index of the payloads"):
+        try:
+            with (folder / NAME).open("rb", buffering=1 << 20) as file:
+                head = file.read(_HEAD.size)
+                if len(head) < _HEAD.size:
+                    return None
+                magic, segment, granule, batch, checksum = _HEAD.unpack(head)
+                if magic != _MAGIC or crc32c(head[:-4]) != checksum:
+                    return None
+                while len(start := file.read(_PART.size)) == _PART.size:
+                    number, size, checksum = _PART.unpack(start)
+                    if number == PARTS:
+                        return (places, ReplayPoint(Extent(segment, granule, 0), batch))
+                    part = file.read(size)
+                    if number > PARTS or crc32c(part) != checksum:
+                        return None
+                    places.load(number, part)
+        except (FileNotFoundError, ChecksumError):
+            pass
+    return None
+
+
+class Checkpointer:
+    """Writes the index again once it has changed enough for the next start to notice.
+
+    Args:
+        segments: the files that it is about.
+        work: runs a call in a thread.
+    """
+
+    def __init__(
+        self, segments: Segments, work: Callable[[Callable[[], None]], Awaitable[None]]
+    ) -> None:
+        self._segments = segments
+        self._work = work
+        self._changes = 0
+        self._saving: asyncio.Task[None] | None = None
+
+    def changed(self, places: PayloadIndex, changes: int) -> None:
+        """So many payloads came or went."""
+        self._changes += changes
+        if self._changes >= max(CHANGES_MIN, len(places) // CHANGES_SHARE):
+            self.soon(places)
+
+    def soon(self, places: PayloadIndex) -> None:
+        """Write the index now, unless that is going on."""
+        if self._saving is None:
+            self._changes = 0
+            self._saving = asyncio.ensure_future(self._save(places))
+
+    async def end(self, places: PayloadIndex) -> None:
+        """Wait for what is under way; write what is not written yet."""
+        if self._saving is not None:
+            await asyncio.wait((self._saving,))
+        if self._changes:
+            await self._save(places)
+
+    async def _save(self, places: PayloadIndex) -> None:
+        def write() -> None:
+            since = ReplayPoint(*self._segments.position())  # before any of the index is read
+            save_checkpoint(self._segments.path, places, since)
+
+        try:
+            await self._work(write)
+        except (PayloadDiskError, ArenaFullError) as error:
+            _LOG.warning("the next start takes longer: %s", error)
+        finally:
+            self._saving = None

@@ -1,0 +1,532 @@
+"""Segments: the files that hold the payloads of one node, many in each, written one behind another.
+
+Everything here blocks and runs in the store's threads. A record is reserved, written, and durable
+once `commit` has returned; those that are committed together share a sync. Its room goes back to
+the disk when it is freed, and its file when nothing in it is left. After a crash `recover` finds
+all records that were ever called durable, and none that is not whole.
+
+What the payload store asks of the kernel, with its answers as typed errors. All of it blocks.
+
+Check: the bytes of a payload, compared with its writer's checksums as they pass by.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import hashlib
+import os
+import re
+import struct
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import groupby
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import ArenaFullError, ChecksumError, UnavailableError
+from kvorum.node.strong.payload import (
+    GRANULE_BYTES,
+    Payload,
+    RecordHeader,
+    decode_head,
+    encode_head,
+    head_length,
+)
+from kvorum.node.strong.store.index import Extent
+
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_KEEP_SIZE: Final = 1  # of linux/falloc.h
+_PUNCH_HOLE: Final = 2
+
+_fallocate: Final = ctypes.CDLL(None, use_errno=True).fallocate
+
+SEGMENT_GRANULES: Final = (256 << 20) // GRANULE_BYTES
+"""Room of one file; what does not fit any more begins the next one."""
+STEP_GRANULES: Final = (8 << 20) // GRANULE_BYTES
+"""Room that is taken from the disk at once, ahead of what needs it."""
+SUFFIX: Final = ".seg"
+
+_OLDER: Final = re.compile(r"[0-9a-f]{32}\.[0-9]+")
+_HEAD: Final = struct.Struct("<4sIQI")  # magic, number, salt, CRC-32C
+_MAGIC: Final = b"KVPS"
+_SEAL: Final = struct.Struct("<QII")
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+
+
+class PayloadDiskError(UnavailableError):
+    """The payload store's disk failed: nothing is staged here any more, until a new start."""
+
+
+@contextmanager
+def disk_errors(action: str) -> Iterator[None]:
+    """Turn what the kernel says into a typed error: a full disk is told from a failed one.
+
+    Raises:
+        ArenaFullError: the disk, or its quota, is full.
+        PayloadDiskError: anything else.
+    """
+    try:
+        yield
+    except OSError as error:
+        code = errno.errorcode.get(error.errno or 0, "EIO")
+        if error.errno in _NO_SPACE:
+            raise ArenaFullError(
+                f"cannot {action}: {code}", field="state_dir", limit="room on its disk"
+            ) from error
+        raise PayloadDiskError(f"cannot {action}: {code}", field="state_dir") from error
+
+
+def write_at(fd: int, pieces: list[memoryview], offset: int) -> None:
+    """Write all pieces, one behind the other; at most a few of them.
+
+    Raises:
+        OSError: they could not be written.
+    """
+    while pieces:
+        done = os.pwritev(fd, pieces, offset)
+        offset += done
+        while pieces and done >= pieces[0].nbytes:
+            done -= pieces.pop(0).nbytes
+        if pieces:
+            pieces[0] = pieces[0][done:]
+
+
+def read_at(fd: int, size: int, offset: int) -> bytearray:
+    """Return so many bytes of a file.
+
+    Raises:
+        ChecksumError: the file ends before that.
+        PayloadDiskError: the disk failed.
+    """
+    data = bytearray(size)
+    left = memoryview(data)
+    with disk_errors("read a payload"):
+        while left.nbytes:
+            done = os.preadv(fd, [left], offset)
+            if not done:
+                raise ChecksumError("a payload is cut off", field="payload")
+            left, offset = left[done:], offset + done
+    return data
+
+
+def punch(fd: int, offset: int, size: int) -> None:
+    """Give the room of a part of a file back to the disk; it reads as zeros from now on.
+
+    Raises:
+        OSError: the file system cannot do that, or the disk failed.
+    """
+    if _fallocate(fd, _PUNCH_HOLE | _KEEP_SIZE, offset, size):
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+
+
+def sync_folder(path: Path) -> None:
+    """Make the names in a folder durable.
+
+    Raises:
+        OSError: the disk failed.
+    """
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+Refusal = PayloadDiskError | ArenaFullError
+
+
+class CompletedPayload(NamedTuple):
+    """A payload that is complete, and waits to be made durable.
+
+    Attributes:
+        payload: what it is, with its digest.
+        offset: bytes of its record's head.
+        data: all its bytes, if none of them is written yet.
+        extent: where they are written, if they are.
+        fd: through which they were, so that it hears of all that went wrong; closed by `commit`.
+    """
+
+    payload: Payload
+    offset: int
+    data: memoryview | None = None
+    extent: Extent | None = None
+    fd: int = -1
+
+
+class CommitResult(NamedTuple):
+    """What became of a record: its room, if it got any, and why it is not durable, or None."""
+
+    extent: Extent | None
+    error: Refusal | None
+
+
+class Segments:
+    """The files of one folder. Only one process at a time may hold it.
+
+    Attributes:
+        path: the folder.
+
+    Args:
+        path: of the folder; made if its parent is there.
+
+    Raises:
+        PayloadDiskError: it cannot be used, or another process holds it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = threading.Lock()
+        self._salts: dict[int, int] = {}
+        self._live: Counter[int] = Counter()  # records of each file, those on their way included
+        self._unsettled: set[Extent] = set()
+        self._active = 0
+        self._next = 1
+        self._end = self._allocated = 0  # of the active file, in granules
+        self._batch = 0
+        self._running: set[int] = set()
+        with disk_errors("open the payload folder"):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(self._fd)
+            raise PayloadDiskError(
+                f"{path} is in use by another process", field="state_dir"
+            ) from error
+        try:
+            with disk_errors("open the payload folder"):
+                sync_folder(path.parent)  # or a power loss takes the folder with all that is in it
+                _check_folder(path)
+        except BaseException:
+            os.close(self._fd)
+            raise
+
+    def close(self) -> None:
+        """Give back what no record took, and let go of the folder."""
+        try:
+            with self._lock:
+                self._retire()
+        finally:
+            os.close(self._fd)
+
+    # ------------------------------------------------------------ room
+
+    def reserve(self, size_bytes: int) -> Extent:
+        """Reserve the room of a record; `free` gives it back.
+
+        Raises:
+            ArenaFullError: the disk has no room.
+            PayloadDiskError: the disk failed.
+        """
+        granules = -(-size_bytes // GRANULE_BYTES)
+        with self._lock, disk_errors("make room for a payload"):
+            if not self._active or (self._end > 1 and self._end + granules > SEGMENT_GRANULES):
+                self._retire()
+                self._begin()
+            end = self._end + granules
+            if end > self._allocated:
+                self._allocate(end)
+            extent = Extent(self._active, self._end, granules)
+            self._end = end
+            self._live[self._active] += 1
+            self._unsettled.add(extent)
+        return extent
+
+    def settle(self, extents: Iterable[Extent]) -> None:
+        """The index knows what became of some records; see `position`."""
+        with self._lock:
+            self._unsettled.difference_update(extents)
+
+    def position(self) -> tuple[Extent, int]:
+        """Return the first record that the index may not know, and the number of the last sync."""
+        with self._lock:
+            end = Extent(self._active or self._next, self._end or 1, 0)
+            return min(self._unsettled, default=end), self._batch
+
+    def free(self, extents: Collection[Extent]) -> None:
+        """Give the room of records back to the disk. A crash may bring records back.
+
+        Raises:
+            PayloadDiskError: the disk failed.
+        """
+        for number, group in groupby(sorted(extents), lambda extent: extent.segment):
+            gone = list(group)
+            with self._lock, disk_errors("remove payloads"):
+                self._unsettled.difference_update(gone)
+                self._live[number] -= len(gone)
+                if not self._live[number] and number != self._active:
+                    self._unlink(number)
+                    continue
+            with self.opened(number) as fd, disk_errors("remove payloads"):
+                for extent in gone:
+                    punch(fd, extent.offset, extent.room_bytes)
+
+    def _retire(self) -> None:
+        """End the active file."""
+        number, self._active = self._active, 0
+        if number and self._live[number]:
+            with suppress(FileNotFoundError):  # somebody removed it: its payloads are found missing
+                os.truncate(self.name(number), self._end * GRANULE_BYTES)
+        elif number:
+            self._unlink(number)
+        self._end = self._allocated = 0
+
+    def _begin(self) -> None:
+        """Begin the next file. It appears whole, and durably."""
+        number, salt = self._next, int.from_bytes(os.urandom(8), "little")
+        head = _HEAD.pack(_MAGIC, number, salt, 0)[:-4]
+        aside = self.path / "next"
+        with aside.open("wb") as file:
+            file.write(head + crc32c(head).to_bytes(4, "little"))
+            file.truncate(GRANULE_BYTES)
+            file.flush()
+            os.fsync(file.fileno())
+        aside.rename(self.name(number))
+        os.fsync(self._fd)
+        self._salts[number] = salt
+        self._active, self._next = number, number + 1
+        self._end = self._allocated = 1
+
+    def _allocate(self, end: int) -> None:
+        with self.opened(self._active) as fd:
+            start = self._allocated * GRANULE_BYTES
+            wanted = max(end, self._allocated + STEP_GRANULES)
+            try:
+                os.posix_fallocate(fd, start, wanted * GRANULE_BYTES - start)
+            except OSError:  # the last room of a disk is for what needs it
+                wanted = end
+                os.posix_fallocate(fd, start, wanted * GRANULE_BYTES - start)
+            self._allocated = wanted
+
+    def _unlink(self, number: int) -> None:
+        self.name(number).unlink(missing_ok=True)
+        self._salts.pop(number, None)
+        del self._live[number]
+
+    # ------------------------------------------------------------ writing and reading
+
+    def name(self, number: int) -> Path:
+        """Return the path of a file."""
+        return self.path / f"{number:08x}{SUFFIX}"
+
+    @contextmanager
+    def opened(self, number: int) -> Iterator[int]:
+        """Open a file for the time of a `with`.
+
+        Raises:
+            ChecksumError: it is gone.
+            PayloadDiskError: the disk failed.
+        """
+        fd = self.open(number)
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    def open(self, number: int) -> int:
+        """Open a file; raises as `opened`."""
+        with disk_errors("open a file of payloads"):
+            try:
+                return os.open(self.name(number), os.O_RDWR | os.O_CLOEXEC)
+            except FileNotFoundError as error:
+                raise ChecksumError("a file of payloads is gone", field="payload") from error
+
+    def commit(self, records: Sequence[CompletedPayload]) -> list[CommitResult]:
+        """Make records durable, with one sync for all that were not written before."""
+        with self._lock:
+            self._batch += 1
+            batch, durable = self._batch, min(self._running, default=self._batch) - 1
+            self._running.add(batch)
+        files: dict[int, int] = {}  # by the number of the segment
+        fds = {record.fd for record in records if record.extent is not None}
+        try:
+            outcomes = [self._write(record, batch, durable, files) for record in records]
+            synced = {fd: _sync(fd) for fd in (*files.values(), *fds)}
+        finally:
+            for fd in (*files.values(), *fds):
+                os.close(fd)
+        for at, (record, (extent, error)) in enumerate(zip(records, outcomes, strict=True)):
+            if extent is not None and error is None:
+                fd = files[extent.segment] if record.extent is None else record.fd
+                outcomes[at] = CommitResult(extent, synced[fd])
+        if not any(error for _, error in outcomes):  # else no later record says that it ended
+            with self._lock:
+                self._running.discard(batch)
+        return outcomes
+
+    def _write(
+        self, record: CompletedPayload, batch: int, durable: int, files: dict[int, int]
+    ) -> CommitResult:
+        """Write a record's head, and its bytes if they are not there yet."""
+        extent, fd, pieces = record.extent, record.fd, []
+        try:
+            if extent is None:
+                extent = self.reserve(record.offset + record.payload.size_bytes)
+                if extent.segment not in files:
+                    files[extent.segment] = self.open(extent.segment)
+                fd, pieces = files[extent.segment], [record.data or memoryview(b"")]
+            head = encode_head(record.payload, self.seal(fd, extent), batch, durable)
+            with disk_errors("write a payload"):
+                write_at(fd, [memoryview(head), *pieces], extent.offset)
+        except (PayloadDiskError, ArenaFullError) as error:
+            return CommitResult(extent, error)
+        return CommitResult(extent, None)
+
+    def head(self, fd: int, extent: Extent) -> RecordHeader:
+        """Return the head of a record in an open file.
+
+        Raises:
+            ChecksumError: it is damaged.
+            PayloadDiskError: the disk failed.
+        """
+        with disk_errors("read a payload"):
+            data = os.pread(fd, GRANULE_BYTES, extent.offset)
+            if (size := head_length(data)) > GRANULE_BYTES:
+                data = os.pread(fd, size, extent.offset)
+        return decode_head(data, self.seal(fd, extent))
+
+    def seal(self, fd: int, extent: Extent) -> int:
+        """Return what the checksum of a record's head begins with; raises as `head`."""
+        salt = self._salts.get(extent.segment)
+        if salt is None:
+            salt = self._salts[extent.segment] = _read_salt(fd, extent.segment)
+        return crc32c(_SEAL.pack(salt, extent.segment, extent.granule))
+
+    # ------------------------------------------------------------ at the start
+
+    def numbers(self) -> list[int]:
+        """Return the numbers of all files, the oldest first.
+
+        Raises:
+            PayloadDiskError: the disk failed.
+        """
+        with disk_errors("read the payload folder"):
+            names = [Path(entry.name) for entry in os.scandir(self.path)]
+        return sorted(int(name.stem, 16) for name in names if name.suffix == SUFFIX)
+
+    def adopt(self, live: Mapping[int, int], batch: int) -> None:
+        """Go on with so many records in each file, and behind a batch; files without any go.
+
+        Raises:
+            PayloadDiskError: the disk failed.
+        """
+        self._live.update(live)
+        self._batch = batch
+        numbers = self.numbers()
+        self._next = max([*numbers, *live, self._next - 1]) + 1
+        with disk_errors("remove payloads"):
+            for number in numbers:
+                if not self._live[number]:
+                    self._unlink(number)
+
+
+def _check_folder(path: Path) -> None:
+    if any(_OLDER.fullmatch(entry.name) for entry in path.iterdir()):
+        raise PayloadDiskError(
+            f"{path} has payloads of a build before 1.0: move it away, one node after the other; "
+            "each fetches what it lacks from the other zones",
+            field="state_dir",
+        )
+    probe = path / "probe"
+    fd = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        punch(fd, 0, GRANULE_BYTES)
+    except OSError as error:
+        raise PayloadDiskError(
+            f"the file system of {path} cannot give back a part of a file; ext4, XFS, Btrfs and "
+            "tmpfs can",
+            field="state_dir",
+        ) from error
+    finally:
+        os.close(fd)
+        probe.unlink()
+
+
+def _sync(fd: int) -> Refusal | None:
+    try:
+        with disk_errors("make payloads durable"):
+            os.fdatasync(fd)
+    except (PayloadDiskError, ArenaFullError) as error:
+        return error
+    return None
+
+
+def _read_salt(fd: int, number: int) -> int:
+    with disk_errors("read a payload"):
+        head = os.pread(fd, _HEAD.size, 0)
+    if len(head) == _HEAD.size:
+        magic, found, salt, checksum = _HEAD.unpack(head)
+        if (magic, found, checksum) == (_MAGIC, number, crc32c(head[:-4])):
+            return int(salt)
+    raise ChecksumError("the head of a file of payloads is damaged", field="payload")
+
+
+class PayloadVerifier:
+    """Compares the bytes of a payload with its checksums and its digest as they pass by.
+
+    Args:
+        payload: what they must be.
+        hashed: whether their digest is computed, too.
+    """
+
+    def __init__(self, payload: Payload, *, hashed: bool = True) -> None:
+        self._payload = payload
+        self._digest = hashlib.sha256() if hashed else None
+        self._frame = 0
+        self._left = payload.frame_sizes[0]
+        self._crc = 0
+
+    def read(self, fd: int, offset: int, size: int) -> memoryview:
+        """Read the next bytes from a file; raises as `read_at` and `feed` do."""
+        data = memoryview(read_at(fd, size, offset))
+        self.feed(data)
+        return data
+
+    def feed(self, data: memoryview) -> None:
+        """Take the next bytes.
+
+        Raises:
+            ChecksumError: a frame that they end is not what was announced, or they are too many.
+        """
+        if self._digest is not None:
+            self._digest.update(data)
+        while data.nbytes:
+            if not self._left:
+                raise ChecksumError("more bytes came than were announced", field="payload")
+            piece = data[: self._left]
+            self._crc = crc32c(piece, self._crc)
+            self._left -= piece.nbytes
+            data = data[piece.nbytes :]
+            if not self._left:
+                self._end_frame()
+
+    def _end_frame(self) -> None:
+        sizes = self._payload.frame_sizes
+        if self._crc != self._payload.frame_crc32c[self._frame]:
+            raise ChecksumError(
+                f"frame {self._frame} of {len(sizes)} has another CRC-32C than announced",
+                field="payload",
+            )
+        self._frame += 1
+        self._crc = 0
+        if self._frame < len(sizes):
+            self._left = sizes[self._frame]
+
+    def finish(self) -> bytes:
+        """Check that all bytes came and are what was written; return their digest.
+
+        Raises:
+            ChecksumError: they are not.
+        """
+        digest = b"" if self._digest is None else self._digest.digest()
+        is_whole = self._frame == len(self._payload.frame_sizes)
+        if not is_whole or self._payload.digest not in (b"", digest):
+            raise ChecksumError("a payload has another digest than was written", field="payload")
+        return digest

@@ -1,0 +1,62 @@
+"""Who is let in, as far as it needs no connection; `test_driver` has the rest."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from kvorum.consensus.embedded.transport.grpc_streams import (
+    PeerConfig,
+    RaftService,
+    StreamLinks,
+    is_local,
+    names_of,
+)
+from kvorum.core.errors import InvalidArgumentError
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["ipv4:127.0.0.1:50", "ipv4:127.9.9.9:50", "ipv6:[::1]:50", "ipv6:%5B::1%5D:50", "unix:/x"],
+)
+def test_this_machine_is_local(address: str) -> None:
+    assert is_local(address)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "ipv4:10.0.0.1:50",
+        "ipv6:[2001:db8::1]:50",
+        "ipv4:name:50",
+        "",
+        "127.0.0.1:50",
+        "fd:7",
+        "ipv6:[::]:50",
+    ],
+)
+def test_whatever_may_be_another_machine_is_not(address: str) -> None:
+    assert not is_local(address)
+
+
+def test_alternative_names_count_and_the_common_name_only_without_them() -> None:
+    both = {"x509_subject_alternative_name": [b"n1", b"n1.local"], "x509_common_name": [b"n2"]}
+    assert names_of(both) == {"n1", "n1.local"}
+    assert names_of({"x509_common_name": [b"n2"]}) == {"n2"}
+    assert names_of({}) == set()
+
+
+def test_an_empty_token_is_no_token() -> None:
+    with pytest.raises(InvalidArgumentError):
+        RaftService("")
+
+
+def test_a_group_has_one_replica_in_a_process() -> None:
+    service = RaftService(None)
+    links = StreamLinks("g", "n0", PeerConfig({}, None, ()), random.Random(1))
+    service.add(links)
+    with pytest.raises(InvalidArgumentError, match="two replicas"):
+        service.add(StreamLinks("g", "n1", PeerConfig({}, None, ()), random.Random(1)))
+    service.remove(links)
+    service.add(links)

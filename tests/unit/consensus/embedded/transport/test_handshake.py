@@ -1,0 +1,370 @@
+"""Who may speak: strangers and other incarnations are refused, and a lost disk comes back."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.consensus.embedded.settings import FORMAT_VERSION
+from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
+from kvorum.consensus.embedded.transport.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Hello,
+    PreVoteReply,
+    Reject,
+    RejectReason,
+    RequestVote,
+    VoteReply,
+    Welcome,
+    encode,
+)
+from kvorum.consensus.interface import Applied
+from kvorum.core.errors import InvalidArgumentError
+from tests.unit.consensus.embedded.rig import Rig
+from tests.unit.consensus.embedded.world import MemoryDisk, World
+
+VOTERS = ("n0", "n1", "n2")
+
+
+def hello(**changes: object) -> Hello:
+    fields = {
+        "version": FORMAT_VERSION,
+        "cluster": "c",
+        "group": "g",
+        "node": "n1",
+        "voters": VOTERS,
+        "incarnation": 1001,
+        "readmitted": 0,
+    }
+    return Hello(**(fields | changes))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("wrong", "reason"),
+    [
+        ({"version": FORMAT_VERSION + 1}, RejectReason.VERSION),
+        ({"cluster": "other"}, RejectReason.CLUSTER),
+        ({"group": "other"}, RejectReason.GROUP),
+        ({"node": "n2"}, RejectReason.NAME),
+        ({"voters": ("n0", "n1")}, RejectReason.VOTERS),
+        ({"incarnation": 5}, RejectReason.INCARNATION),
+    ],
+)
+def test_whoever_is_not_a_peer_is_refused_and_told_why(
+    wrong: dict[str, object], reason: RejectReason
+) -> None:
+    rig = Rig()
+    rig.settle()
+    rig.take(Reject)
+    rig.epoch += 1
+    rig.world.epochs[frozenset(("n0", "n1"))] = rig.epoch
+    rig.replica.connected("n1", rig.epoch)
+    rig.say("n1", hello(**wrong))
+    rig.say("n1", Welcome(ready=True))
+    (refuse,) = rig.take(Reject)
+    assert isinstance(refuse, Reject)
+    assert refuse.reason is reason
+    assert refuse.text == rig.replica.status().peers["n1"].refused
+    assert not rig.replica.status().peers["n1"].connected
+    rig.say("n1", AppendEntries(9, 1, 1, 1, 0, [(9, b"\x01")]))
+    rig.settle()
+    assert rig.term == 0
+
+
+def test_whoever_tries_again_and_again_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    lost = next(name for name in world.names if name != leader)
+    lose_disk(world, lost)
+    world.boot(lost, rejoin=True)
+    world.run(10.0)
+    assert 2 <= len([r for r in caplog.records if "refused" in r.getMessage()]) <= 4
+    for one, other in ((leader, lost), (lost, leader)):
+        assert "lost its disk" in world.replicas[one].status().peers[other].refused
+
+
+def test_a_word_before_the_hello_is_not_heard() -> None:
+    rig = Rig()
+    rig.epoch += 1
+    rig.world.epochs[frozenset(("n0", "n1"))] = rig.epoch
+    rig.replica.connected("n1", rig.epoch)
+    rig.say("n1", RequestVote(9, 9, 9, transfer=True))
+    assert rig.take(VoteReply) == []
+    assert rig.term == 0
+
+
+def test_a_peer_is_welcome_only_once_its_incarnation_is_on_disk() -> None:
+    rig = Rig()
+    rig.world.crash("n0")
+    rig.world.disks["n0"] = MemoryDisk(rig.world.clock)
+    rig.world.boot("n0")
+    rig.take(Welcome)
+    rig.disk.sync_s = 0.2
+    rig.connect("n1")
+    assert rig.take(Welcome) == []
+    rig.settle(0.25)
+    assert len(rig.take(Welcome)) == 1
+    assert rig.replica.wal.admissions == {"n1": Admission(1001, 0)}
+
+
+def test_a_newborn_takes_no_part_until_all_have_accepted_it() -> None:
+    world = World()
+    world.boot("n0", "n1")
+    world.run(10.0)
+    assert {r.wal.standing for r in world.replicas.values()} == {VoterState.NEWBORN}
+    assert {r.raft.term for r in world.replicas.values()} == {0}
+    world.boot("n2")
+    world.leader()
+    assert {r.wal.standing for r in world.replicas.values()} == {VoterState.MEMBER}
+    world.crash("n2")
+    world.crash("n0", "n1")
+    world.boot("n0", "n1")
+    world.write(world.leader(), "a=1")
+
+
+def test_a_newborn_answers_no_leader() -> None:
+    rig = Rig()
+    rig.world.crash("n0")
+    rig.world.disks["n0"] = MemoryDisk(rig.world.clock)
+    rig.world.boot("n0")
+    rig.connect("n1")
+    rig.settle()
+    rig.append("n1", 5, (1, 0), 5)
+    assert rig.take(AppendEntriesReply) == []
+    assert (rig.term, rig.terms()) == (0, [0])
+    rig.connect("n2")
+    rig.settle()
+    rig.append("n1", 5, (1, 0), 5)
+    assert len(rig.take(AppendEntriesReply)) == 1
+
+
+def test_what_came_over_an_earlier_connection_is_not_heard() -> None:
+    rig = Rig()
+    epoch = rig.world.epochs[frozenset(("n0", "n1"))]
+    rig.connect("n1")
+    rig.settle()
+    rig.replica.received("n1", epoch, encode(AppendEntries(9, 1, 1, 1, 0, [])))
+    rig.replica.disconnected("n1", epoch)
+    rig.settle()
+    assert rig.term == 0
+    assert rig.replica.status().peers["n1"].connected
+
+
+def lose_disk(world: World, name: str) -> None:
+    world.crash(name)
+    world.disks[name] = MemoryDisk(world.clock)
+
+
+def test_a_voter_that_lost_its_disk_is_refused_and_stops() -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    world.write(leader, "a=1")
+    lost = next(name for name in world.names if name != leader)
+    lose_disk(world, lost)
+    world.boot(lost)
+    world.run(2.0)
+    assert "lost its disk" in world.replicas[lost].halted
+    assert world.machines[lost].values == {}
+    world.write(leader, "b=2")
+
+
+def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    world.write(leader, *[f"k{number}=v" for number in range(50)])
+    lost, other = [name for name in world.names if name != leader]
+    lose_disk(world, lost)
+    world.boot(lost, rejoin=True)
+    world.run(2.0)
+    assert not world.replicas[lost].halted
+    assert not world.replicas[lost].status().is_voter
+    assert not world.replicas[leader].status().peers[lost].connected
+    outcomes: list[object] = []
+    fresh = world.replicas[lost].identity.incarnation
+    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.run(3.0)
+    assert len(outcomes) == 1
+    assert not isinstance(outcomes[0], Exception)
+    assert world.replicas[lost].status().is_voter
+    assert world.machines[lost].values == world.machines[leader].values
+    # From now on it counts: the group goes on with it and without another one.
+    world.crash(other)
+    world.write(world.leader(), "last=1")
+    world.crash(lost)
+    world.boot(lost)
+    world.run(2.0)
+    assert world.replicas[lost].status().is_voter
+
+
+def test_a_readmitted_voter_is_told_by_a_snapshot_too() -> None:
+    world = World(settings={"snapshot_entries": 20, "keep_entries": 0, "segment_bytes": 500})
+    world.boot()
+    leader = world.leader()
+    lost = next(name for name in world.names if name != leader)
+    lose_disk(world, lost)
+    world.boot(lost, rejoin=True)
+    fresh = world.replicas[lost].identity.incarnation
+    world.isolate(lost)
+    outcomes: list[object] = []
+    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.write(leader, *[f"k{number}=v" for number in range(60)])
+    world.run(1.0)
+    world.heal()
+    world.run(3.0)
+    assert world.replicas[lost].raft.snapshots.latest.index > 20
+    assert world.replicas[lost].status().is_voter
+
+
+def test_the_old_disk_is_refused_once_another_one_took_its_place() -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    lost = next(name for name in world.names if name != leader)
+    world.crash(lost)
+    old = world.disks[lost]
+    world.disks[lost] = MemoryDisk(world.clock)
+    world.boot(lost, rejoin=True)
+    fresh = world.replicas[lost].identity.incarnation
+    world.replicas[leader].readmission(lost, fresh, 2.0, lambda _: None)
+    world.run(3.0)
+    world.crash(lost)
+    world.disks[lost] = old
+    world.boot(lost)
+    world.run(3.0)
+    assert "knows it as" in world.replicas[lost].halted
+
+
+def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
+    rig_world = World()
+    rig_world.boot("n0", rejoin=True)
+    replica = rig_world.replicas["n0"]
+    rig_world.run(5.0)
+    assert (replica.raft.term, replica.wal.standing) == (0, VoterState.JOINING)
+    rig = Rig(rejoin=True)
+    rig.say("n1", RequestVote(3, 99, 2, transfer=False))
+    (vote,) = rig.take(VoteReply)
+    assert isinstance(vote, VoteReply)
+    assert (vote.granted, vote.term) == (False, 3)
+    rig.settle(3.0)
+    assert rig.term == 3
+    rig.say("n1", PreVoteReply(3, 3, granted=True))
+    rig.settle()
+    assert not rig.replica.raft.is_leader
+
+
+def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> None:
+    rig = Rig()
+    rig.lead()
+    rig.replica.readmission("n1", 777, 9.0, lambda _: None)
+    rig.settle()
+    last = rig.replica.raft.journal.last_index
+    seq = rig.replica.raft.seq
+    epoch = rig.world.epochs[frozenset(("n0", "n1"))]
+    rig.say("n2", AppendEntriesReply(rig.term, seq, last + 1, matches=True, rejected=False))
+    rig.world.run(0.0)
+    rig.replica._work()
+    assert rig.replica.raft.readmitted["n1"] == Admission(777, last)
+    late = AppendEntriesReply(rig.term, seq + 9, last + 1, matches=True, rejected=False)
+    rig.replica.received("n1", epoch, encode(late))
+    assert rig.replica.raft.match_index("n1") == 0
+    rig.connect("n1", 777)
+    rig.settle()
+    assert rig.replica.status().peers["n1"].connected
+
+
+def test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile() -> None:
+    world = World(5)
+    world.boot()
+    leader = world.leader()
+    lost, away, *_ = [name for name in world.names if name != leader]
+    world.crash(away)
+    lose_disk(world, lost)
+    world.boot(lost, rejoin=True)
+    world.run(1.0)
+    fresh = world.replicas[lost].identity.incarnation
+    world.replicas[leader].readmission(lost, fresh, 2.0, lambda _: None)
+    world.run(3.0)
+    world.replicas[leader].transfer(lost, 2.0, lambda _: None)
+    world.run(1.0)
+    assert world.leader() == lost
+    world.boot(away)
+    world.write(lost, "a=1")
+    world.run(2.0)
+    assert world.machines[away].values == {"a": "1"}
+    assert world.leader() == lost
+
+
+def test_of_two_incarnations_the_one_that_was_taken_in_later_counts() -> None:
+    rig = Rig()
+    rig.connect("n1", 777, readmitted=40)
+    rig.settle()
+    assert rig.replica.status().peers["n1"].connected
+    for number, readmitted in ((1001, 0), (888, 39), (888, 40)):
+        rig.take(Reject)
+        rig.connect("n1", number, readmitted)
+        rig.settle()
+        assert not rig.replica.status().peers["n1"].connected
+        (refuse,) = rig.take(Reject)
+        assert isinstance(refuse, Reject)
+        assert refuse.reason is RejectReason.INCARNATION
+    rig.replica.readmit("n1", Admission(888, 39))  # as its log says that is older
+    assert rig.replica.wal.admissions["n1"] == Admission(777, 40)
+    rig.connect("n1", 888, readmitted=41)
+    rig.settle()
+    assert rig.replica.status().peers["n1"].connected
+
+
+def test_a_restart_remembers_who_was_readmitted_and_when() -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    lost = next(name for name in world.names if name != leader)
+    lose_disk(world, lost)
+    world.boot(lost, rejoin=True)
+    fresh = world.replicas[lost].identity.incarnation
+    outcomes: list[object] = []
+    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.run(3.0)
+    (applied,) = outcomes
+    assert isinstance(applied, Applied)
+    world.crash(*world.names)
+    world.boot()
+    for name in world.names:
+        assert world.replicas[name].wal.admissions[lost] == Admission(fresh, applied.index)
+
+
+def test_only_voters_of_the_group_are_readmitted() -> None:
+    rig = Rig()
+    rig.lead()
+    outcomes: list[object] = []
+    for node in ("n0", "nobody"):
+        rig.replica.readmission(node, 5, 1.0, outcomes.append)
+    assert [type(each) for each in outcomes] == [InvalidArgumentError] * 2
+
+
+@pytest.mark.parametrize("frame", [b"", b"\xff", b"\x94\x01", b"\xc1" * 50, b"\x93\x09\x01"])
+def test_a_malformed_frame_costs_the_connection_and_nothing_else(frame: bytes) -> None:
+    rig = Rig()
+    key = frozenset(("n0", "n1"))
+    rig.replica.received("n1", rig.world.epochs[key], frame)
+    rig.settle()
+    assert key not in rig.world.epochs
+    assert not rig.replica.halted
+    assert not rig.replica.status().peers["n1"].connected
+    assert rig.replica.status().peers["n2"].connected
+
+
+def test_a_disk_that_not_all_peers_met_has_promised_nothing() -> None:
+    world = World()
+    world.isolate("n2")
+    world.boot()
+    world.run(5.0)
+    assert {replica.raft.term for replica in world.replicas.values()} == {0}
+    lose_disk(world, "n2")
+    world.boot("n2")
+    world.heal()
+    world.write(world.leader(), "a=1")
+    assert world.replicas["n2"].status().is_voter

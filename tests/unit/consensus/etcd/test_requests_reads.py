@@ -1,0 +1,42 @@
+"""Barriers: they wait for all that is in the log, and only a leader answers them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, cast
+
+import pytest
+
+from kvorum.consensus.etcd import schema
+from kvorum.consensus.etcd.requests import ReadBarriers
+from kvorum.core.errors import NotLeaderError
+from tests.unit.consensus.etcd.fake import Bench
+
+if TYPE_CHECKING:
+    from kvorum.consensus.etcd.connection import Connection
+
+
+async def test_a_barrier_waits_until_the_head_is_applied() -> None:
+    bench = Bench()
+    reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
+    key = bench.keys.entry(1)
+    bench.etcd.put(key, schema.pack_entry(key, schema.Entry(1, bytes(16), b"a=1")))
+    bench.etcd.put(bench.keys.head, schema.pack(bench.keys.head, schema.LogHead(1)))
+    running = asyncio.create_task(reading.run())
+    barrier = asyncio.create_task(reading.barrier())
+    done, _ = await asyncio.wait([barrier], timeout=0.05)
+    assert not done
+    bench.follow()
+    assert await asyncio.wait_for(barrier, 5) == 1
+    running.cancel()
+
+
+async def test_who_was_deposed_unawares_answers_no_barrier() -> None:
+    bench = Bench()
+    reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
+    bench.depose()
+    assert bench.state.leads
+    running = asyncio.create_task(reading.run())
+    with pytest.raises(NotLeaderError):
+        await asyncio.wait_for(reading.barrier(), 5)
+    running.cancel()

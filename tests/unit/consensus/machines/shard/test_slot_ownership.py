@@ -1,0 +1,151 @@
+"""Slots that come and go: who answers, who takes writes, and what is refused because it is late."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.consensus.machines import Kind, Outcome, ShardMachine
+from kvorum.consensus.machines.command import Proposal
+from kvorum.consensus.machines.shard.commands import Ownership, encode_commit, slot_bits
+from kvorum.consensus.machines.shard.slot_ownership import (
+    MigrationStage,
+    SlotOwnership,
+    Transition,
+    TransitionSlots,
+)
+from kvorum.placement.moves import Fence
+from tests.unit.consensus.machines.proposing import CLIENT, SOON_MS, block, restored
+from tests.unit.consensus.machines.sharding import Shard
+
+SLOT = 5
+FAR = 6
+
+
+class Site(Shard):
+    """A shard whose slots come and go."""
+
+    def turn(self, turn: Transition, serial: int = 1, **more: int) -> Outcome:
+        body = TransitionSlots(Fence(1, serial), (SLOT, FAR), turn, **more).encode()
+        return self.run(Kind.TURN_SLOTS, body).outcome
+
+    def write(self, epoch: int = 9) -> Outcome:
+        return self.commit(block(slot=SLOT, condition=0), epoch=epoch)[0].outcome
+
+    @property
+    def stage(self) -> MigrationStage:
+        return self.machine.territory.passages.stage(SLOT)
+
+
+def site(*, owns: bool) -> Site:
+    made = Site(ShardMachine())
+    made.own(epoch=2, slots=slot_bits({SLOT, FAR, 7} if owns else {7}))
+    return made
+
+
+@pytest.mark.parametrize("owns", [True, False])
+def test_a_turn_that_does_not_fit_is_refused(owns: bool) -> None:
+    outcomes = {
+        Transition.HOLD: Outcome.OK if owns else Outcome.NOT_OWNER,
+        Transition.FREE: Outcome.OK if owns else Outcome.NOT_OWNER,
+        Transition.LEAVE: Outcome.FORBIDDEN if owns else Outcome.OK,  # an owner needs an epoch
+        Transition.ADMIT: Outcome.FORBIDDEN if owns else Outcome.OK,
+        Transition.SHOW: Outcome.OK if owns else Outcome.FORBIDDEN,
+        Transition.OPEN: Outcome.OK if owns else Outcome.FORBIDDEN,
+    }
+    for turn, outcome in outcomes.items():
+        shard = site(owns=owns)
+        ownership = shard.machine.ownership
+        assert shard.turn(turn, epoch=0) is outcome, turn
+        assert shard.machine.ownership == ownership
+
+
+def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
+    source, target = site(owns=True), site(owns=False)
+    assert source.turn(Transition.HOLD) is Outcome.OK
+    assert source.write() is Outcome.HELD
+    assert source.machine.territory.answers(SLOT)
+    assert source.commit(block(2, slot=7))[0].outcome is Outcome.OK  # others go on
+    assert target.turn(Transition.ADMIT, origin=0) is Outcome.OK
+    assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, False)
+    assert target.turn(Transition.SHOW, revision=1_000) is Outcome.OK
+    assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, True)
+    assert source.turn(Transition.LEAVE, epoch=5) is Outcome.OK
+    assert (source.write(), source.machine.territory.answers(SLOT)) == (Outcome.NOT_OWNER, False)
+    assert target.turn(Transition.OPEN, epoch=5) is Outcome.OK
+    assert target.write() is Outcome.OK
+    assert target.machine.revision > 1_000
+
+
+def test_maps_do_not_move_a_slot_that_is_on_its_way_nor_undo_what_turns_did() -> None:
+    source, target = site(owns=True), site(owns=False)
+    moved = slot_bits({7})
+    source.turn(Transition.HOLD)
+    target.turn(Transition.ADMIT)
+    source.own(epoch=5, slots=moved)
+    target.own(epoch=5, slots=slot_bits({SLOT, FAR, 7}))
+    assert source.machine.ownership.owns(SLOT)
+    assert not target.machine.ownership.owns(SLOT)
+    late = site(owns=True), site(owns=False)
+    late[0].turn(Transition.LEAVE, epoch=5)
+    late[1].turn(Transition.ADMIT)
+    late[1].turn(Transition.SHOW)
+    late[1].turn(Transition.OPEN, epoch=5)
+    late[0].own(epoch=4, slots=slot_bits({SLOT, FAR, 7}))  # of before
+    late[1].own(epoch=4, slots=moved)
+    assert [one.machine.ownership.owns(SLOT) for one in late] == [False, True]
+    late[1].own(epoch=5, slots=slot_bits({SLOT, FAR, 7, 8}))  # the map of the move has more to say
+    assert late[1].machine.ownership.owns(8)
+    assert late[1].write(epoch=1) is Outcome.OK  # it came with all that had happened to it
+
+
+def test_what_was_overtaken_is_refused() -> None:
+    shard = site(owns=True)
+    assert shard.turn(Transition.FREE, serial=3) is Outcome.OK
+    assert shard.turn(Transition.HOLD, serial=2) is Outcome.STALE_TOKEN
+    assert shard.write() is Outcome.OK
+    assert shard.turn(Transition.HOLD, serial=3) is Outcome.OK
+    restart = Site(restored(shard.machine))
+    assert (restart.turn(Transition.FREE, serial=2), restart.stage) == (
+        Outcome.STALE_TOKEN,
+        MigrationStage.HELD,
+    )
+
+
+def test_a_write_that_is_tried_again_after_its_slot_left_takes_effect_once() -> None:
+    """The session stays with the group that it is of: what was applied before is known there."""
+    shard = site(owns=True)
+    shard.run(Kind.OPEN_SESSION, client=CLIENT, deadline_ms=SOON_MS)
+    write = Proposal(client=CLIENT, sequence=1, lowest=1, deadline_ms=SOON_MS)
+    late = Proposal(client=CLIENT, sequence=2, lowest=1, deadline_ms=SOON_MS)
+    body = encode_commit(9, [block(slot=SLOT, condition=0)])
+    first = shard.apply(write.command(Kind.COMMIT, body))
+    version = shard.machine.revision
+    shard.turn(Transition.HOLD)
+    shard.turn(Transition.LEAVE, epoch=5)
+    assert shard.apply(write.command(Kind.COMMIT, body)) == first
+    refused = shard.apply(late.command(Kind.COMMIT, body))
+    assert refused.body[0] == Outcome.NOT_OWNER
+    found = shard.machine.block(7, block().key)
+    assert found is not None
+    assert found.version == version
+
+
+def test_a_group_that_does_not_know_its_zones_admits_nothing() -> None:
+    assert Site(ShardMachine()).turn(Transition.ADMIT) is Outcome.FORBIDDEN
+
+
+def test_ownership_is_kept_as_it_was_told() -> None:
+    shard = site(owns=True)
+    assert shard.machine.ownership == Ownership(2, 2, 3, slot_bits({SLOT, FAR, 7}))
+
+
+def test_a_map_waits_for_turns_and_for_nothing_else() -> None:
+    territory = SlotOwnership()
+    territory.own(Ownership(1, 2, 3, slot_bits({1, 2})))
+    switched = Ownership(2, 2, 3, slot_bits({1}))
+    assert not territory.is_switching_to(switched)
+    territory.turn(TransitionSlots(Fence(1, 1), (2,), Transition.HOLD))
+    assert territory.is_switching_to(switched)
+    assert not territory.is_switching_to(switched._replace(slots=slot_bits({1, 3})))
+    territory.turn(TransitionSlots(Fence(1, 2), (2,), Transition.LEAVE, epoch=2))
+    assert not territory.is_switching_to(switched)

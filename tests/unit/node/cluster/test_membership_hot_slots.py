@@ -1,0 +1,78 @@
+"""Hot slots: what makes one hot, what keeps it so, and whose word counts."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.node.cluster.membership import READS_MIN, HotSlots
+from kvorum.node.engine.hot import HOT_MAX
+
+ENOUGH = READS_MIN
+MANY = 1_000
+
+
+@pytest.mark.parametrize(
+    ("count", "total", "slots", "is_hot"),
+    [
+        (ENOUGH, ENOUGH, 1, True),
+        (ENOUGH - 1, ENOUGH, 1, False),  # too few reads to pay for copies
+        (2 * ENOUGH, 40 * ENOUGH, MANY, True),
+        (2 * ENOUGH, 41 * ENOUGH, MANY, False),  # too small a part of all that is read
+        (2 * ENOUGH, 20 * ENOUGH, 80, True),
+        (2 * ENOUGH, 20 * ENOUGH, 79, False),  # others are read nearly as much
+        (5 * ENOUGH, 20 * ENOUGH, 5, True),  # there are few others
+    ],
+)
+def test_a_slot_is_hot_by_its_reads_and_by_those_of_others(
+    count: int, total: int, slots: int, *, is_hot: bool
+) -> None:
+    hot = HotSlots()
+    hot.measure([(5, count)], total, slots)
+    assert hot.own == hot.slots == ({5} if is_hot else set())
+
+
+def test_a_slot_stays_hot_at_a_quarter_of_what_made_it_so() -> None:
+    hot = HotSlots()
+    for count, slots in ((ENOUGH, {5}), (ENOUGH // 4, {5}), (ENOUGH // 4 - 1, set())):
+        hot.measure([(5, count)], ENOUGH, 1)
+        assert hot.slots == slots
+    hot.measure([(5, ENOUGH // 4)], ENOUGH, 1)
+    assert not hot.slots
+
+
+def test_a_slot_cools_once_it_is_read_like_any_other() -> None:
+    hot = HotSlots()
+    hot.measure([(5, 9 * ENOUGH)], 30 * ENOUGH, 30)
+    assert hot.slots == {5}
+    hot.measure([(slot, ENOUGH) for slot in range(30)], 30 * ENOUGH, 30)
+    assert not hot.slots
+
+
+def test_whoever_reads_the_copies_keeps_the_slot_hot_when_its_home_reads_nothing() -> None:
+    """Method: all readers are in one zone, and the only copy was in another."""
+    home, reader = HotSlots(), HotSlots()
+    home.measure([(5, ENOUGH)], ENOUGH, 1)
+    reader.heard("home", home.own)
+    reader.measure([(5, ENOUGH // 3)], ENOUGH // 3, 1)
+    home.heard("reader", reader.own)
+    home.measure([], 0, 0)
+    reader.heard("home", home.own)
+    assert home.own == set()
+    assert home.slots == reader.slots == {5}
+    reader.measure([], 0, 0)
+    home.heard("reader", reader.own)
+    assert home.slots == reader.slots == set()
+    assert home.tellers == ()
+
+
+def test_nobody_is_told_of_more_slots_than_a_node_may_name() -> None:
+    hot = HotSlots()
+    hot.heard("other", [1 << 20, *range(2 * HOT_MAX)])
+    assert hot.slots == set(range(HOT_MAX - 1))
+
+
+def test_who_takes_no_part_says_and_hears_nothing() -> None:
+    hot = HotSlots(enabled=False)
+    hot.measure([(5, ENOUGH)], ENOUGH, 1)
+    hot.heard("other", [5])
+    assert hot.own == hot.slots == set()

@@ -1,0 +1,83 @@
+"""While slots are on their way both shards serve them; whoever left them does not."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.consensus.machines.control.migrations import MoveEntry
+from kvorum.core.errors import UnavailableError
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap, apply
+from kvorum.placement.moves import COPYING, SWITCHED
+from kvorum.placement.plan import Move
+
+MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in range(3))
+FIRST = ClusterMap("c", 1, MEMBERS, SlotMap.even(2))
+AFTER = ClusterMap("c", 2, MEMBERS, apply(FIRST.slots, [Move(3, 0, 1)]))
+BATCH = Batch(0, 1, (3,))
+NUMBER = 7
+
+
+class Shard:
+    """A node of a shard, and what its data process was told."""
+
+    def __init__(self, shard: int) -> None:
+        self.told: list[SlotMap] = []
+        self.deaf = False
+        self.standing = ServedSlots(shard, FIRST, self._tell)
+
+    async def _tell(self, slots: SlotMap) -> None:
+        if self.deaf:
+            raise UnavailableError("nobody there")
+        self.told.append(slots)
+
+    async def come_to(self, step: MoveStep) -> None:
+        await self.standing.shift(NUMBER, MoveEntry(NUMBER, BATCH, step, 0))
+
+
+async def test_both_shards_serve_a_slot_from_the_first_step_until_it_is_over() -> None:
+    source, target, other = Shard(0), Shard(1), Shard(2)
+    for step in list(MoveStep)[:7]:
+        for one in (source, target, other):
+            if step is MoveStep.SWITCH:
+                await one.standing.adopt(AFTER)
+            await one.come_to(step)
+        serving = [one.standing.serves(3) for one in (source, target, other)]
+        is_under_way = step in COPYING | SWITCHED
+        owner = [step < MoveStep.SWITCH, step >= MoveStep.SWITCH]
+        assert serving == [*([True, True] if is_under_way else owner), False]
+        assert source.standing.onward == ({3: 1} if is_under_way else {})
+        assert target.standing.onward == {}
+    assert other.standing.moves == {}
+    assert [one.standing.slots for one in (source, target)] == [AFTER.slots] * 2
+
+
+async def test_a_cancelled_slot_is_the_sources_alone() -> None:
+    source, target = Shard(0), Shard(1)
+    for step in (MoveStep.PREPARE, MoveStep.COPY, MoveStep.CANCEL):
+        await source.come_to(step)
+        await target.come_to(step)
+    assert (source.standing.serves(3), target.standing.serves(3)) == (True, False)
+
+
+async def test_who_leaves_slots_serves_them_no_more_and_still_hands_on_what_comes() -> None:
+    source = Shard(0)
+    await source.standing.adopt(AFTER)
+    await source.come_to(MoveStep.CLEAN)
+    await source.standing.leave(NUMBER)
+    assert not source.standing.serves(3)
+    assert source.standing.onward == {3: 1}
+    await source.standing.shift(NUMBER, None)
+    assert source.standing.onward == {}
+
+
+async def test_nothing_counts_here_before_the_data_process_knows_it() -> None:
+    target = Shard(1)
+    target.deaf = True
+    with pytest.raises(UnavailableError):
+        await target.come_to(MoveStep.PREPARE)
+    assert not target.standing.serves(3)
+    target.deaf = False
+    await target.come_to(MoveStep.PREPARE)
+    assert target.standing.serves(3)
+    assert [slots.owner(3) for slots in target.told] == [1]

@@ -1,0 +1,281 @@
+"""Whoever follows the control group comes to its state, from wherever and however late.
+
+Method: a real state machine, its feed, and a real engine that obeys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+import pytest
+
+from kvorum.consensus.interface import AppliedThrough, Event
+from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
+from kvorum.consensus.machines.command import NOBODY
+from kvorum.consensus.machines.control.commands import (
+    Bootstrap,
+    bump_generation,
+    change_namespace,
+    create_namespace,
+    delete_namespace,
+    set_quota,
+    set_slots,
+)
+from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
+from kvorum.core.errors import UnavailableError
+from kvorum.node.engine.events import NamespaceId, SetQuota
+from kvorum.node.groups import control_view
+from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
+from kvorum.node.port.messages import SetInformed
+from kvorum.placement import Batch, Member, SlotMap
+from tests.unit.node.stand import OPAQUE, Stand, stand
+
+PATIENCE_S = 30.0
+CANONICAL = OPAQUE.canonical()
+
+
+class Control:
+    """A replica that applies what it is told at once."""
+
+    def __init__(self) -> None:
+        self.machine = ControlMachine()
+        self.callbacks: list[Callable[[Event], None]] = []
+
+    def subscribe(self, callback: Callable[[Event], None]) -> Callable[[], None]:
+        self.callbacks.append(callback)
+        return lambda: None
+
+    def tell(self, kind: Kind, body: bytes) -> None:
+        index = self.machine.applied + 1
+        result = Result.decode(self.machine.apply(index, NOBODY.command(kind, body)))
+        assert result.outcome is Outcome.OK
+        for callback in self.callbacks:
+            callback(AppliedThrough(index))
+
+    def create(self, name: str) -> None:
+        self.tell(Kind.CREATE_NAMESPACE, create_namespace("t", name, CANONICAL, NamespacePolicy(2)))
+
+
+class Follower:
+    """A node that follows a replica."""
+
+    def __init__(self, control: Control) -> None:
+        self.stand: Stand = stand()
+        self.feeding = ControlFeed(cast("Any", control))
+        self.cut = False
+        self.maps: list[tuple[int, SlotMap]] = []
+        self.deaf = False
+        self.moves: dict[int, MoveEntry | None] = {}
+        self.view = ControlView(self._source, self.stand.near, self._adopt, self._shift)
+
+    async def _adopt(self, epoch: int, slots: SlotMap) -> None:
+        if self.deaf:
+            self.deaf = False
+            raise UnavailableError("the data process does not hear")
+        self.maps.append((epoch, slots))
+
+    async def _shift(self, number: int, entry: MoveEntry | None) -> None:
+        self.moves[number] = entry
+
+    async def _source(self, revision: int) -> AsyncIterator[ControlUpdate]:
+        async for step in self.feeding.steps(revision):
+            if self.cut:
+                raise UnavailableError("the stream broke")
+            yield step
+
+    async def obeys(self, control: Control) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            await self.view.reached(control.machine.revision)
+
+    def names(self) -> set[str]:
+        records = self.stand.near.records()
+        return {r.id.name for r in records if not r.deleted and r.id.tenant == "t"}
+
+
+@contextmanager
+def following(follower: Follower) -> Iterator[None]:
+    task = asyncio.ensure_future(follower.view.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+
+
+async def test_a_node_obeys_what_was_decided_before_and_after_it_came() -> None:
+    control = Control()
+    for name in ("one", "two", "gone"):
+        control.create(name)
+    control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "gone"))
+    follower = Follower(control)
+    with following(follower):
+        await follower.obeys(control)
+        assert follower.names() == {"one", "two"}
+        control.tell(Kind.CHANGE_NAMESPACE, change_namespace("t", "one", NamespacePolicy(2, 77)))
+        control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "two"))
+        control.create("three")
+        await follower.obeys(control)
+    assert follower.names() == {"one", "three"}
+    record = follower.stand.near.record(NamespaceId("t", "one"))
+    assert record is not None
+    assert (record.revision, record.policy.ttl_ms) == (2, 77)
+    assert {one.name for one in follower.view.namespaces.values()} == {"one", "three"}
+
+
+async def test_the_engine_is_told_once_all_that_there_was_is_known() -> None:
+    control = Control()
+    for number in range(5):
+        control.create(f"n{number}")
+    follower = Follower(control)
+    known: list[int] = []
+    near = follower.stand.near
+    tell = near.tell
+
+    async def watched(event: Any) -> Any:  # any event has any reply
+        if isinstance(event, SetInformed):
+            known.append(len(follower.names()))
+        return await tell(event)
+
+    near.tell = watched  # type: ignore[method-assign]
+    with following(follower):
+        await follower.obeys(control)
+        assert near.informed
+        control.create("later")
+        await follower.obeys(control)
+    assert known == [5]
+
+
+async def test_an_invalidation_is_an_end_and_a_creation_to_the_engine() -> None:
+    """Goal: the number of the creation grows by every invalidation, and by a deletion past both."""
+    control = Control()
+    control.create("ns")
+    follower = Follower(control)
+    numbers = []
+    with following(follower):
+        for _ in range(3):
+            await follower.obeys(control)
+            record = follower.stand.near.record(NamespaceId("t", "ns"))
+            assert record is not None
+            numbers.append(record.created)
+            control.tell(Kind.BUMP_GENERATION, bump_generation("t", "ns"))
+        control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "ns"))
+        control.create("ns")
+        await follower.obeys(control)
+        again = follower.stand.near.record(NamespaceId("t", "ns"))
+        assert again is not None
+        numbers.append(again.created)
+    assert numbers == sorted(set(numbers))
+    assert len(numbers) == 4
+
+
+async def test_whoever_is_too_far_behind_is_told_of_the_whole_state() -> None:
+    """Goal: what vanished meanwhile, tombstone and all, ends here, too."""
+    control = Control()
+    control.create("forgotten")
+    follower = Follower(control)
+    with following(follower):
+        await follower.obeys(control)
+        follower.cut = True
+        control.create("new")
+        key = control.machine.namespaces.live()[0].key
+        control.machine.namespaces.table.remove(key)
+        control.machine.feed.begin(control.machine.revision)
+        follower.cut = False
+        await follower.obeys(control)
+    assert follower.names() == {"new"}
+
+
+async def test_a_large_state_comes_in_pieces_and_counts_when_all_are_there(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(control_view, "STEP_BYTES_MAX", 600)
+    control = Control()
+    names = {f"ns-{number}" for number in range(20)}
+    for name in sorted(names):
+        control.create(name)
+    steps = ControlFeed(cast("Any", control)).steps(0)
+    pieces = [await anext(steps)]
+    while pieces[-1].more:
+        pieces.append(await anext(steps))
+    assert len(pieces) > 5
+    assert all(one.whole and one.revision == control.machine.revision for one in pieces)
+    follower = Follower(control)
+    with following(follower):
+        await follower.obeys(control)
+    assert follower.names() == names
+
+
+async def test_a_node_hears_of_every_slot_map_and_obeys_a_revision_only_with_it() -> None:
+    """Goal: whoever waited for a revision finds slots placed by it. Method: fail the first time."""
+    members = tuple(
+        Member(f"n{shard}", "a", shard, f"127.0.0.1:{7_000 + shard}") for shard in (0, 1)
+    )
+    slots = SlotMap.even(2)
+    control = Control()
+    control.tell(Kind.BOOTSTRAP, Bootstrap("c", 1, slots, members).encode())
+    follower = Follower(control)
+    with following(follower):
+        await follower.obeys(control)
+        assert follower.maps[-1] == (1, slots)
+        follower.deaf = True
+        moved = SlotMap(slots.owners[::-1])
+        control.tell(Kind.SET_SLOTS, set_slots(1, moved))
+        await follower.obeys(control)
+        assert not follower.deaf
+        assert follower.maps[-1] == (2, moved)
+
+
+async def test_quotas_are_obeyed_and_end_with_whoever_had_them() -> None:
+    control = Control()
+    control.tell(Kind.SET_QUOTA, set_quota("t", 1_000))
+    control.tell(Kind.SET_QUOTA, set_quota("gone", 2_000))
+    follower = Follower(control)
+    told: list[tuple[str, int]] = []
+    tell = follower.stand.near.tell
+
+    async def watched(event: Any) -> Any:  # any event has any reply
+        if isinstance(event, SetQuota):
+            told.append((event.tenant, event.quota_bytes))
+        return await tell(event)
+
+    follower.stand.near.tell = watched  # type: ignore[method-assign]
+    with following(follower):
+        await follower.obeys(control)
+        assert follower.view.quotas == {"t": 1_000, "gone": 2_000}
+        control.tell(Kind.SET_QUOTA, set_quota("t", 0))
+        await follower.obeys(control)
+        assert told[-1] == ("t", 0)
+        follower.cut = True
+        control.create("new")
+        control.machine.values.quotas.remove(b"gone")
+        control.machine.feed.begin(control.machine.revision)
+        follower.cut = False
+        await follower.obeys(control)
+    assert told[-1] == ("gone", 0)
+    assert follower.view.quotas == {}
+
+
+async def test_a_node_hears_of_every_batch_and_when_it_is_forgotten() -> None:
+    """Method: the second plan takes the first one's place while the node hears nothing."""
+    members = tuple(
+        Member(f"n{shard}", "a", shard, f"127.0.0.1:{7_000 + shard}") for shard in (0, 1)
+    )
+    control = Control()
+    control.tell(Kind.BOOTSTRAP, Bootstrap("c", 1, SlotMap.even(2), members).encode())
+    control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (3,)),)).encode())
+    (first,) = control.machine.moves.table.records()
+    follower = Follower(control)
+    with following(follower):
+        await follower.obeys(control)
+        assert follower.moves == {first.number: first}
+        follower.cut = True
+        control.create("new")
+        control.machine.moves.table.remove(first.name)
+        control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (4,)),)).encode())
+        control.machine.feed.begin(control.machine.revision)
+        follower.cut = False
+        await follower.obeys(control)
+    (second,) = control.machine.moves.table.records()
+    assert follower.moves == {first.number: None, second.number: second}

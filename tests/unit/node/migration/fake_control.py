@@ -1,0 +1,89 @@
+"""A control group as movers need it: a real state machine, and replicas that apply at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+from kvorum.consensus.interface import AppliedThrough, Event
+from kvorum.consensus.machines import ControlMachine, Kind, Result
+from kvorum.core.errors import UnavailableError
+from kvorum.node.migration import MigrationCoordinator, TierMigrator
+from kvorum.placement import Action, MoveStep
+from kvorum.placement.driving import Order
+from tests.unit.consensus.machines.moving import Mover as Log
+
+PATIENCE_S = 60.0
+
+
+class Control:
+    """The replicas of all nodes in one; `cut` names nodes whose commands don't get through."""
+
+    def __init__(self) -> None:
+        self.log = Log(ControlMachine())
+        self.log.born()
+        self.machine = self.log.machine
+        self.is_leader = True
+        self.is_cut = False
+        self.callbacks: list[Callable[[Event], None]] = []
+
+    @property
+    def now_ms(self) -> int:
+        return 1_000_000 + round(asyncio.get_running_loop().time() * 1000)
+
+    def subscribe(self, callback: Callable[[Event], None]) -> Callable[[], None]:
+        self.callbacks.append(callback)
+        return lambda: self.callbacks.remove(callback)
+
+    async def barrier(self, _: float) -> None:
+        if self.is_cut:
+            raise UnavailableError("nobody leads")
+
+    async def submit(self, kind: Kind, body: bytes, _: float) -> Result:
+        await self.barrier(0)
+        result = self.log.run(kind, body, stamp_ms=self.now_ms)
+        for callback in tuple(self.callbacks):
+            callback(AppliedThrough(self.machine.applied))
+        return result
+
+    async def until(self, check: Callable[[], bool]) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while not check():
+                await asyncio.sleep(0.005)
+
+    async def over(self) -> None:
+        await self.until(lambda: not any(self.machine.moves.active()))
+
+
+class Hands(TierMigrator):
+    """Carries everything out at once, but what `fails` or `blocks`; remembers it."""
+
+    def __init__(self) -> None:
+        self.done: list[tuple[MoveStep, Action]] = []
+        self.tokens: set[int] = set()
+        self.fails: set[Action] = set()
+        self.blocks: set[Action] = set()
+        self.broken_off = 0
+
+    async def carry_out(self, order: Order) -> bool:
+        assert isinstance(order.todo, Action)
+        self.tokens.add(order.fence.token)
+        if order.todo in self.blocks:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.broken_off += 1
+        self.done.append((order.step, order.todo))
+        return order.todo not in self.fails
+
+
+def mover(
+    control: Control, name: str, eventual: TierMigrator, strong: TierMigrator
+) -> MigrationCoordinator:
+    """Return the mover of a node that has a replica of the control group."""
+    identity = SimpleNamespace(member=SimpleNamespace(name=name))
+    lifecycle = SimpleNamespace(draining=False, identity=identity)
+    groups = SimpleNamespace(control=control)
+    return MigrationCoordinator(cast("Any", groups), cast("Any", lifecycle), eventual, strong)

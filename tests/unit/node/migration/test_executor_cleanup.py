@@ -1,0 +1,108 @@
+"""A node keeps no blocks of slots that another shard has, and lets none go before that has it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.consensus.machines.control.migrations import MoveEntry
+from kvorum.core import limits
+from kvorum.core.errors import UnavailableError
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.engine.events import Delete, NamespaceId
+from kvorum.node.migration.backfill import BackfillRequest, BackfillResult
+from kvorum.node.migration.executor import OrphanCleanup
+from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
+from tests.unit.node.engine.prompts import fingerprint, key_of, slot
+from tests.unit.node.engine.steps import define, put
+from tests.unit.node.stand import Stand, stand
+
+MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in range(2))
+OURS, THEIRS, MOVING = slot("a"), slot("b"), slot("c")
+
+
+class Bringing:
+    """Notes what is brought to whom, in two turns."""
+
+    def __init__(self) -> None:
+        self.brought: list[tuple[int, list[int]]] = []
+        self.deletes_of: list[tuple[int, list[int]]] = []
+        self.is_cut = False
+
+    async def deletes(self, cargo: BackfillRequest) -> int:
+        if self.is_cut:
+            raise UnavailableError("the other shard is not there")
+        self.deletes_of.append((cargo.shard, list(cargo.slots)))
+        return 1
+
+    async def blocks(self, cargo: BackfillRequest) -> BackfillResult:
+        if self.is_cut:
+            raise UnavailableError("the other shard is not there")
+        self.brought.append((cargo.shard, list(cargo.slots)))
+        return BackfillResult(1, more=len(self.brought) == 1)
+
+
+async def tell(_: SlotMap) -> None:
+    """Stand for the data process."""
+
+
+async def node(bringing: Bringing) -> tuple[OrphanCleanup, Stand]:
+    """Return a node of shard 0 with a block in three slots, of which it owns one."""
+    made = stand()
+    define(made.driver.engine, "chat")
+    for word in "abc":
+        put(made.driver.engine, "chat", word)
+    owners = [int(at in (THEIRS, MOVING)) for at in range(limits.SLOTS)]
+    standing = ServedSlots(0, ClusterMap("c", 1, MEMBERS, SlotMap(tuple(owners))), tell)
+    await standing.shift(1, MoveEntry(1, Batch(0, 1, (MOVING,)), MoveStep.CLEAN, 0))
+    await standing.leave(1)
+    ground = SimpleNamespace(
+        config=SimpleNamespace(repair_s=1.0, repair_max=1),
+        groups=SimpleNamespace(view=None),
+        standing=standing,
+        driver=made.near,
+        lifecycle=None,
+    )
+    return OrphanCleanup(cast("Any", ground), cast("Any", bringing)), made
+
+
+async def test_what_is_another_shards_goes_there_and_then_from_here() -> None:
+    """Goal: slots on their way are left to whoever drives that."""
+    bringing = Bringing()
+    tidying, made = await node(bringing)
+    await tidying.tidy()
+    assert bringing.brought == [(1, [THEIRS])] * 2
+    assert made.driver.engine.status().blocks == 2
+    await tidying.tidy()
+    assert len(bringing.brought) == 2
+
+
+async def test_nothing_goes_that_could_not_be_handed_on() -> None:
+    bringing = Bringing()
+    bringing.is_cut = True
+    tidying, made = await node(bringing)
+    with pytest.raises(UnavailableError):
+        await tidying.tidy()
+    assert made.driver.engine.status().blocks == 3
+
+
+async def test_what_was_deleted_here_is_deleted_there_too() -> None:
+    """Goal: a delete that this node took while it was cut off from a move is not forgotten.
+
+    The owner hears of it once, as soon as it can.
+    """
+    bringing = Bringing()
+    tidying, made = await node(bringing)
+    keys = tuple(map(key_of, "abc"))
+    made.driver.tell(
+        Delete(NamespaceId("t", "chat"), fingerprint().digest(), keys, (OURS, THEIRS, MOVING))
+    )
+    bringing.is_cut = True
+    with pytest.raises(UnavailableError):
+        await tidying.tidy()
+    bringing.is_cut = False
+    for _ in range(2):
+        await tidying.tidy()
+    assert bringing.deletes_of == [(1, [THEIRS])]

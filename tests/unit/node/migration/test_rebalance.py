@@ -1,0 +1,66 @@
+"""Operators get the plan that they ask for, or are told why not; how far it is, and its end."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.node.migration import context
+from kvorum.node.migration.rebalance import Rebalancer, RebalanceTarget, planned_moves
+from kvorum.placement import ClusterMap, Member, MoveStep, SlotMap
+from tests.unit.node.migration.fake_control import Control
+
+CALL_S = 10.0
+HALF = limits.SLOTS // 2
+
+
+def rebalancing(control: Control | None) -> Rebalancer:
+    ground = cast("Any", SimpleNamespace(groups=SimpleNamespace(control=control)))
+    return Rebalancer(ground)
+
+
+async def test_a_plan_is_shown_made_followed_and_cancelled() -> None:
+    control = Control()
+    asked = rebalancing(control)
+    shown = await asked.rebalance(RebalanceTarget(remove=(1,)), CALL_S, dry_run=True)
+    assert sum(len(batch.slots) for batch in shown) == HALF
+    assert control.log.entries == []
+    assert await asked.rebalance(RebalanceTarget(remove=(1,), bytes_per_s=77), CALL_S) == shown
+    state = await asked.state(CALL_S)
+    assert (state.progress.slots, state.progress.moved, state.bytes_per_s) == (HALF, 0, 77)
+    assert state.driver == ""
+    with pytest.raises(InvalidArgumentError, match="slots move already"):
+        await asked.rebalance(RebalanceTarget(remove=(0,)), CALL_S)
+    first = control.log.entries[0]
+    control.log.walk(first, MoveStep.SWITCH)
+    assert await asked.cancel((), CALL_S) == len(shown) - 1
+    state = await asked.state(CALL_S)
+    assert state.progress.moved == len(first.batch.slots)
+    assert state.progress.cancelled == HALF - len(first.batch.slots)
+
+
+async def test_a_plan_that_would_move_nothing_is_none() -> None:
+    control = Control()
+    assert await rebalancing(control).rebalance(RebalanceTarget(), CALL_S) == ()
+    assert context.throttle_of(control.machine) == context.BYTES_PER_S
+
+
+async def test_who_is_no_member_of_the_control_group_says_so() -> None:
+    with pytest.raises(UnavailableError, match="no replica"):
+        await rebalancing(None).state(CALL_S)
+
+
+def test_shards_that_cannot_take_slots_are_refused() -> None:
+    members = [Member(f"{zone}0", zone, 0, f"h{zone}:1") for zone in "ab"]
+    members.append(Member("a1", "a", 1, "h:2"))
+    known = ClusterMap("c", 1, tuple(members), SlotMap((0,) * limits.SLOTS))
+    with pytest.raises(InvalidArgumentError, match="nobody in b"):
+        planned_moves(known, RebalanceTarget(add=(1,)))
+    with pytest.raises(InvalidArgumentError, match="no shard 2"):
+        planned_moves(known, RebalanceTarget(add=(2,)))
+    with pytest.raises(InvalidArgumentError, match="no shards"):
+        planned_moves(known, RebalanceTarget(remove=(0,)))

@@ -1,0 +1,39 @@
+"""Slots are handed over by an epoch at which they are the target's, or not yet."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result
+from kvorum.consensus.machines.encoding import Writer
+from kvorum.consensus.machines.shard.slot_ownership import TransitionSlots
+from kvorum.core.errors import UnavailableError
+from kvorum.node.migration.strong import StrongMigrator
+from kvorum.placement import Action, Batch, MoveStep, SlotMap
+from kvorum.placement.driving import Order
+from kvorum.placement.moves import Fence
+
+
+@pytest.mark.parametrize("action", [Action.LEAVE, Action.OPEN])
+async def test_a_driver_that_is_behind_waits_for_the_switch(action: Action) -> None:
+    epochs = []
+
+    async def submit(_: int, kind: Kind, body: bytes) -> Result:
+        assert kind is Kind.TURN_SLOTS
+        epochs.append(TransitionSlots.decode(body).epoch)
+        return Result(Outcome.OK, Writer().u64(1).u64(1).finish())
+
+    machine = ControlMachine()
+    machine.epoch, machine.slots = 7, SlotMap.even(1)
+    groups = SimpleNamespace(control=SimpleNamespace(machine=machine))
+    mover = StrongMigrator(cast("Any", SimpleNamespace(submit=submit)), cast("Any", groups))
+    order = Order(1, Batch(0, 1, (3,)), MoveStep.SWITCH, action, Fence(1, 1))
+    with pytest.raises(UnavailableError):
+        await mover.carry_out(order)
+    assert not epochs
+    machine.epoch, machine.slots = 8, SlotMap((1,) * len(machine.slots.owners))
+    assert await mover.carry_out(order)
+    assert epochs[-1] == 8

@@ -1,0 +1,112 @@
+"""Repairer: who is away is noticed and stood in for at once; moves are left to themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.node.cluster.membership import HotSlots
+from kvorum.node.engine.events import NamespaceId, Policy, Replicate
+from kvorum.node.engine.pipe import Pipe
+from kvorum.node.replication import anti_entropy
+from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.placement import ClusterMap, Member, SlotMap
+
+MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")
+OTHER = Member("other", "a", 1, "other:1")
+
+
+class Endless:
+    """A comparison that never ends."""
+
+    def __init__(self, *_: object) -> None:
+        """Compare nothing."""
+
+    async def missing(self, *_: object) -> AsyncIterator[tuple[()]]:
+        while True:
+            await asyncio.sleep(1.0)
+            yield ()
+
+
+@asynccontextmanager
+async def repairing(
+    repair_s: float, look: Callable[[], frozenset[str]]
+) -> AsyncIterator[asyncio.Queue[Replicate]]:
+    """Repair at a node that owns the lower slots and serves all; yield what its peer is offered."""
+    link = SimpleNamespace(peer=MEMBERS[1], connected=True, pipe=Pipe(100, 1 << 20))
+    offered: asyncio.Queue[Replicate] = asyncio.Queue()
+    link.offer = offered.put_nowait
+    record = SimpleNamespace(id=None, deleted=False, policy=Policy(2))
+    made = AntiEntropy(
+        cast(
+            "Any",
+            SimpleNamespace(
+                repair_s=repair_s, repair_max=1, pipe_entries_max=100, pipe_bytes_max=1 << 20
+            ),
+        ),
+        cast(
+            "Any",
+            SimpleNamespace(
+                map=ClusterMap("c", 1, (*MEMBERS, OTHER), SlotMap.even(2)), serves=lambda _: True
+            ),
+        ),
+        cast(
+            "Any",
+            SimpleNamespace(
+                links={"nb": link},
+                absences=SimpleNamespace(look=look, names=frozenset({"nc"})),
+                hot=HotSlots(),
+            ),
+        ),
+        cast(
+            "Any",
+            SimpleNamespace(records=lambda: (record,), clock=SimpleNamespace(now_ms=lambda: 1)),
+        ),
+        cast("Any", None),
+        cast("Any", SimpleNamespace(draining=False, identity=SimpleNamespace(member=MEMBERS[0]))),
+    )
+    running = asyncio.ensure_future(made.run())
+    try:
+        async with asyncio.timeout(20):
+            yield offered
+    finally:
+        running.cancel()
+        await asyncio.wait((running,))
+
+
+async def test_who_goes_meanwhile_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Endless)
+    looks: asyncio.Queue[None] = asyncio.Queue()
+
+    def look() -> frozenset[str]:
+        looks.put_nowait(None)
+        return frozenset()
+
+    async with repairing(0.01, look):
+        for _ in range(3):
+            await looks.get()
+
+
+class Lacking(Endless):
+    """The peer lacks a block of a slot that is on its way, and one of the shard's own."""
+
+    async def missing(self, *_: object) -> AsyncIterator[Any]:
+        space = NamespaceId("t", "n")
+        yield [Replicate(space, b"key", slot, 2, 0, 0, overwrite=False) for slot in (9_000, 3)]
+
+
+async def test_standing_in_waits_for_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Lacking)
+    async with repairing(3_600.0, lambda: frozenset({"nc"})) as offered:
+        await offered.get()
+
+
+async def test_what_a_move_brings_is_not_brought_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Lacking)
+    async with repairing(0.01, lambda: frozenset({"nc"})) as offered:
+        assert (await offered.get()).slot == 3

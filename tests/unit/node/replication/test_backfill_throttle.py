@@ -1,0 +1,59 @@
+"""Ration: whoever offers something to a peer that takes nothing in hears of it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.core.errors import UnavailableError
+from kvorum.node.engine.events import NamespaceId, Replicate
+from kvorum.node.engine.pipe import Pipe
+from kvorum.node.replication import backfill_throttle
+from kvorum.node.replication.backfill_throttle import BackfillThrottle
+from kvorum.node.replication.stream import ReplicationStream
+from tests.unit.client import virtual
+
+
+def block(number: int) -> Replicate:
+    key = number.to_bytes(64, "big")
+    return Replicate(NamespaceId("t", "n"), key, 0, 2, 1, 10, overwrite=False)
+
+
+def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
+    """Else whoever brings it something does nothing for the others any more."""
+    pipe = Pipe(8, 1 << 20)
+    link = SimpleNamespace(
+        pipe=pipe,
+        peer=SimpleNamespace(name="gone"),
+        offer=lambda effect: pipe.push(effect, 0),
+    )
+    config = SimpleNamespace(pipe_entries_max=8, pipe_bytes_max=1 << 20)
+
+    async def offer_all() -> None:
+        ration = BackfillThrottle(cast("Any", config), 1 << 30)
+        for number in range(4):
+            await ration.offer(cast("ReplicationStream", link), block(number))
+
+    with pytest.raises(UnavailableError, match="gone"):
+        virtual.run(offer_all())
+    assert len(pipe) == 2
+
+
+async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Method: time is what was slept, and each sleep is 10 ms longer than asked for."""
+    slept: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds + 0.01)
+
+    loop = SimpleNamespace(time=lambda: sum(slept))
+    late = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
+    monkeypatch.setattr(backfill_throttle, "asyncio", late)
+    config: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
+    link: Any = SimpleNamespace(pipe=Pipe(100, 1 << 20), offer=lambda _: None)
+    made = backfill_throttle.BackfillThrottle(config, 1_000)
+    for _ in range(250):
+        await made.offer(link, Replicate(NamespaceId("t", "n"), b"k", 0, 2, 0, 4, overwrite=False))
+    assert sum(slept) == pytest.approx(1.0, abs=0.03)

@@ -1,0 +1,132 @@
+"""Refetching: who is asked for lost blocks, what counts as back, and what is bounded."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from kvorum.core.keys import slot_of
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.config import NodeConfig
+from kvorum.node.engine.events import BeginWrite, CommitWrite, Condition, Refetch, WriteGrant
+from kvorum.node.engine.values import WriteItem
+from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.replication import replicator as module
+from kvorum.node.replication.replicator import Refetcher
+from kvorum.placement import ClusterFile
+from kvorum.v1 import replication_pb2
+from tests.unit.node.stand import OPAQUE, ROOT, SPACE, Stand, stand
+
+FILE = ClusterFile.local(3, 1, [7000, 7001, 7002], bytes(32), "p" * 16, "a" * 16)
+Answer = Callable[[list[bytes]], list[bytes]]
+
+
+def lost(number: int) -> Refetch:
+    return Refetch(SPACE, bytes([number + 10]) * 64, 0, 3, 10)
+
+
+def bring(made: Stand, key: bytes) -> None:
+    """Store a block as if a pipe had brought it."""
+    item = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (10,), (1,))
+    event = BeginWrite(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
+    (grant,) = made.driver.tell(event)
+    assert isinstance(grant, WriteGrant)
+    made.driver.tell(CommitWrite(grant.id))
+
+
+@asynccontextmanager
+async def asking(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
+    """Run one whose peers answer so, each in its turn."""
+    own, *peers = FILE.map.members
+    channels = PeerChannels(NodeConfig(name=own.name), FILE.peer_token)
+    clock = made.driver.clock
+    membership = Membership(FILE.map, own.name, clock, 3_000)
+    lifecycle = Lifecycle(NodeIdentity(own, 1, FILE.digest()), clock)
+    one = Refetcher(peers, channels, made.near, lifecycle, membership)
+    stubs: dict[str, Any] = {}
+    for peer, answer in zip(peers, answers, strict=True):
+        membership.heard(peer.name, 1, draining=False)
+
+        async def resend(
+            request: replication_pb2.ResendRequest, *, answer: Answer = answer, **_: object
+        ) -> replication_pb2.ResendResponse:
+            held = answer([block.key for block in request.blocks])
+            return replication_pb2.ResendResponse(held=held)
+
+        stubs[peer.name] = SimpleNamespace(Resend=resend)
+    one._stubs = stubs
+    running = asyncio.create_task(one.run())
+    try:
+        yield one
+    finally:
+        running.cancel()
+        await asyncio.wait((running,))
+        await channels.close()
+
+
+async def settled(one: Refetcher, count: int) -> tuple[int, int]:
+    async with asyncio.timeout(10):
+        while one.refetched + one.unavailable < count:
+            await asyncio.sleep(0.001)
+    return one.refetched, one.unavailable
+
+
+async def test_what_one_member_lacks_the_next_one_is_asked_for() -> None:
+    made, asked = stand(), []
+
+    def first(keys: list[bytes]) -> list[bytes]:
+        bring(made, keys[0])
+        return keys[:1]
+
+    def second(keys: list[bytes]) -> list[bytes]:
+        asked.extend(keys)
+        bring(made, keys[0])
+        return keys[:1]
+
+    async with asking(made, first, second) as one:
+        for number in (1, 2, 3, 1):
+            one.offer(lost(number))
+        assert await settled(one, 3) == (2, 1)
+    assert asked == [lost(2).key, lost(3).key]
+
+
+async def test_what_was_promised_and_does_not_come_is_asked_for_elsewhere(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "ARRIVE_S", 0.01)
+    made = stand()
+
+    def second(keys: list[bytes]) -> list[bytes]:
+        bring(made, keys[0])
+        return keys
+
+    async with asking(made, lambda keys: keys, second) as one:
+        one.offer(lost(1))
+        assert await settled(one, 1) == (1, 0)
+
+
+async def test_a_member_that_does_not_answer_costs_its_turn() -> None:
+    def broken(_: list[bytes]) -> list[bytes]:
+        raise grpc.aio.AioRpcError(
+            grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
+        )
+
+    async with asking(stand(), broken, lambda _: []) as one:
+        one.offer(lost(1))
+        assert await settled(one, 1) == (0, 1)
+
+
+async def test_only_so_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "QUEUE_MAX", 2)
+    async with asking(stand(), lambda _: [], lambda _: []) as one:
+        for number in range(5):
+            one.offer(lost(number))
+        assert one.unavailable == 3
+        assert await settled(one, 5) == (0, 5)

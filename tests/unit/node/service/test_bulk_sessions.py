@@ -1,0 +1,115 @@
+"""BulkService: sessions are secret, belong to one tenant, and are renewed rather than doubled."""
+
+from __future__ import annotations
+
+import hashlib
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
+from kvorum.node.clock import Clock
+from kvorum.node.data.settings import Endpoints
+from kvorum.node.port.messages import OpenSession
+from kvorum.node.service import bulk_sessions
+from kvorum.node.service.bulk_sessions import SESSION_MS, BulkService
+from kvorum.v1 import bulk_pb2, common_pb2
+from tests.unit.node.stand import Time
+
+BOTH = Endpoints(7_100, "/run/a.sock", tls=True)
+
+
+class Rig:
+    """A service whose caller and time can be set, and what it told the data process."""
+
+    def __init__(self, endpoints: Endpoints = BOTH) -> None:
+        self.tenant = "red"
+        self.time = Time()
+        self.told: list[OpenSession] = []
+
+        async def tell(event: OpenSession) -> None:
+            self.told.append(event)
+
+        desk: Any = SimpleNamespace(
+            gatekeeper=SimpleNamespace(tenant=lambda *_: self.tenant),
+            lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
+            driver=SimpleNamespace(clock=Clock(self.time), tell=tell),
+        )
+        self._service = BulkService(desk, "10.0.0.1", endpoints)
+
+    async def hello(self, session: bytes = b"") -> bulk_pb2.BulkServiceHelloResponse:
+        nobody: Any = None
+        request = bulk_pb2.BulkServiceHelloRequest(session=session)
+        return await self._service.Hello(request, nobody)
+
+
+async def test_a_new_session_is_known_to_the_data_process_by_its_digest_alone() -> None:
+    rig = Rig()
+    first, second = await rig.hello(), await rig.hello()
+    assert len(first.session) == 32
+    assert first.session != second.session
+    now_ms = rig.time.ns // 1_000_000
+    assert rig.told == [
+        OpenSession(hashlib.sha256(one.session).digest(), "red", now_ms + SESSION_MS)
+        for one in (first, second)
+    ]
+    assert first.session_ttl_ms == SESSION_MS
+
+
+async def test_the_fastest_way_comes_first() -> None:
+    answer = await Rig().hello()
+    unix, tcp = answer.endpoints
+    assert (unix.transport, unix.address) == (bulk_pb2.BULK_TRANSPORT_UNIX, "/run/a.sock")
+    assert (tcp.transport, tcp.address, tcp.tls) == (
+        bulk_pb2.BULK_TRANSPORT_TCP,
+        "10.0.0.1:7100",
+        True,
+    )
+    assert not unix.tls
+    assert answer.boot_id == bulk_sessions._BOOT_ID.read_text().strip()
+
+
+async def test_without_a_bulk_plane_there_is_no_session() -> None:
+    rig = Rig(Endpoints())
+    answer = await rig.hello()
+    assert (answer.session, list(answer.endpoints), rig.told) == (b"", [], [])
+
+
+async def test_a_session_is_renewed_while_it_lasts_and_replaced_afterwards() -> None:
+    rig = Rig()
+    session = (await rig.hello()).session
+    rig.time.pass_ms(SESSION_MS - 1)
+    assert (await rig.hello(session)).session == session
+    assert rig.told[1].digest == rig.told[0].digest
+    assert rig.told[1].expires_ms == rig.told[0].expires_ms + SESSION_MS - 1
+    rig.time.pass_ms(SESSION_MS)
+    assert (await rig.hello(session)).session != session
+
+
+async def test_what_the_node_never_gave_out_becomes_no_session() -> None:
+    rig = Rig()
+    forged = b"x" * 32
+    assert (await rig.hello(forged)).session != forged
+    with pytest.raises(InvalidArgumentError) as caught:
+        await rig.hello(b"short")
+    assert (caught.value.field, caught.value.limit) == ("session", "32 bytes")
+
+
+async def test_a_session_of_another_tenant_is_refused() -> None:
+    rig = Rig()
+    session = (await rig.hello()).session
+    rig.tenant = "blue"
+    with pytest.raises(UnauthenticatedError):
+        await rig.hello(session)
+    assert len(rig.told) == 1
+
+
+async def test_remembered_sessions_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: what is forgotten is replaced; nothing else happens to its owner."""
+    monkeypatch.setattr(bulk_sessions, "RENEWED_MAX", 2)
+    rig = Rig()
+    first = (await rig.hello()).session
+    kept = [(await rig.hello()).session for _ in range(2)]
+    assert [(await rig.hello(one)).session for one in kept] == kept
+    assert (await rig.hello(first)).session != first

@@ -1,0 +1,127 @@
+"""Stores that were handed over: what is stored is what was staged then, and every end is told."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator
+from typing import Any, cast
+
+import pytest
+
+from kvorum.core import limits
+from kvorum.core.errors import (
+    InternalError,
+    KvorumError,
+    OutcomeUnknownError,
+    QuotaError,
+    UnavailableError,
+)
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.events import NamespaceId
+from kvorum.node.handover import Handed, Handover
+from kvorum.node.service.strong_blocks import ForwardedPuts
+from kvorum.v1 import bulk, cache_pb2, common_pb2
+from kvorum.v1.frames import Frame
+
+SPACE = NamespaceId("tenant", "strong")
+
+
+class Posted:
+    """Stands for the data process."""
+
+    def __init__(self) -> None:
+        self.told: asyncio.Queue[Handed] = asyncio.Queue()
+        self.post = self.told.put_nowait
+
+
+def handover(*sizes: int, left_ms: int = 60_000) -> Handover:
+    items, at = [], 0
+    for index, size in enumerate(sizes):
+        key = bytes([index]) * limits.KEY_BYTES
+        crc = struct.pack("<I", index)
+        items.append(
+            bulk.PutItem(key, bytes(64), index, 3, 0, 1, (size,), crc, offset=at, size=size)
+        )
+        at += size
+    return Handover(5, 1, SPACE, b"d" * 64, "w", bulk.OVERWRITE, tuple(items), left_ms)
+
+
+async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> None:
+    area, posted = bytearray(b"ab" * limits.FRAME_BYTES), Posted()
+    whole = bytes(area)
+    got: dict[int, bytes] = {}
+
+    async def store(
+        namespace: NamespaceId,
+        opening: cache_pb2.PutOpen,
+        frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
+        left_s: float,
+    ) -> cache_pb2.PutResponse:
+        assert (namespace, opening.namespace.name, opening.writer, left_s) == (
+            SPACE, "strong", "w", 60.0,
+        )  # fmt: skip
+        assert [list(item.frame_crc32c) for item in opening.items] == [[0], [1]]
+        area[:] = bytes(len(area))  # the client goes on writing
+        async for frame in frames:
+            assert frame.payload.nbytes <= limits.FRAME_BYTES
+            at = 0
+            for chunk in frame.head.chunks:
+                before = got.get(chunk.item, b"")
+                assert chunk.offset == len(before)
+                got[chunk.item] = before + bytes(frame.payload[at : at + chunk.length])
+                at += chunk.length
+        result = cache_pb2.PutResult(
+            outcome=cache_pb2.PUT_OUTCOME_STORED,
+            tier=common_pb2.TIER_STRONG,
+            group=9,
+            zones=["a", "b"],
+            replicas=3,
+        )
+        return cache_pb2.PutResponse(results=[result, result])
+
+    stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: memoryview(area), store)
+    stores.take(handover(1_001, limits.FRAME_BYTES + 7))
+    told = await posted.told.get()
+    assert told == Handed(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
+    assert got == {0: whole[:1_001], 1: whole[1_001:][: limits.FRAME_BYTES + 7]}
+
+
+@pytest.mark.parametrize(
+    ("end", "kind"),
+    [
+        (QuotaError("full"), QuotaError),
+        (ValueError("a defect"), OutcomeUnknownError),
+        (None, OutcomeUnknownError),
+    ],
+)
+async def test_every_end_is_told(end: Exception | None, kind: type[KvorumError]) -> None:
+    """A refusal is definite; a defect or a deadline may come after the commit."""
+    posted = Posted()
+
+    async def store(*_: Any) -> cache_pb2.PutResponse:
+        if end is None:
+            await asyncio.Event().wait()
+        raise cast("Exception", end)
+
+    area = memoryview(bytes(10))
+    stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: area, store)
+    stores.take(handover(4, 6, left_ms=60_000 if end else 1))
+    told = await posted.told.get()
+    assert [result.outcome for result in told.results] == [bulk.REFUSED] * 2
+    assert {type(result.error) for result in told.results} == {kind}
+
+
+@pytest.mark.parametrize("end", [InternalError("it never came"), OSError(12, "no memory")])
+async def test_a_store_whose_memory_cannot_be_had_is_refused_and_nothing_else_fails(
+    end: Exception,
+) -> None:
+    """The port takes whatever else is raised for the end of the data process, and the node ends."""
+
+    def find(_: int) -> memoryview:
+        raise end
+
+    posted = Posted()
+    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).take(handover(4, 6))
+    told = await posted.told.get()
+    assert [type(result.error) for result in told.results] == [UnavailableError] * 2

@@ -1,0 +1,391 @@
+"""PayloadStore: what it says is durable is there, whole, after any end of its process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import hashlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from kvorum.core.errors import ArenaFullError, ChecksumError, InvalidArgumentError, TooLargeError
+from kvorum.node.strong.payload import GRANULE_BYTES, PayloadId
+from kvorum.node.strong.store import recovery
+from kvorum.node.strong.store.payload_store import PIECE_BYTES, PayloadStore
+from kvorum.node.strong.store.segments import PayloadDiskError
+from tests.unit.node.strong.payloads import octets, payload_of, run, staged
+
+CAPACITY = 64 << 20
+
+
+async def opened(path: Path, capacity: int = CAPACITY) -> PayloadStore:
+    return await PayloadStore.open(path, capacity)
+
+
+def segments(path: Path) -> list[Path]:
+    return sorted(path.glob("*.seg"))
+
+
+def taken_bytes(path: Path) -> int:
+    """Return what the payloads take of the disk, heads of files left out."""
+    return sum(each.stat().st_blocks * 512 - GRANULE_BYTES for each in segments(path))
+
+
+def test_what_was_staged_is_read_and_survives(tmp_path: Path) -> None:
+    data = octets(3 * PIECE_BYTES + 5)
+
+    async def write() -> None:
+        store = await opened(tmp_path)
+        payload_id = await staged(store, data)
+        assert b"".join([bytes(piece) async for piece in store.pieces(payload_id)]) == data
+        await store.close()
+
+    async def read() -> None:
+        store = await opened(tmp_path)
+        (payload_id,) = store.places.ids()
+        payload, found = await store.load(payload_id)
+        assert payload.digest == hashlib.sha256(data).digest()
+        assert bytes(found) == data
+        assert payload.key == payload_of(data).key
+        assert store.used_bytes >= len(data)
+        await store.close()
+
+    run(write())
+    run(read())
+
+
+def test_a_payload_that_was_not_finished_leaves_nothing(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        await store.write(store.begin(payload_of(octets(100))), memoryview(octets(60)))
+        await store.close()  # as a crash leaves it
+        assert segments(tmp_path)
+        store = await opened(tmp_path)
+        assert (len(store), store.used_bytes, segments(tmp_path)) == (0, 0, [])
+        incoming = store.begin(payload_of(octets(100)))
+        await store.write(incoming, memoryview(octets(60)))
+        store.abort(incoming)
+        store.abort(incoming)
+        await store.close()
+        assert (store.used_bytes, segments(tmp_path)) == (0, [])
+
+    run(scenario())
+
+
+async def _reopened(folder: Path, files: dict[str, bytes]) -> dict[int, bytes]:
+    """Return what a store finds in a folder with these files: what it reads is what was written."""
+    for path in folder.iterdir():
+        path.unlink()
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
+    store = await opened(folder)
+    found: dict[int, bytes] = {}
+    for payload_id in list(store.places.ids()):
+        number = payload_id.write_id[0]
+        with contextlib.suppress(ChecksumError):
+            payload, read = await store.load(payload_id)
+            assert (bytes(read), payload.key) == (octets(100, number), bytes([number]) * 64)
+            found[number] = bytes(read)
+    await store.close()
+    return found
+
+
+async def _three(folder: Path) -> dict[str, bytes]:
+    store = await opened(folder)
+    for number in (1, 2, 3):
+        await staged(store, octets(100, number), number)
+    await store.close()
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def _used(segment: bytes) -> list[int]:
+    """Return where a file has bytes that somebody wrote, and the first ones behind them."""
+    found: list[int] = []
+    for start in range(0, len(segment), GRANULE_BYTES):
+        size = len(segment[start : start + GRANULE_BYTES].rstrip(b"\0"))
+        found += range(start, start + size + 2)
+    return found
+
+
+def test_a_log_that_is_cut_at_any_byte_keeps_what_lies_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        files = await _three(tmp_path)
+        monkeypatch.setattr(os, "fsync", lambda _: None)
+        monkeypatch.setattr(os, "fdatasync", lambda _: None)
+        index = files.pop(recovery.NAME)
+        (name,) = (name for name in files if name.endswith(".seg"))
+        segment = files[name]
+        for number, size in enumerate(_used(segment)[::7]):
+            files[recovery.NAME] = index if number % 2 else b""
+            found = await _reopened(tmp_path, {**files, name: segment[:size]})
+            assert len(found) >= max(size // GRANULE_BYTES - 1, 0)
+
+    run(scenario())
+
+
+def test_a_wrong_bit_costs_no_other_payload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        files = await _three(tmp_path)
+        monkeypatch.setattr(os, "fsync", lambda _: None)
+        monkeypatch.setattr(os, "fdatasync", lambda _: None)
+        index = files.pop(recovery.NAME)
+        (name,) = (name for name in files if name.endswith(".seg"))
+        offsets = [at for at in _used(files[name]) if at >= GRANULE_BYTES]
+        for number, at in enumerate(offsets[::7]):
+            files[recovery.NAME] = index if number % 2 else b""
+            broken = bytearray(files[name])
+            broken[at] ^= 1 << at % 8
+            found = await _reopened(tmp_path, {**files, name: bytes(broken)})
+            assert len(found) >= 2
+
+    run(scenario())
+
+
+def test_a_damaged_index_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        files = await _three(tmp_path)
+        monkeypatch.setattr(os, "fsync", lambda _: None)
+        monkeypatch.setattr(os, "fdatasync", lambda _: None)
+        index = files[recovery.NAME]
+        for at in (0, 5, 9, 13, 21, 30, len(index) // 2, len(index) - 1):
+            broken = bytearray(index)
+            broken[at] ^= 4
+            for damaged in (bytes(broken), index[:at]):
+                found = await _reopened(tmp_path, {**files, recovery.NAME: damaged})
+                assert len(found) == 3
+
+    run(scenario())
+
+
+def test_no_flipped_bit_is_ever_read(tmp_path: Path) -> None:
+    data = octets(200)
+
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        payload_id = await staged(store, data)
+        (path,) = segments(tmp_path)
+        whole = path.read_bytes()[: 2 * GRANULE_BYTES]
+        end = GRANULE_BYTES + len(whole[GRANULE_BYTES:].rstrip(b"\0"))
+        for at in range(GRANULE_BYTES, end):
+            with path.open("r+b") as file:
+                file.seek(at)
+                file.write(bytes([whole[at] ^ 1 << at % 8]))
+            with pytest.raises(ChecksumError):
+                await store.load(payload_id)
+            with pytest.raises(ChecksumError):
+                _ = [piece async for piece in store.pieces(payload_id)]
+            with path.open("r+b") as file:
+                file.seek(at)
+                file.write(whole[at : at + 1])
+        assert bytes((await store.load(payload_id))[1]) == data
+        await store.close()
+
+    run(scenario())
+
+
+def test_a_full_store_refuses_and_gives_room_back(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path, 3 * 4_096)
+        first = await staged(store, octets(5_000))
+        with pytest.raises(ArenaFullError) as refused:
+            await staged(store, octets(5_000), 2)
+        assert refused.value.field == "payload_max"
+        await store.remove([first, first])
+        assert (store.used_bytes, store.find(first)) == (0, None)
+        await staged(store, octets(5_000), 2)
+        await store.close()
+        assert taken_bytes(tmp_path) == 2 * GRANULE_BYTES
+
+    run(scenario())
+
+
+def test_what_is_removed_stays_until_it_is_read(tmp_path: Path) -> None:
+    data = octets(3 * PIECE_BYTES)
+
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        payload_id = await staged(store, data)
+        await staged(store, octets(100), 2)  # so that the file stays
+        pieces = store.pieces(payload_id)
+        found = bytes(await anext(pieces))
+        await store.remove([payload_id])
+        assert found + b"".join([bytes(piece) async for piece in pieces]) == data
+        await store.close()
+        assert taken_bytes(tmp_path) == GRANULE_BYTES
+
+    run(scenario())
+
+
+def test_a_folder_of_an_earlier_form_is_refused(tmp_path: Path) -> None:
+    (tmp_path / f"{'0f' * 16}.0").write_bytes(b"KVP1")
+    with pytest.raises(PayloadDiskError, match=r"before 1\.0"):
+        run(opened(tmp_path))
+
+
+def test_bytes_that_were_not_announced_are_refused(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        incoming = store.begin(payload_of(octets(100)))
+        await store.write(incoming, memoryview(octets(60)))
+        with pytest.raises(TooLargeError):
+            await store.write(incoming, memoryview(octets(60)))
+        with pytest.raises(InvalidArgumentError):
+            await store.finish(incoming, bytes(32))
+        store.abort(incoming)
+        await store.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("call", ["fdatasync", "pwritev"])
+def test_after_a_failed_disk_nothing_is_called_durable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        kept = await staged(store, octets(100))
+        monkeypatch.setattr(os, call, _failing(errno.EIO))
+        with pytest.raises(PayloadDiskError):
+            await staged(store, octets(100, 2), 2)
+        monkeypatch.undo()
+        with pytest.raises(PayloadDiskError):  # though the disk seems well again
+            await staged(store, octets(100, 3), 3)
+        assert store.find(payload_of(b"ab", 2).id) is None
+        assert bytes((await store.load(kept))[1]) == octets(100)
+        await store.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("call", ["fdatasync", "posix_fallocate"])
+def test_a_full_disk_is_a_refusal_and_no_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        monkeypatch.setattr(os, call, _failing(errno.ENOSPC))
+        incoming = store.begin(payload_of(octets(100)))
+
+        async def stage() -> None:
+            await store.write(incoming, memoryview(octets(100)))
+            await store.finish(incoming, bytes(32))
+
+        with pytest.raises(ArenaFullError):
+            await stage()
+        store.abort(incoming)
+        monkeypatch.undo()
+        assert store.used_bytes == 0
+        await staged(store, octets(100))
+        await store.close()
+        assert taken_bytes(tmp_path) == GRANULE_BYTES
+
+    run(scenario())
+
+
+def test_those_that_finish_together_share_their_syncs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs = []
+    fdatasync = os.fdatasync
+
+    def counted(fd: int) -> None:
+        syncs.append(fd)
+        fdatasync(fd)
+
+    monkeypatch.setattr(os, "fdatasync", counted)
+
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+
+        async def whole(number: int) -> None:
+            data = octets(100, number)
+            incoming = store.begin(payload_of(data, number))
+            await store.write(incoming, memoryview(data))
+            await store.finish(incoming, hashlib.sha256(data).digest())
+
+        await asyncio.gather(*(whole(n) for n in range(40)))
+        assert len(store) == 40
+        assert len(syncs) < 20
+        await store.close()
+
+    run(scenario())
+
+
+def test_a_folder_has_one_owner(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        with pytest.raises(PayloadDiskError):
+            await opened(tmp_path)
+        await store.close()
+
+    run(scenario())
+
+
+def _failing(number: int) -> Callable[..., None]:
+    def fail(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_no_payload_waits_for_a_sync_that_has_ended(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        for start in range(0, 200, 4):
+            await asyncio.gather(
+                *(staged(store, octets(50, n), n) for n in range(start, start + 4))
+            )
+        assert len(store) == 200
+        await store.close()
+
+    run(scenario())
+
+
+def test_a_caller_that_is_cancelled_leaves_what_was_begun_whole(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        task = asyncio.create_task(staged(store, octets(100)))
+        while not store._syncing._lanes:
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait((task,))
+        await store.close()
+        assert len(store) == 1
+        store = await opened(tmp_path)
+        assert bytes((await store.load(PayloadId(bytes([1]) * 16, 0)))[1]) == octets(100)
+        await store.close()
+
+    run(scenario())
+
+
+def test_who_finishes_hears_of_whatever_fails(tmp_path: Path) -> None:
+    """Method: somebody removes the file that is being written to."""
+
+    async def finish(store: PayloadStore, number: int) -> None:
+        data = octets(1_000)
+        incoming = store.begin(payload_of(data, number))
+        await store.write(incoming, memoryview(data))  # in one go, to be written with its sync
+        async with asyncio.timeout(20):
+            await store.finish(incoming, hashlib.sha256(data).digest())
+
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        await finish(store, 1)
+        used_bytes = store.used_bytes
+        for path in segments(tmp_path):
+            path.unlink()
+        for number in (2, 3):  # from then on it says that it takes nothing more
+            with pytest.raises(PayloadDiskError):
+                await finish(store, number)
+        assert store.used_bytes == used_bytes
+        await store.close()
+
+    run(scenario())

@@ -1,0 +1,49 @@
+"""A shard whose group was born just now says that it can't tell yet, not that it owns nothing."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.consensus.machines import Kind, ShardMachine
+from kvorum.consensus.machines.shard.commands import Condition
+from kvorum.core.errors import UnavailableError
+from kvorum.node.strong import manifest_ops
+from kvorum.node.strong.context import StrongContext
+from kvorum.node.strong.named_values import NamedValueStore, ValueName
+from kvorum.v1 import common_pb2
+
+
+class Group:
+    """A group whose log is empty, and to which nothing may be proposed."""
+
+    def __init__(self) -> None:
+        self.machine = ShardMachine()
+        self.now_ms = 0
+
+    def subscribe(self, _: object) -> None:
+        return None
+
+    async def submit(self, kind: Kind, *_: object, **__: object) -> None:
+        raise AssertionError(kind)
+
+
+async def test_nothing_is_refused_for_good_before_the_group_knows_what_it_owns() -> None:
+    anything = cast("Any", None)
+    ground = StrongContext(cast("Any", Group()), anything, (), 0, (), anything, anything)
+    entry = cast("Any", SimpleNamespace(number=1, generation=1))
+    naming, name = NamedValueStore(ground, anything), ValueName(entry, "name", 7)
+    with pytest.raises(UnavailableError, match="what it owns"):
+        _ = ground.zones_min
+    for size in (5, 1 << 20):
+        value = memoryview(bytes(size))
+        with pytest.raises(UnavailableError, match="what it owns"):
+            await naming.put(name, value, (Condition.OVERWRITE, 0), 0, 5.0)
+    with pytest.raises(UnavailableError, match="what it owns"):
+        await naming.delete(name, 0, 5.0)
+    with pytest.raises(UnavailableError, match="what it owns"):
+        naming.find(name)
+    with pytest.raises(UnavailableError, match="what it owns"):
+        await manifest_ops.delete(ground, entry, [common_pb2.BlockRef(key=bytes(64), slot=7)], 5.0)

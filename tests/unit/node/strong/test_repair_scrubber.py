@@ -1,0 +1,32 @@
+"""Scrubber of payloads: what is damaged on disk goes, and is told of; the rest stays."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvorum.node.strong.payload import PayloadId
+from kvorum.node.strong.repair import Scrubber
+from kvorum.node.strong.store.payload_store import PayloadStore
+from tests.unit.node.strong.payloads import octets, run, staged
+
+
+def test_a_pass_finds_what_is_damaged_and_nothing_else(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store = await PayloadStore.open(tmp_path, 64 << 20)
+        sizes = (5_000, 70_000, 3 << 20)
+        ids = [await staged(store, octets(size), at) for at, size in enumerate(sizes, 1)]
+        lost: list[PayloadId] = []
+        scrubber = Scrubber(store, lost.append, 1 << 40)
+        assert await scrubber.pass_once() == 0
+        place = store.find(ids[1])
+        assert place is not None
+        with next(tmp_path.glob("*.seg")).open("r+b") as file:
+            file.seek(place.extent.offset + 40_000)
+            file.write(b"wrong")
+        assert await scrubber.pass_once() == 1
+        assert lost == [ids[1]]
+        assert store.corrupt == 1
+        assert set(store.places.ids()) == {ids[0], ids[2]}
+        await store.close()
+
+    run(scenario())
