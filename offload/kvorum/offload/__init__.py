@@ -8,7 +8,7 @@ Plug-ins are packages with an entry point in the group `kvorum.offload`; `docs/o
 to write one, and `python -m kvorum.offload.conformance NAME` tests it.
 """
 
-from kvorum.offload.breaker import BreakerState
+from kvorum.core.circuit_breaker import BreakerState
 from kvorum.offload.choice import choose
 from kvorum.offload.fallback import FallbackEngine, OffloadStats
 from kvorum.offload.items import ItemEngine

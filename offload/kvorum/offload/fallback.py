@@ -12,8 +12,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+from kvorum.core.circuit_breaker import BreakerState
 from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.offload.breaker import BreakerState
 from kvorum.offload.jobs import Checksums, Compressions, Decompressions, Job
 from kvorum.offload.plugin import Asked, Plugin, PluginStats
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets

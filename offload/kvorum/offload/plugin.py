@@ -10,9 +10,9 @@ from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass, field, replace
 from typing import Final, Generic, TypeVar
 
+from kvorum.core.circuit_breaker import BreakerState, CircuitBreaker
 from kvorum.core.errors import DeadlineError, InvalidArgumentError
 from kvorum.offload import selftest
-from kvorum.offload.breaker import Breaker, BreakerState
 from kvorum.offload.jobs import DoubtfulAnswerError, Job, WrongAnswerError
 from kvorum.offload.registry import Started
 from kvorum.offload.settings import OffloadSettings
@@ -77,7 +77,7 @@ class Plugin:
         self._started = started
         self._settings = settings
         self._software = software
-        self._breaker = Breaker(settings.failures_max, settings.open_s, settings.open_s_max)
+        self._breaker = CircuitBreaker(settings.failures_max, settings.open_s, settings.open_s_max)
         self._stats = PluginStats()
         self._lock = threading.Lock()
         self._items_until_check = 0
@@ -101,6 +101,8 @@ class Plugin:
             return []
         with self._lock:
             is_due = self._breaker.probe_due(time.monotonic())
+            if is_due:
+                self._breaker.probe_started()
             allows = self._breaker.allows
         if is_due:
             threading.Thread(target=self._probe, name="kvorum-offload-probe", daemon=True).start()
@@ -127,8 +129,8 @@ class Plugin:
                 break
         with self._lock:
             self._stats.items += len(asked.results)
-            if len(asked.results) == len(items):
-                self._breaker.success()
+            if len(asked.results) == len(items) and self._breaker.allows:
+                self._breaker.record_success()  # only the self-test may close an open breaker
         return asked
 
     def convict(self, asked: Asked[ResultT]) -> None:
@@ -212,13 +214,13 @@ class Plugin:
     def _failed(self, what: str, error: object) -> None:
         with self._lock:
             self._stats.failures += 1
-            self._breaker.failure(time.monotonic())
+            self._breaker.record_failure(time.monotonic())
         _LOG.warning("offload engine failed: engine=%s: %s: %s", self.name, what, error)
 
     def _late(self) -> None:
         with self._lock:
             self._stats.late += 1
-            self._breaker.failure(time.monotonic())
+            self._breaker.record_failure(time.monotonic())
         _LOG.warning("offload engine late: engine=%s", self.name)
 
     def _wrong(self, why: object) -> None:

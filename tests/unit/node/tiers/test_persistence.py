@@ -131,7 +131,7 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
         raise ConnectionError
 
     monkeypatch.setattr(backend, "put", fail)
-    monkeypatch.setattr(persistence._store._breaker, "_open_s", 0.0)
+    monkeypatch.setattr(persistence._store._breaker, "_wait_s", 0.0)
     first.put(0)
     await first.copied()
     await until(lambda: first.tiers.status()["remote_failed"] >= 1)

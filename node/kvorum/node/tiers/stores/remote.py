@@ -11,12 +11,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
+from kvorum.core.circuit_breaker import CircuitBreaker
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores.base import ColdName, ColdValue
-from kvorum.node.tiers.stores.breaker import Breaker
 from kvorum.node.tiers.stores.envelopes import folder_of, path_of, seal, unseal
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ class RemoteStore:
         self.skipped = 0
         self._backend = backend
         self._settings = settings
-        self._breaker = Breaker(settings.breaker_failures, settings.breaker_s)
+        self._breaker = CircuitBreaker(settings.breaker_failures, settings.breaker_s)
         self._calls = asyncio.Semaphore(settings.calls_max)
 
     async def put(self, values: Sequence[ColdValue], timeout_s: float) -> list[KvorumError | None]:
@@ -143,7 +143,7 @@ class RemoteStore:
         wait_s = self._settings.backoff_s
         for attempt in range(1, attempts_max + 1):
             began_s = time.monotonic()
-            if not self._breaker.allows(began_s):
+            if not self._breaker.admit(began_s):
                 self.skipped += 1
                 raise ColdStoreError("the store is left alone for a while", field="cold_store")
             try:
@@ -156,7 +156,7 @@ class RemoteStore:
                     kind = type(error).__name__
                     raise ColdStoreError(f"the store failed: {kind}", field="cold_store") from None
             else:
-                self._breaker.succeeded()
+                self._breaker.record_success()
                 return result
             await asyncio.sleep(wait_s)
             wait_s *= 2
@@ -164,4 +164,4 @@ class RemoteStore:
 
     def _failed(self, began_s: float) -> None:
         self.failures += 1
-        self._breaker.failed(began_s, time.monotonic())
+        self._breaker.record_failure(time.monotonic(), started_at=began_s)
