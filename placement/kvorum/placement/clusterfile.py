@@ -11,20 +11,25 @@ import hashlib
 import re
 import string
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Final, Self
+from dataclasses import asdict, dataclass, field
+from typing import Final, Self, TypeVar
+
+import tomli_w
+from msgspec import Struct, structs
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.placement import canonical, clustertext
-from kvorum.placement.slots import SlotMap
-from kvorum.placement.tables import Table, pairs
+from kvorum.placement import canonical
+from kvorum.placement.clustertext import FORMAT, ClusterDocument, errors_at, parse_document
+from kvorum.placement.slots import SlotMap, SlotRun
 from kvorum.placement.tenancy import NamespaceSpec, Tenant
 from kvorum.placement.topology import ClusterMap, Member
 
-FORMAT: Final = 1
 DEFAULT_TENANT: Final = "default"
+_RowT = TypeVar("_RowT")
 _MAGIC: Final = b"kvorum.cluster-file.v1\0"
 _TOKEN: Final = re.compile(r"[!-~]+", re.ASCII)
 _HEX_SECRET: Final = re.compile(r"[0-9a-fA-F]{64}", re.ASCII)
@@ -152,21 +157,22 @@ class ClusterFile:
                 values do not fit together; `field` names the key.
             TooLargeError: too long, or too many of something.
         """
-        top = Table.parse(text)
-        version = top.integer("format")
-        if version != FORMAT:
+        document = parse_document(text)
+        cluster_map, secrets = _read_map(document), document.secrets
+        if not _HEX_SECRET.fullmatch(secrets.key_secret):
             raise InvalidArgumentError(
-                f"the cluster file has the format {shown(version)}",
-                field="format",
-                limit=f"{FORMAT}",
+                f"invalid key_secret of {len(secrets.key_secret)} characters",
+                field="secrets.key_secret",
+                limit=f"{2 * SECRET_BYTES} hex digits",
             )
-        cluster_map = clustertext.read_map(top)
-        key_secret, peer_token, admin_token = _read_secrets(top.table("secrets"))
-        tenants = clustertext.read_tenants(top)
-        replicas = min(limits.REPLICAS_DEFAULT, len(cluster_map.zones))
-        namespaces = clustertext.read_namespaces(top, replicas)
-        top.end()
-        return cls(cluster_map, key_secret, peer_token, admin_token, tenants, namespaces)
+        return cls(
+            cluster_map,
+            bytes.fromhex(secrets.key_secret),
+            secrets.peer_token,
+            secrets.admin_token,
+            _read_rows(Tenant, "tenants", document.tenants),
+            _read_namespaces(document, min(limits.REPLICAS_DEFAULT, len(cluster_map.zones))),
+        )
 
     def render(self) -> str:
         """Return the file's text; `parse` gives back an equal value."""
@@ -175,29 +181,50 @@ class ClusterFile:
             "peer_token": self.peer_token,
             "admin_token": self.admin_token,
         }
+        slots = [asdict(run) for run in self.map.slots.runs()]
+        cluster = {"name": self.map.cluster, "epoch": self.map.epoch, "slots": slots}
+        # tomli-w would write short rows as an inline array, to which an operator cannot append.
         return "\n".join(
             [
-                f"format = {FORMAT}\n",
-                clustertext.write_map(self.map),
-                f"[secrets]\n{pairs(secrets)}",
-                *clustertext.write_rows("members", self.map.members),
-                *clustertext.write_rows("tenants", self.tenants),
-                *clustertext.write_namespaces(self.namespaces),
+                tomli_w.dumps({"format": FORMAT, "cluster": cluster, "secrets": secrets}, indent=2),
+                *(f"[[members]]\n{tomli_w.dumps(asdict(row))}" for row in self.map.members),
+                *(f"[[tenants]]\n{tomli_w.dumps(asdict(row))}" for row in self.tenants),
+                *map(_render_namespace, self.namespaces),
             ]
         )
 
 
-def _read_secrets(table: Table) -> tuple[bytes, str, str]:
-    key_secret = table.text("key_secret")
-    if not _HEX_SECRET.fullmatch(key_secret):
-        raise InvalidArgumentError(
-            "key_secret is not hexadecimal or has another length",
-            field="secrets.key_secret",
-            limit=f"{2 * SECRET_BYTES} hex digits",
-        )
-    secrets = bytes.fromhex(key_secret), table.text("peer_token"), table.text("admin_token")
-    table.end()
-    return secrets
+def _read_rows(kind: type[_RowT], name: str, tables: Sequence[Struct]) -> tuple[_RowT, ...]:
+    rows = []
+    for index, table in enumerate(tables):
+        with errors_at(f"{name}[{index}]"):
+            rows.append(kind(**structs.asdict(table)))
+    return tuple(rows)
+
+
+def _read_map(document: ClusterDocument) -> ClusterMap:
+    cluster, members = document.cluster, _read_rows(Member, "members", document.members)
+    if cluster.slots is None:
+        slots = SlotMap.even(1 + max((member.shard for member in members), default=0))
+    else:
+        slots = SlotMap.from_runs(SlotRun(run.count, run.shard) for run in cluster.slots)
+    return ClusterMap(cluster.name, cluster.epoch, members, slots)
+
+
+def _read_namespaces(document: ClusterDocument, default_replicas: int) -> tuple[NamespaceSpec, ...]:
+    tables = []
+    for index, table in enumerate(document.namespaces):
+        with errors_at(f"namespaces[{index}].fingerprint"):
+            fingerprint = Fingerprint.from_mapping(table.fingerprint)
+        replicas = default_replicas if table.replicas is None else table.replicas
+        tables.append(structs.replace(table, fingerprint=fingerprint, replicas=replicas))
+    return _read_rows(NamespaceSpec, "namespaces", tables)
+
+
+def _render_namespace(spec: NamespaceSpec) -> str:
+    values = asdict(spec) | {"codec": CodecPolicy(spec.codec).value}
+    fingerprint = tomli_w.dumps(values.pop("fingerprint"))
+    return f"[[namespaces]]\n{tomli_w.dumps(values)}[namespaces.fingerprint]\n{fingerprint}"
 
 
 def _check_token(name: str, token: object) -> None:

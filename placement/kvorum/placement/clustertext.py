@@ -1,125 +1,161 @@
-"""The cluster file's text: tables to values that check themselves, and back."""
+"""The TOML schema of the cluster file.
+
+The tables check keys and types; the values built from them check ranges and relations. An unknown
+key is an error, so a misspelt setting never silently takes its default.
+"""
 
 from __future__ import annotations
 
-from dataclasses import asdict
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar
 
+import msgspec
+
+from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
-from kvorum.core.fingerprint import Fingerprint
-from kvorum.placement.slots import SlotMap, SlotRun
-from kvorum.placement.tables import Table, inline, pairs
-from kvorum.placement.tenancy import EVENTUAL, NamespaceSpec, Tenant
-from kvorum.placement.topology import ClusterMap, Member
+from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.placement.tenancy import EVENTUAL
+
+FORMAT: Final = 1
+
+_TableT = TypeVar("_TableT", bound=msgspec.Struct)
+_LOCATION: Final = re.compile(r" - at `\$\.(.+)`$")
+_MISSING_KEY: Final = re.compile(r"missing required field `(.+)`")
+_WRONG_TYPE: Final = re.compile(r"Expected `(\w+).*`, got `(.+)`")
+_TOML_TYPES: Final = {
+    "str": "a string",
+    "int": "an integer",
+    "float": "a float",
+    "bool": "a boolean",
+    "object": "a table",
+    "array": "an array",
+}
 
 
-def read_map(top: Table) -> ClusterMap:
-    """Take `cluster` and `members`; without `cluster.slots`, all shards share evenly.
+class _SlotRun(msgspec.Struct):
+    count: int
+    shard: int
+
+
+class _Cluster(msgspec.Struct):
+    name: str
+    epoch: int
+    slots: tuple[_SlotRun, ...] | None = None
+
+
+class _Secrets(msgspec.Struct):
+    key_secret: str
+    peer_token: str
+    admin_token: str
+
+
+class _Member(msgspec.Struct):
+    name: str
+    zone: str
+    shard: int
+    address: str
+
+
+class _Tenant(msgspec.Struct):
+    name: str
+    token_sha256: str
+
+
+class _Namespace(msgspec.Struct):
+    fingerprint: dict[str, object]
+    tenant: str
+    name: str
+    replicas: int | None = None
+    ttl_ms: int = 0
+    idle_ttl_ms: int = 0
+    quota_bytes: int = 0
+    codec: str = CodecPolicy.RAW.value
+    adaptive_ttl: bool = False
+    tier: int = EVENTUAL
+    at_writer: bool = False
+
+
+class _Versioned(msgspec.Struct):
+    format: int
+
+
+class ClusterDocument(_Versioned):
+    """The top-level table of a cluster file."""
+
+    cluster: _Cluster
+    secrets: _Secrets
+    members: tuple[_Member, ...] = ()
+    tenants: tuple[_Tenant, ...] = ()
+    namespaces: tuple[_Namespace, ...] = ()
+
+
+def parse_document(text: str) -> ClusterDocument:
+    """Parse a cluster file and check it against the schema.
 
     Raises:
-        InvalidArgumentError: a key is unknown, missing or of another type, or no valid map results.
+        InvalidArgumentError: invalid TOML, or a key is unknown, missing or of the wrong type.
+        TooLargeError: the text is longer than `limits.CLUSTER_FILE_CHARS_MAX`.
     """
-    cluster = top.table("cluster")
-    members = tuple(_read_member(table) for table in top.tables("members") or ())
-    runs = cluster.tables("slots")
-    slots = (
-        SlotMap.even(1 + max((member.shard for member in members), default=0))
-        if runs is None
-        else SlotMap.from_runs(_read_run(table) for table in runs)
-    )
-    name, epoch = cluster.text("name"), cluster.integer("epoch")
-    cluster.end()
-    return ClusterMap(name, epoch, members, slots)
-
-
-def read_tenants(top: Table) -> tuple[Tenant, ...]:
-    """Take `tenants`.
-
-    Raises:
-        InvalidArgumentError: a key is unknown, missing or invalid.
-    """
-    return tuple(_read_tenant(table) for table in top.tables("tenants") or ())
-
-
-def read_namespaces(top: Table, replicas: int) -> tuple[NamespaceSpec, ...]:
-    """Take `namespaces`; those that do not say have `replicas` replicas.
-
-    Raises:
-        InvalidArgumentError: a key is unknown, missing or invalid.
-    """
-    return tuple(_read_namespace(table, replicas) for table in top.tables("namespaces") or ())
-
-
-def _read_run(table: Table) -> SlotRun:
-    run = SlotRun(table.integer("count"), table.integer("shard"))
-    table.end()
-    return run
-
-
-def _read_member(table: Table) -> Member:
-    name, zone = table.text("name"), table.text("zone")
-    shard, address = table.integer("shard"), table.text("address")
-    table.end()
-    with table.located():
-        return Member(name, zone, shard, address)
-
-
-def _read_tenant(table: Table) -> Tenant:
-    name, token_sha256 = table.text("name"), table.text("token_sha256")
-    table.end()
-    with table.located():
-        return Tenant(name, token_sha256)
-
-
-def _read_namespace(table: Table, replicas: int) -> NamespaceSpec:
-    fingerprint = table.table("fingerprint")
-    with fingerprint.located():
-        made_by = Fingerprint.from_mapping(fingerprint.rest())
-    tenant, name = table.text("tenant"), table.text("name")
-    codec = table.text("codec", CodecPolicy.RAW.value)
-    adaptive = table.boolean("adaptive_ttl", default=False)
-    at_writer = table.boolean("at_writer", default=False)
-    policy = {
-        "replicas": table.integer("replicas", replicas),
-        "ttl_ms": table.integer("ttl_ms", 0),
-        "idle_ttl_ms": table.integer("idle_ttl_ms", 0),
-        "quota_bytes": table.integer("quota_bytes", 0),
-        "tier": table.integer("tier", EVENTUAL),
-    }
-    table.end()
-    with table.located():
-        return NamespaceSpec(
-            tenant,
-            name,
-            made_by,
-            **policy,
-            codec=codec,
-            adaptive_ttl=adaptive,
-            at_writer=at_writer,
+    if len(text) > limits.CLUSTER_FILE_CHARS_MAX:
+        raise TooLargeError(
+            f"cluster file too long: {len(text)} characters",
+            field="cluster file",
+            limit=f"{limits.CLUSTER_FILE_CHARS_MAX} characters",
         )
+    try:
+        values = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:  # ValueError also covers oversized integers
+        raise InvalidArgumentError(
+            f"the cluster file is not TOML: {error}", field="cluster file", limit="TOML 1.0"
+        ) from error
+    version = _convert(values, _Versioned).format
+    if version != FORMAT:
+        raise InvalidArgumentError(
+            f"unsupported cluster file format {shown(version)}", field="format", limit=f"{FORMAT}"
+        )
+    document = _convert(values, ClusterDocument)
+    _reject_unknown_keys(values, document, "")
+    return document
 
 
-def write_map(cluster_map: ClusterMap) -> str:
-    """Return the table `cluster`; the members follow the secrets."""
-    head = pairs({"name": cluster_map.cluster, "epoch": cluster_map.epoch})
-    runs = "".join(f"  {inline(asdict(run))},\n" for run in cluster_map.slots.runs())
-    return f"[cluster]\n{head}slots = [\n{runs}]\n"
+@contextmanager
+def errors_at(path: str) -> Iterator[None]:
+    """Make validation errors name their table: `member.zone` becomes `members[2].zone`."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        field = f"{path}.{error.field.partition('.')[2]}"
+        raise type(error)(error.message, field=field, limit=error.limit, hint=error.hint) from error
 
 
-def write_rows(name: str, rows: tuple[Member, ...] | tuple[Tenant, ...]) -> list[str]:
-    """Return one table of the array `name` for each row."""
-    return [f"[[{name}]]\n{pairs(asdict(row))}" for row in rows]
+def _convert(values: dict[str, Any], table: type[_TableT]) -> _TableT:
+    try:
+        return msgspec.convert(values, table)
+    except msgspec.ValidationError as error:  # its message names types, never (secret) values
+        reason, *location = _LOCATION.split(str(error))[:2]
+        if missing := _MISSING_KEY.search(reason):
+            location.append(missing[1])
+            reason = "required key is missing"
+        elif types := _WRONG_TYPE.search(reason):
+            expected, actual = (_TOML_TYPES.get(name, name) for name in types.groups())
+            reason = f"expected {expected}, got {actual}"
+        field = re.sub(r"\[\d+\]$", "", ".".join(location))  # name a key, not an array element
+        raise InvalidArgumentError(f"{field}: {reason}", field=field) from error
 
 
-def _policy(spec: NamespaceSpec) -> dict[str, int | str]:
-    codec = CodecPolicy(spec.codec).value
-    flags = {"adaptive_ttl": spec.adaptive_ttl, "at_writer": spec.at_writer}
-    return {**spec.policy(), "codec": codec, **flags}
-
-
-def write_namespaces(specs: tuple[NamespaceSpec, ...]) -> list[str]:
-    """Return the array of tables `namespaces`."""
-    return [
-        f"[[namespaces]]\n{pairs({'tenant': spec.tenant, 'name': spec.name, **_policy(spec)})}"
-        f"[namespaces.fingerprint]\n{pairs(asdict(spec.fingerprint))}"
-        for spec in specs
-    ]
+def _reject_unknown_keys(values: dict[str, Any], table: msgspec.Struct, prefix: str) -> None:
+    """Unlike `forbid_unknown_fields`, this lists the valid keys and follows missing-key errors."""
+    for key, value in values.items():
+        path = prefix + key
+        if key not in table.__struct_fields__:
+            known = ", ".join(table.__struct_fields__)
+            raise InvalidArgumentError(f"unknown key {path}", field=path, limit=f"one of {known}")
+        child = getattr(table, key)
+        if isinstance(child, msgspec.Struct):
+            _reject_unknown_keys(value, child, f"{path}.")
+        elif isinstance(child, tuple):
+            for index, row in enumerate(child):
+                _reject_unknown_keys(value[index], row, f"{path}[{index}].")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.placement import ClusterFile, SlotMap
 
 BY_HAND = """\
@@ -137,3 +138,49 @@ def test_an_error_names_the_key(old: str, new: str, field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         ClusterFile.parse(BY_HAND.replace(old, new, 1))
     assert caught.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("epoch = 3", "epoch = true", "cluster.epoch: expected an integer, got a boolean"),
+        ("epoch = 3", "epoch = 3.0", "cluster.epoch: expected an integer, got a float"),
+        ("epoch = 3", "epoch = 3\nslots = {}", "cluster.slots: expected an array, got a table"),
+        ("epoch = 3", "epoch = 3\nslots = [1]", "cluster.slots: expected a table, got an integer"),
+        ('"n1"', "1", "members[1].name: expected a string, got an integer"),
+        (
+            '"peer-token-of-the-tests"',
+            "123",
+            "secrets.peer_token: expected a string, got an integer",
+        ),
+        ("[secrets]", "[[secrets]]", "secrets: expected a table, got an array"),
+        ("[secrets]", "[secret]", "secrets: required key is missing"),
+    ],
+)
+def test_schema_errors_use_toml_type_names(old: str, new: str, message: str) -> None:
+    with pytest.raises(InvalidArgumentError) as caught:
+        ClusterFile.parse(BY_HAND.replace(old, new, 1))
+    assert (caught.value.message, caught.value.field) == (message, message.partition(":")[0])
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["=", "a = 1\na = 2", "a = \x00", "a = " + "[" * 5000, "a = " + "1" * 5000, "[a]\n[a]"],
+    ids=["syntax", "duplicate key", "nul", "deep", "huge integer", "duplicate table"],
+)
+def test_invalid_toml_is_a_typed_error(text: str) -> None:
+    with pytest.raises(InvalidArgumentError) as caught:
+        ClusterFile.parse(text)
+    assert (caught.value.field, caught.value.limit) == ("cluster file", "TOML 1.0")
+
+
+def test_an_oversized_file_is_not_parsed() -> None:
+    with pytest.raises(TooLargeError) as caught:
+        ClusterFile.parse("#" * (limits.CLUSTER_FILE_CHARS_MAX + 1))
+    assert caught.value.limit == f"{limits.CLUSTER_FILE_CHARS_MAX} characters"
+
+
+def test_tables_can_be_appended_to_a_rendered_file() -> None:
+    text = ClusterFile.parse(BY_HAND).render()
+    text += '[[members]]\nname = "n3"\nzone = "b"\nshard = 1\naddress = "127.0.0.1:7003"\n'
+    assert len(ClusterFile.parse(text).map.members) == 4
