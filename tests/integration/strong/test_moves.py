@@ -32,7 +32,7 @@ VALUE = ValueName(NAMESPACE, "value", SLOT)
 
 
 class Pair:
-    """Both shards, as whoever moves slots reaches them; see `kvorum.node.migration.strong.ShardAccess`."""
+    """The `ShardAccess` of a migration between two shards."""
 
     def __init__(self, *shards: Zones) -> None:
         self._shards = shards

@@ -30,7 +30,6 @@ from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableErro
 from kvorum.core.limits import SLOTS
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.groups.group import Group
-from kvorum.node.service.context import ServiceContext
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.peer_service import StrongService
@@ -166,7 +165,7 @@ class Zones:
                 gatekeeper=SimpleNamespace(peer=lambda *_: None),
                 lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             )
-            service = zone.service = StrongService(cast("ServiceContext", desk), lambda zone=zone: zone.store)  # type: ignore[misc]
+            service = zone.service = StrongService(desk, lambda zone=zone: zone.store)
             serve_strong_frames(generic_only(zone.server), service.Stage, service.Fetch)
             addresses.append(f"127.0.0.1:{zone.server.add_insecure_port('127.0.0.1:0')}")
             await zone.server.start()

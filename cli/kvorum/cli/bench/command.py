@@ -95,10 +95,7 @@ def command(  # noqa: PLR0913  # as many flags
     one after the other; medians are shown. docs/benchmark.md tells what is measured.
     """
     from kvorum.cli.bench import report as picture  # noqa: PLC0415  # only this command needs it
-    from kvorum.cli.bench.runner import (
-        Benchmark,  # it starts processes
-        BenchPlan,  # as above
-    )
+    from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
 
     if plot is not None:

@@ -46,7 +46,7 @@ class FileAddress:
         """Return the name, given as `flag`, or the token ids.
 
         Raises:
-            UsageError: none or several were given; see also `kvorum.cli.files.local_io.read_tokens`.
+            UsageError: none or several were given; see also `read_tokens`.
         """
         tokens = read_tokens(self.listed, self.token_file)
         if name is not None and tokens is None:

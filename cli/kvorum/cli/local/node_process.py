@@ -1,7 +1,7 @@
 """One cache node as a child process: start, readiness, signals, and its end.
 
 Both output streams go to one log file. The node keeps that file bounded itself
-(`kvorum.cli.local.watchdog`), because a parent that is busy or stopped must not be able to stall a node.
+(see `watchdog`), because a parent that is busy or stopped must not be able to stall a node.
 """
 
 from __future__ import annotations

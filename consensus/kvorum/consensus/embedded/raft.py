@@ -93,7 +93,7 @@ class Raft(SyncObj):
     `machine` must already be restored from `snapshot`, and `journal` aligned with it.
 
     Attributes:
-        seq: sequence number of the last `AppendEntries` built; followers echo it in their responses.
+        seq: sequence number of the last `AppendEntries` built; followers echo it in responses.
         readmitted: voter incarnations recorded by applied log entries; part of every snapshot.
     """
 
@@ -340,7 +340,7 @@ class Raft(SyncObj):
                 raise InvariantError(f"unexpected message type from pysyncobj: {other!r}")
 
     def _reply(self, peer: str, next_index: int, *, matches: bool, rejected: bool) -> None:
-        """Respond to an `AppendEntries` once the entries that the response acknowledges are durable."""
+        """Respond to an `AppendEntries` once the acknowledged entries are durable."""
         needs_sync = matches and next_index - 1 > self.wal.durable_index
         mark = self.wal.appended if needs_sync else self.wal.ballot_mark
         seq = self._received_seq.get(peer, 0)

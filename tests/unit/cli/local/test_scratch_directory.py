@@ -35,6 +35,7 @@ def test_the_next_cluster_removes_what_a_killed_one_left() -> None:
     ) as process:
         assert process.stdout is not None
         path = Path(process.stdout.readline().strip())
+        assert path.is_absolute(), "the child printed no directory"
         (path / "cluster.toml").write_text("secret")
         assert sweep() == [], "it lives"
         assert path.is_dir()

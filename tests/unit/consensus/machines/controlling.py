@@ -77,6 +77,9 @@ def numbered(result: Result) -> tuple[Outcome, int]:
 
 
 def remove(
-    control: Control, name: str, incarnation: int, guard: LeaseGuard = LeaseGuard()  # noqa: B008
+    control: Control,
+    name: str,
+    incarnation: int,
+    guard: LeaseGuard = LeaseGuard(),  # noqa: B008
 ) -> Outcome:  # frozen
     return control.run(Kind.REMOVE_NODE, commands.remove_node(name, incarnation, guard)).outcome

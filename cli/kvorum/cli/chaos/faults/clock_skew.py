@@ -1,8 +1,7 @@
 """A wall clock that someone else sets, for one Python program.
 
-`python -m kvorum.cli.chaos.faults.clock_skew FILE python -m MODULE ARGUMENT...` runs the module in this
-process. The file says by how much the clock is wrong, from one moment to the next; `ClockOffset` writes
-it. What libraries in C read is the true time.
+`python -m kvorum.cli.chaos.faults.clock_skew FILE python -m MODULE ARGUMENT...` runs the module in
+this process. `ClockOffset` writes the current offset to the file. C libraries read the true time.
 """
 
 from __future__ import annotations
