@@ -122,9 +122,21 @@ class Caller:
 
     def failed(self, node: str, error: KvorumError) -> KvorumError:
         """Count a failed call; return the error."""
+        clear_tracebacks(error)
         self.health.failed(node, error, time.monotonic())
         self.on_error(error)
         return error
+
+
+def clear_tracebacks(error: BaseException | None) -> None:
+    """Remove the tracebacks of an error and its causes before the error is kept as a value.
+
+    Their frames refer to the caller's tensor and, through futures and results, back to the error.
+    That cycle would hold gigabytes until the next garbage collection.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__cause__ or error.__context__
 
 
 def raise_if_cancelled() -> None:

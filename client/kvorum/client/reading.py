@@ -23,6 +23,7 @@ from kvorum.client.bulk.threads import Grip
 from kvorum.client.caller import (
     CALL_S_MIN,
     Caller,
+    clear_tracebacks,
     namespace_ref,
     raise_if_cancelled,
     request_context,
@@ -227,14 +228,17 @@ class Reading:
             return self._fail(from_rpc_error(error, name))
         except KvorumError as error:
             return self._fail(error)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            clear_tracebacks(error)
             raise_if_cancelled()
             self.silent = True  # it did not answer a probe, and its connections were closed
             return self._fail(UnavailableError(f"the channel to {name} was closed"))
         finally:
             if self.dropped:
                 self._fail_rest(MissReason.TIMEOUT)
-            self._assembly = None  # a reference cycle would keep the destination alive
+            # A cancelled task's traceback still refers to this object.
+            self._assembly = None
+            del self._sink
         return None
 
     def _fail(self, error: KvorumError) -> KvorumError:

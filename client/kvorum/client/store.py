@@ -19,6 +19,7 @@ from itertools import groupby
 from typing import Final
 
 from kvorum.client.bulk.staged import storing_at
+from kvorum.client.caller import clear_tracebacks
 from kvorum.client.reading import Lines
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.retries import Budget, may_help_elsewhere
@@ -414,6 +415,7 @@ def stored_block(index: int, result: PutResult) -> StoredBlock | None:
 
 
 def _fail(block: _Block, error: KvorumError) -> None:
+    clear_tracebacks(error)
     block.error = error
     if not may_help_elsewhere(error):
         block.result = _refused(block.index, error)

@@ -83,21 +83,28 @@ def test_a_budget_that_ends_in_the_client_is_a_timeout_and_warns_once(cluster, c
     assert ["lookup_budget_s" in record.message for record in caplog.records] == [True]
 
 
+@pytest.fixture
+def no_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
 @pytest.mark.parametrize("segments", [1, 8])
 def test_a_fetch_releases_its_destination_without_the_collector(cluster, transport, segments):
-    tokens, into = draw(segments, "gc"), np.empty(segments * SEGMENT, np.uint8)
-    alive = weakref.ref(into)
+    """Short deadlines cancel the fetch at different stages."""
+    tokens, buffers = draw(segments, "gc"), weakref.WeakValueDictionary()
     with open_client(cluster, transport=transport) as client:
-        assert client.store(tokens, [b"x"] * len(into))
+        assert client.store(tokens, [b"x"] * segments * SEGMENT)
         hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=0)
-        gc.disable()
-        try:
-            assert client.fetch(hit, into=into).tokens == len(tokens)
+        for deadline_s in (PATIENCE_S, *np.geomspace(1e-2, 1e-5, 12).tolist()):
+            into = buffers[deadline_s] = np.empty(segments * SEGMENT, np.uint8)
+            fetched = client.fetch(hit, into=into, deadline_s=deadline_s).tokens
+            assert fetched == len(tokens) or deadline_s < PATIENCE_S
             del into
-            eventually(lambda: alive() is None, "the destination is freed")
-        finally:
-            gc.enable()
+        eventually(lambda: list(buffers), "every destination is freed", holds=lambda kept: not kept)
 
 
 def test_a_local_fetch_may_exceed_the_limit_on_open_views():

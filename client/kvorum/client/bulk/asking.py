@@ -18,6 +18,7 @@ from kvorum.client.bulk.plane import BulkPlane
 from kvorum.client.bulk.putting import Offer, put, put_once
 from kvorum.client.bulk.shared import SharedMemory
 from kvorum.client.bulk.threads import Grip
+from kvorum.client.caller import clear_tracebacks
 from kvorum.client.prefix import LookupAnswer, Seen
 from kvorum.client.question import Question
 from kvorum.client.reasons import miss_of
@@ -79,6 +80,7 @@ def is_answer(plane: BulkPlane, member: Member, channel: Channel, error: KvorumE
     A channel that is of no use afterwards is closed, and a session that the node does not know is
     opened anew.
     """
+    clear_tracebacks(error)
     if error is not channel.refusal:
         channel.close()  # whatever it was, the answer was not read to its end
     if isinstance(error, UnauthenticatedError):

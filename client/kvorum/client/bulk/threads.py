@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from kvorum.client.bulk.channel import Channel
-from kvorum.client.caller import raise_if_cancelled
+from kvorum.client.caller import clear_tracebacks, raise_if_cancelled
 from kvorum.core.errors import UnavailableError
 
 T = TypeVar("T")
@@ -133,4 +133,4 @@ class Threads:
 def _heard(done: asyncio.Future[Any]) -> None:
     """Keep the loop from logging a failure whose caller has gone on without it."""
     if not done.cancelled():
-        done.exception()
+        clear_tracebacks(done.exception())
