@@ -26,7 +26,7 @@ import psutil
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
-from kvorum.node import heap
+from kvorum.node import runtime
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -145,7 +145,7 @@ def resident_elsewhere(arguments: argparse.Namespace) -> float:
     command = [sys.executable, "-m", "bench.index", "--resident", f"--keys={arguments.keys}"]
     command += [f"--size={arguments.size}", f"--chain={arguments.chain}"]
     command += [f"--policy={arguments.policy}"]
-    env = {**os.environ, **heap.environment()}
+    env = {**os.environ, **runtime.environment()}
     done = subprocess.run(command, env=env, check=True, capture_output=True, text=True, timeout=600)
     return float(done.stdout)
 

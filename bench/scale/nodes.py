@@ -15,7 +15,6 @@ from typing import Any, Final, TypeVar, cast
 from bench.scale.machine import Machine, Process
 from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.core.errors import KvorumError
-from kvorum.node.admission import Admission
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
@@ -39,6 +38,7 @@ from kvorum.node.replication.replicator import Replicator
 from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService
 from kvorum.node.service.context import Authorizer, ServiceContext
+from kvorum.node.service.interceptor import Admission
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.replication import ReplicationService
 from kvorum.node.service.strong_blocks import StrongBlocks

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from unittest.mock import patch
 
-from kvorum.consensus.embedded import proposals, raft, snapshots
+from kvorum.consensus.embedded import raft, requests, snapshots
 from tests.sim import stock
 from tests.sim.ablations import CURES
 from tests.sim.cluster import Cluster
@@ -76,7 +76,7 @@ class _Notes(logging.Handler):
 
 
 BOUNDS: dict[ModuleType, dict[str, int]] = {
-    proposals: {"APPLY_ENTRIES_MAX": 8},
+    requests: {"APPLY_ENTRIES_MAX": 8},
     raft: {"BATCH_ENTRIES_MAX": 3},
     snapshots: {"SNAPSHOT_PIECE_BYTES": 400, "_SYNC_EVERY_BYTES": 1000},
 }

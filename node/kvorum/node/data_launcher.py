@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError, UnavailableError
-from kvorum.node import heap
+from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
 from kvorum.node.data.settings import DataSettings, Endpoints
@@ -184,7 +184,7 @@ def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subproces
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=descriptors,
-                env={**os.environ, **heap.environment()},
+                env={**os.environ, **runtime.environment()},
             )
     except OSError as error:
         raise UnavailableError(f"the data process cannot be started: {error}") from error

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node import event_loop, heap
+from kvorum.node import runtime
 from kvorum.node.clock import Clock
 from kvorum.node.config import NodeConfig
 from kvorum.node.server import Node
@@ -35,8 +35,8 @@ def run(
         UnavailableError: the address cannot be had.
     """
     cluster = ClusterFile.parse(cluster_file_text)
-    heap.prepare()
-    event_loop.run(_serve(config, cluster, ready))
+    runtime.prepare()
+    runtime.run(_serve(config, cluster, ready))
 
 
 def draw_incarnation(unix_ns: int) -> int:

@@ -16,14 +16,12 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvorum.core.errors import KvorumError, UnavailableError
-from kvorum.node.admission import Admission
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels, server_credentials
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
-from kvorum.node.cluster.hot_slot_monitor import HotSlotMonitor
-from kvorum.node.cluster.membership import HotSlots, Membership
+from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
@@ -50,7 +48,7 @@ from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
 from kvorum.node.service.context import Authorizer, ServiceContext
 from kvorum.node.service.groups import GroupService
-from kvorum.node.service.interceptor import CallInterceptor
+from kvorum.node.service.interceptor import Admission, CallInterceptor
 from kvorum.node.service.migration import MoveService, PassageService, ShardService
 from kvorum.node.service.named_values import NamedService
 from kvorum.node.service.namespaces import NamespaceService

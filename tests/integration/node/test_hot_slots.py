@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.node.cluster import hot_slot_monitor, membership
+from kvorum.node.cluster import membership
+from kvorum.node.cluster import membership as hot_slot_monitor
 from kvorum.node.service import cluster
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (

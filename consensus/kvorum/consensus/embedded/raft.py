@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from kvorum.consensus.embedded.proposals import Proposals
 from kvorum.consensus.embedded.pysyncobj_loader import (
     CANDIDATE,
     FOLLOWER,
@@ -26,7 +25,7 @@ from kvorum.consensus.embedded.pysyncobj_loader import (
     Transport,
 )
 from kvorum.consensus.embedded.raft_state import InvariantError, Progress, RaftHost
-from kvorum.consensus.embedded.read_index import ReadIndex
+from kvorum.consensus.embedded.requests import Proposals, ReadIndex
 from kvorum.consensus.embedded.settings import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, EmbeddedSettings
 from kvorum.consensus.embedded.snapshots import Snapshot, SnapshotReceiver, SnapshotStore
 from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.consensus.embedded import snapshots
 from kvorum.consensus.embedded.ports import Ports
-from kvorum.consensus.embedded.proposals import Readmission
 from kvorum.consensus.embedded.pysyncobj_loader import CANDIDATE, FOLLOWER, LEADER, use_ports
 from kvorum.consensus.embedded.raft import Raft
+from kvorum.consensus.embedded.requests import Readmission
 from kvorum.consensus.embedded.storage import identity as identities
 from kvorum.consensus.embedded.storage import wal
 from kvorum.consensus.embedded.storage.wal import WalJournal
@@ -40,9 +40,8 @@ if TYPE_CHECKING:
         ReadDone,
         Timer,
     )
-    from kvorum.consensus.embedded.proposals import ProposeDone
     from kvorum.consensus.embedded.raft import TransferDone
-    from kvorum.consensus.embedded.read_index import BarrierDone
+    from kvorum.consensus.embedded.requests import BarrierDone, ProposeDone
     from kvorum.consensus.embedded.settings import EmbeddedSettings
     from kvorum.consensus.interface import Event, StateMachine, Subscriber
 

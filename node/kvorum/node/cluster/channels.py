@@ -14,8 +14,8 @@ import grpc.aio
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.auth import credentials
-from kvorum.node.compressor import Compressor
 from kvorum.node.config import NodeConfig
+from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1.proxy import proxy_option
 

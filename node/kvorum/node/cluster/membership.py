@@ -10,19 +10,28 @@ every zone reads its own copies, each member sees a part of the reads only, and 
 hold the blocks perhaps none. So a slot stays hot at a quarter of what makes it hot.
 
 Absences: which members of the shard are away for so long that others stand in for them.
+
+Spreading: finds out which slots are hot, and has the engine ask for what is read of them here.
+
+What the engine asks for comes by way of `Refetching`, and `Returning` lets it go when the slot has
+cooled. Clients hear of hot slots by `WatchTopology`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import enum
+import logging
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import IncarnationError
+from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
-from kvorum.node.engine.hot import HOT_MAX
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.hot import HOT_MAX, SetHot
 from kvorum.placement import ClusterMap, Member
 
 OVER_MEAN: Final = 8
@@ -39,6 +48,10 @@ READS_MIN: Final = 256
 """Blocks read of it in about the last two minutes, below which it isn't: copies would not pay."""
 
 _COOL: Final = 1 / 4
+_LOG: Final = logging.getLogger(__name__)
+
+LOOK_S: Final = 5.0
+"""Seconds between two looks at what is read."""
 
 
 class HotSlots:
@@ -238,3 +251,41 @@ class AbsenceTracker:
             if self._after_ms and self._membership.silent_ms(peer.name) > self._after_ms
         )
         return self.names
+
+
+class HotSlotMonitor:
+    """Keeps the hot slots of one node current.
+
+    Args:
+        membership: knows what the other members say, and who is down.
+        standing: which slots this node serves.
+        driver: the engine.
+    """
+
+    def __init__(self, membership: Membership, standing: ServedSlots, driver: AsyncDriver) -> None:
+        self._membership = membership
+        self._standing = standing
+        self._driver = driver
+
+    async def run(self) -> None:
+        """Go on until cancelled; not at all if this node takes no part."""
+        while self._membership.hot.enabled:
+            await asyncio.sleep(LOOK_S)
+            try:
+                await self._look()
+            except KvorumError as error:
+                _LOG.warning("hot slots are not known: %s", error)
+
+    async def _look(self) -> None:
+        hot, known = self._membership.hot, self._membership.hot.own
+        status = await self._driver.status()
+        hot.measure(status.hot_slots, status.recent_reads, status.recent_slots)
+        if hot.own != known:
+            _LOG.info("hot slots: %s", ", ".join(map(str, sorted(hot.own))) or "none")
+        for name in hot.tellers:
+            if self._membership.state(name) is MemberState.DOWN:
+                hot.heard(name, ())
+        here = tuple(sorted(filter(self._standing.serves, hot.slots)))
+        if here != hot.here:
+            await self._driver.tell(SetHot(here))
+            hot.here = here

@@ -21,7 +21,7 @@ from typing import Final, cast
 import numpy.ma  # noqa: F401  # or the first `np.unique` does it, and stops the loop for 15 ms
 
 from kvorum.core.errors import InternalError, KvorumError
-from kvorum.node import event_loop
+from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
@@ -63,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
         arena = Arena.attach(file, settings.capacity_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=aside))
         _spare_the_collector()
-        event_loop.run(process.serve(connection, boot))
+        runtime.run(process.serve(connection, boot))
     except KvorumError as error:
         # Before the port serves; after it, nothing raises these.
         with contextlib.suppress(OSError):

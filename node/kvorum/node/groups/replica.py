@@ -37,8 +37,8 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.node.event_loop import looked_at
 from kvorum.node.groups.peer_client import GroupClient
+from kvorum.node.runtime import looked_at
 
 DEADLINE_MS_MAX: Final = 110_000
 """How far ahead a deadline may lie: a little less than machines allow, as clocks differ."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.node.migration.backfill import Backfill, MigrationStreams
 from kvorum.node.migration.context import MigrationContext
-from kvorum.node.migration.coordinator import MigrationCoordinator
+from kvorum.node.migration.coordinator import MigrationCoordinator, Rebalancer
 from kvorum.node.migration.eventual import EventualMigrator, MoveClient
-from kvorum.node.migration.executor import MigrationExecutor, OrphanCleanup
-from kvorum.node.migration.rebalance import Rebalancer
+from kvorum.node.migration.executor import (
+    Backfill,
+    MigrationExecutor,
+    MigrationStreams,
+    OrphanCleanup,
+)
 from kvorum.node.migration.strong import RemoteShards, StrongMigrator
 
 

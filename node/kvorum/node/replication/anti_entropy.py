@@ -23,11 +23,10 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.replication.backfill_throttle import BackfillThrottle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 
 _LOG: Final = logging.getLogger(__name__)
 

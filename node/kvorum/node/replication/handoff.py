@@ -36,9 +36,8 @@ from kvorum.node.engine.events import (
     Replicate,
 )
 from kvorum.node.engine.pipe import REFUSALS_MAX
-from kvorum.node.replication.backfill_throttle import BackfillThrottle
 from kvorum.node.replication.comparison import ReplicaComparer
-from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from kvorum.placement import Member
 
 TRIES_MAX: Final = 8

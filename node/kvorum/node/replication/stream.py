@@ -7,6 +7,8 @@ HistoryWriter: steps of this node's history as frames, with the blocks' bytes fr
 
 A block is read when its turn comes. One that is gone by then is passed over: nobody needs it any
 more, or it was lost to the peer, which is counted.
+
+Ration: how much may go into a pipe beside what is stored anew, and how fast.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from kvorum.core.checksum import verify
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.compressor import WIRE_CODECS, Coded, Compressor
+from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     Corrupt,
@@ -41,6 +43,7 @@ from kvorum.node.engine.values import NamespaceId
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.port.messages import TakeSnapshot
+from kvorum.node.replication.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2, status
 from kvorum.v1.frames import Frame, replicate_frames
@@ -71,6 +74,18 @@ _FILL_MAX: Final = 0.5
 """Share of a pipe from which on it counts as filling up."""
 _RUN_ENTRIES: Final = 64
 _RUN_BYTES: Final = 4 << 20
+QUEUED_MAX: Final = 1_024
+QUEUED_BYTES: Final = 16 << 20
+"""Entries and bytes of a pipe with which it waits, so that new stores don't wait behind it.
+
+At most a quarter of what the pipe holds: what was there before must never push anything new out.
+"""
+
+PLACE_S: Final = 20.0
+"""Seconds that a pipe may take until it has a place: its peer may be gone for long."""
+_POLL_S: Final = 0.01
+_LATE_S_MAX: Final = 0.05
+"""Seconds of a pause that took too long which are made up for: a busy loop wakes late each time."""
 
 
 @dataclass(slots=True)
@@ -467,3 +482,44 @@ def runs(entries: Sequence[PipeEntry]) -> Iterator[Sequence[PipeEntry]]:
 async def _write(call: _Call, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
     async with asyncio.timeout(ANSWER_S):
         await call.write(frame)
+
+
+class BackfillThrottle:
+    """Puts into pipes what was there before.
+
+    Args:
+        config: bounds of the pipes.
+        bytes_per_s: what it may put into all of them together.
+    """
+
+    def __init__(self, config: NodeConfig, bytes_per_s: int) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._entries_max = min(QUEUED_MAX, max(config.pipe_entries_max // 4, 1))
+        self._bytes_max = min(QUEUED_BYTES, config.pipe_bytes_max // 4)
+        self._owed_s = 0.0
+
+    async def offer(self, link: ReplicationStream, effect: Replicate | ReplicateTombstone) -> None:
+        """Put a block or a delete into a pipe as soon as it may be.
+
+        Raises:
+            UnavailableError: the peer takes nothing in.
+        """
+        loop = asyncio.get_running_loop()
+        ends_s = loop.time() + PLACE_S
+        while self.is_used_up(link):
+            if loop.time() >= ends_s:
+                raise UnavailableError(f"{link.peer.name} takes nothing in", field="pipe")
+            await asyncio.sleep(_POLL_S)
+        link.offer(effect)
+        if isinstance(effect, Replicate):
+            self._owed_s += effect.size_bytes / self._bytes_per_s
+        if self._owed_s > _POLL_S:
+            owed_s, self._owed_s = self._owed_s, 0.0
+            due_s = loop.time() + owed_s
+            await asyncio.sleep(owed_s)
+            self._owed_s -= min(loop.time() - due_s, _LATE_S_MAX)
+
+    def is_used_up(self, link: ReplicationStream) -> bool:
+        """Whether a pipe holds so much that nothing is added to it."""
+        lag = link.pipe.lag(0)
+        return lag.entries >= self._entries_max or lag.bytes >= self._bytes_max

@@ -16,7 +16,7 @@ from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame
 from kvorum.core.codecs.zstd import decompress
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.node.replication.compression_policy import SHARE_MIN
+from kvorum.node.replication.compression import SHARE_MIN
 from kvorum.node.tiers.coding import shape_of
 from kvorum.v1 import replication_pb2
 

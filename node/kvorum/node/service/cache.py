@@ -30,7 +30,7 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
-from kvorum.node.service import validation
+from kvorum.node.service import proto_conversion
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.get_stream import GetStream
 from kvorum.node.service.interceptor import Context
@@ -76,7 +76,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> cache_pb2.LookupResponse:
         """Find the longest prefix that is present."""
         namespace = self._namespace(request, context)
-        validation.check_lookup(request)
+        proto_conversion.check_lookup(request)
         record = self._driver.namespace(namespace)
         if request.keys:
             return await self._lookup(request, record, tuple(request.keys), context)
@@ -124,7 +124,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> None:
         """Send parts of blocks as frames; see `GetStream`."""
         namespace = self._namespace(request, context)
-        validation.check_get(request)
+        proto_conversion.check_get(request)
         owned = self._owned(item.block for item in request.items)
         record = self._strong_record(namespace)
         if record is not None:
@@ -184,7 +184,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> tuple[NamespaceRecord, list[bool]]:
         """Check a store; return its namespace, and whether each item's slot is this shard's."""
         self._desk.lifecycle.require_serving()
-        validation.check_put(opening, self._part_bytes_max)
+        proto_conversion.check_put(opening, self._part_bytes_max)
         record = self._driver.namespace(namespace)
         _check_fingerprint(opening, record)
         return record, self._owned(item.block for item in opening.items)
@@ -224,7 +224,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> cache_pb2.TouchResponse:
         """Mark blocks as used and renew their lease."""
         namespace = self._blocks_of(request, context)
-        validation.check_lease(request.lease_ms)
+        proto_conversion.check_lease(request.lease_ms)
         if (record := self._strong_record(namespace)) is not None:
             return cache_pb2.TouchResponse(
                 answerer=self._strong.answerer(),
@@ -327,7 +327,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
 
     def _blocks_of(self, request: _OnBlocks, context: Context) -> NamespaceId:
         namespace = self._namespace(request, context)
-        validation.check_blocks(request.blocks)
+        proto_conversion.check_blocks(request.blocks)
         return namespace
 
     async def _ask(

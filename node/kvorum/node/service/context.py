@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, MapMismatchError, ProtocolVersionError
-from kvorum.node.admission import Admission
 from kvorum.node.auth import Authenticator, Caller
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.driver import AsyncDriver
@@ -17,8 +16,8 @@ from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.service.interceptor import Context
-from kvorum.node.service.validation import check_namespace
+from kvorum.node.service.interceptor import Admission, Context
+from kvorum.node.service.proto_conversion import check_namespace
 from kvorum.placement import ClusterFile
 from kvorum.v1 import common_pb2
 

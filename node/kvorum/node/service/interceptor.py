@@ -1,4 +1,9 @@
-"""Guard: what holds for every call of `kvorum.v1`, wrapped around each handler once.
+"""Admission: how much a node does at once. Beyond it a caller is refused in microseconds.
+
+A refusal is cheaper for everyone than a queue: the caller asks another replica, or computes the KV
+itself, and has lost nothing.
+
+Guard: what holds for every call of `kvorum.v1`, wrapped around each handler once.
 
 It counts the call in, ends it at its deadline, and is the one place where an exception becomes a
 gRPC status: Kvorum's own errors through `kvorum.v1.status`, anything else as a logged defect.
@@ -16,8 +21,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn, TypeAlias
@@ -35,10 +40,11 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.node.admission import Admission, ConcurrencyLimit
+from kvorum.node.config import NodeConfig
 from kvorum.node.driver import unheard
 from kvorum.v1 import status
 
+RETRY_AFTER_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -72,6 +78,58 @@ _DEFAULT_S: Final = 10.0
 
 SILENCE_S_MAX: Final = 15.0
 """Seconds for which a caller may not read."""
+
+
+class ConcurrencyLimit:
+    """Lets a bounded number of callers in.
+
+    Attributes:
+        name: setting that bounds it, for the error.
+        limit: callers inside at once.
+        inside: callers inside now.
+        refused: callers turned away since the start.
+    """
+
+    def __init__(self, name: str, limit: int) -> None:
+        self.name = name
+        self.limit = limit
+        self.inside = 0
+        self.refused = 0
+
+    @contextmanager
+    def enter(self) -> Iterator[None]:
+        """Be inside for as long as the context lasts.
+
+        Raises:
+            OverloadedError: the gate is full.
+        """
+        if self.inside >= self.limit:
+            self.refused += 1
+            raise OverloadedError(
+                f"{self.inside} calls are being served",
+                field=self.name,
+                limit=f"{self.limit} at once",
+                retry_after_s=RETRY_AFTER_S,
+            )
+        self.inside += 1
+        try:
+            yield
+        finally:
+            self.inside -= 1
+
+
+class Admission:
+    """The gates of a node: every call passes `calls`; reads and writes of payload one more."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
+        self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
+        self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
+
+    @property
+    def refused(self) -> int:
+        """Calls turned away since the start, by all gates."""
+        return self.calls.refused + self.gets.refused + self.puts.refused
 
 
 @dataclass(frozen=True, slots=True)

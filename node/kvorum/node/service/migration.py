@@ -17,11 +17,10 @@ from kvorum.consensus.machines import ShardMachine
 from kvorum.consensus.machines.shard import slot_export
 from kvorum.core import limits
 from kvorum.core.checks import check_count, check_range
-from kvorum.node.admission import ConcurrencyLimit
+from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
-from kvorum.node.migration.rebalance import Rebalancer, RebalanceTarget
 from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import Context, remaining_s
+from kvorum.node.service.interceptor import ConcurrencyLimit, Context, remaining_s
 from kvorum.node.strong.tier import StrongHost
 from kvorum.placement.moves import BATCH_SLOTS_MAX
 from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc

@@ -21,10 +21,10 @@ from kvorum.core.errors import (
 from kvorum.core.keys import named_slot
 from kvorum.core.names import check_name
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
-from kvorum.node.eventual_values import LastWriterValues
 from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.eventual_values import LastWriterValues
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.service.validation import check_range
+from kvorum.node.service.proto_conversion import check_range
 from kvorum.node.strong.named_values import ValueName, WatchUpdate, WriteResult, changed, size_of
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc

@@ -36,7 +36,7 @@ from kvorum.node.engine.events import (
     WriteSpan,
 )
 from kvorum.node.service.interceptor import Context
-from kvorum.node.service.validation import check_count, check_payload
+from kvorum.node.service.proto_conversion import check_count, check_payload
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 

@@ -21,7 +21,7 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.node.event_loop import looked_at
+from kvorum.node.runtime import looked_at
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
 from kvorum.node.strong.peer_client import PeerClient, Staging, closed

@@ -38,9 +38,9 @@ from kvorum.core.errors import (
 from kvorum.node.groups.group import ChangeNotifier, KeepaliveTimer
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.fanout import Fanout, PayloadChunk
+from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.manifest_ops import batch_error, submit
 from kvorum.node.strong.payload import Payload, PayloadId
-from kvorum.node.strong.payload_reader import PayloadReader
 from kvorum.node.strong.put import STAGE_MS, new_write_id
 
 _FRAME_BYTES: Final = limits.FRAME_BYTES

@@ -15,10 +15,9 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.node.admission import ConcurrencyLimit
 from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context
-from kvorum.node.service.validation import check_payload
+from kvorum.node.service.interceptor import ConcurrencyLimit, Context
+from kvorum.node.service.proto_conversion import check_payload
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 from kvorum.node.strong.store.segments import PayloadVerifier

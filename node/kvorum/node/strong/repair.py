@@ -41,9 +41,9 @@ from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED
 from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError
 from kvorum.node.strong.context import StrongContext, named_records, payload_ids
+from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.named_values import as_manifest, named_payload
 from kvorum.node.strong.payload import Payload, PayloadId
-from kvorum.node.strong.payload_reader import PayloadReader
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 

@@ -25,10 +25,9 @@ from kvorum.node.groups.group import members_of
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.garbage_collection import ExpirySweeper, PayloadCollector
-from kvorum.node.strong.get import Send, StrongGet
+from kvorum.node.strong.get import PayloadReader, Send, StrongGet
 from kvorum.node.strong.named_values import NamedValueStore
 from kvorum.node.strong.payload import PayloadId
-from kvorum.node.strong.payload_reader import PayloadReader
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer

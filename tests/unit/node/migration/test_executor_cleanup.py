@@ -12,8 +12,7 @@ from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.engine.events import Delete, NamespaceId
-from kvorum.node.migration.backfill import BackfillRequest, BackfillResult
-from kvorum.node.migration.executor import OrphanCleanup
+from kvorum.node.migration.executor import BackfillRequest, BackfillResult, OrphanCleanup
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from tests.unit.node.engine.prompts import fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put

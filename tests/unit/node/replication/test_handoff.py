@@ -23,8 +23,8 @@ from kvorum.node.engine.events import (
     Replicate,
 )
 from kvorum.node.engine.pipe import Pipe
-from kvorum.node.replication.backfill_throttle import BackfillThrottle
 from kvorum.node.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
+from kvorum.node.replication.stream import BackfillThrottle
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.client import virtual
 

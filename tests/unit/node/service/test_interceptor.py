@@ -11,9 +11,8 @@ import grpc.aio
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.admission import Admission
 from kvorum.node.config import NodeConfig
-from kvorum.node.service.interceptor import CallInterceptor, Context
+from kvorum.node.service.interceptor import Admission, CallInterceptor, Context
 
 METHOD = "/kvorum.v1.TestService/Get"
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
-from kvorum.node.service.replica_stream import ReplicaStream
-from tests.unit.node.service.test_replica_stream import DATA, blocks, history, stored
+from kvorum.node.service.replication import ReplicaStream
+from tests.unit.node.service.test_replication_replica_stream import DATA, blocks, history, stored
 from tests.unit.node.stand import OPAQUE, SPACE, stand
 
 

@@ -39,7 +39,7 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     TooLargeError,
 )
-from kvorum.node.event_loop import looked_at
+from kvorum.node.runtime import looked_at
 from kvorum.node.strong.payload import (
     GRANULE_BYTES,
     Payload,

@@ -10,7 +10,7 @@ import pytest
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.migration import context
-from kvorum.node.migration.rebalance import Rebalancer, RebalanceTarget, planned_moves
+from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget, planned_moves
 from kvorum.placement import ClusterMap, Member, MoveStep, SlotMap
 from tests.unit.node.migration.fake_control import Control
 

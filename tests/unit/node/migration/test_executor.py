@@ -12,14 +12,14 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.pipe import Pipe
-from kvorum.node.migration import backfill
-from kvorum.node.migration.backfill import (
+from kvorum.node.migration import executor
+from kvorum.node.migration.executor import (
     Backfill,
     BackfillRequest,
     BackfillResult,
+    MigrationExecutor,
     MigrationStreams,
 )
-from kvorum.node.migration.executor import MigrationExecutor
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from kvorum.v1 import shard_pb2
 
@@ -117,7 +117,7 @@ async def test_it_comes_to_an_end_though_nothing_stays_there(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Else no slot could move to a shard whose nodes are full, as caches are."""
-    monkeypatch.setattr(backfill, "WORK_S", 0.0)
+    monkeypatch.setattr(executor, "WORK_S", 0.0)
     node, full = Node(), Full()
     node.away = {"b0", "c0"}  # who is away is not asked about deletes
     record = SimpleNamespace(deleted=False, policy=SimpleNamespace(tier=1, replicas=3), id=SPACE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.admission import ConcurrencyLimit
+from kvorum.node.service.interceptor import ConcurrencyLimit
 
 
 def test_a_full_gate_refuses_at_once_and_opens_again() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.replication.compression_policy import (
+from kvorum.node.replication.compression import (
     REST_S_MAX,
     REST_S_MIN,
     SAMPLE_BYTES,

@@ -1,4 +1,8 @@
-"""The heaps of a node's two processes outside the arena, each for what it allocates.
+"""The event loop of a node's processes: uvloop, or asyncio's own where there is no such thing.
+
+Every message of gRPC is several turns of the loop, and asyncio makes each of them in Python.
+
+The heaps of a node's two processes outside the arena, each for what it allocates.
 
 The control process receives megabyte frames by gRPC, on several threads, and frees them on others.
 glibc gives each thread a heap of its own, and each would keep frames that are long gone: under 64
@@ -12,10 +16,11 @@ hardly anything fits into; from the kernel it leaves nothing. At a million keys 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Coroutine, Mapping
+from typing import Any, Final
 
 from kvorum.v1.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
@@ -24,6 +29,22 @@ _M_ARENA_MAX: Final = -8
 
 COLUMN_BYTES: Final = 256 << 10
 """From this size on, the data process takes an allocation from the kernel and gives it back."""
+
+
+def run(main: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine to its end on a new loop, as `asyncio.run` does."""
+    try:
+        import uvloop  # noqa: PLC0415  # not there on every system
+    except ImportError:
+        asyncio.run(main)
+    else:
+        uvloop.run(main)
+
+
+def looked_at(done: asyncio.Future[Any]) -> None:
+    """Look at a failure that nobody may be left to hear of, or the loop logs it as a defect."""
+    if not done.cancelled():
+        done.exception()
 
 
 def prepare() -> bool:

@@ -15,12 +15,12 @@ import pytest
 from kvorum.core.codecs import Codec, FrameShape
 from kvorum.core.codecs.lossless import encode
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.node.compressor import Compressor
 from kvorum.node.engine.events import Miss, Replicate, Stat
 from kvorum.node.engine.pipe import Pipe, PipeEntry
+from kvorum.node.replication.compression import Compressor
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
-from kvorum.node.service.replica_stream import ReplicaStream
+from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request

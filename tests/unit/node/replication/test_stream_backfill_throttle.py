@@ -10,9 +10,8 @@ import pytest
 from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, Replicate
 from kvorum.node.engine.pipe import Pipe
-from kvorum.node.replication import backfill_throttle
-from kvorum.node.replication.backfill_throttle import BackfillThrottle
-from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication import stream
+from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from tests.unit.client import virtual
 
 
@@ -50,10 +49,10 @@ async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.Mon
 
     loop = SimpleNamespace(time=lambda: sum(slept))
     late = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
-    monkeypatch.setattr(backfill_throttle, "asyncio", late)
+    monkeypatch.setattr(stream, "asyncio", late)
     config: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
     link: Any = SimpleNamespace(pipe=Pipe(100, 1 << 20), offer=lambda _: None)
-    made = backfill_throttle.BackfillThrottle(config, 1_000)
+    made = stream.BackfillThrottle(config, 1_000)
     for _ in range(250):
         await made.offer(link, Replicate(NamespaceId("t", "n"), b"k", 0, 2, 0, 4, overwrite=False))
     assert sum(slept) == pytest.approx(1.0, abs=0.03)

@@ -25,7 +25,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.pipe import Pipe
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
-from kvorum.node.service.replica_stream import ReplicaStream
+from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
 from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand

@@ -7,9 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.node.cluster import hot_slot_monitor
-from kvorum.node.cluster.hot_slot_monitor import HotSlotMonitor
-from kvorum.node.cluster.membership import HotSlots, Membership
+from kvorum.node.cluster import membership as hot_slot_monitor
+from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.placement import ClusterFile, SlotMap
 from tests.unit.node.stand import stand
