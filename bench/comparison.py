@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import limits
-from kvorum.core.sketch import Sketch
+from kvorum.core.set_sketch import Sketch
 from kvorum.node.engine.comparison import BUCKETS, Contents
 from kvorum.node.engine.sums import Sums
 from kvorum.node.replication.comparison import plan_sketches

@@ -18,11 +18,10 @@ from typing import Final
 
 import numpy as np
 
+from bench.load_planner import Floats, plan_by_load
 from kvorum.cli.output import Table
 from kvorum.core import limits
 from kvorum.placement import SlotMap, apply
-from kvorum.placement.heat import plan_by_load
-from kvorum.placement.shares import Floats
 
 SKEWS: Final = (0.0, 0.6, 0.9, 1.0, 1.2)
 PLANNED: Final = 1.1

@@ -27,7 +27,7 @@ TOOLS = (
 )
 SELECTION = (
     "tests/unit/cli/test_main_flags.py",
-    "tests/unit/core/codecs/test_paired.py",
+    "tests/unit/core/codecs/test_exponent_pairs.py",
     "tests/unit/offload/test_software.py",
     "tests/integration/cli/test_files.py::test_a_file_comes_back_as_it_was",
     "tests/integration/cli/test_up.py::test_bad_flags_are_refused",

@@ -13,6 +13,7 @@ from unittest import mock
 
 import numpy as np
 
+from bench.load_planner import Floats
 from bench.scale.clock import EPOCH_S
 from bench.scale.costs import Costs
 from bench.scale.machine import Machine
@@ -29,7 +30,6 @@ from kvorum.core.keys import Chain, tenant_salt
 from kvorum.node.clock import Clock
 from kvorum.node.engine.events import BeginReplica, CommitReplica, ReplicaBlock, ReplicaGrant
 from kvorum.placement import ClusterFile, Member, SlotMap
-from kvorum.placement.shares import Floats
 
 ZONES: Final = 3
 REPLICAS: Final = 2

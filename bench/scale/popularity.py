@@ -8,12 +8,11 @@ from typing import Final, Self
 
 import numpy as np
 
+from bench.load_planner import Floats, plan_by_load
 from bench.scale.work import FINGERPRINT, prompt
 from kvorum.core import limits
 from kvorum.core.keys import Chain, chain
 from kvorum.placement import ClusterMap, Member, SlotMap, apply
-from kvorum.placement.heat import plan_by_load
-from kvorum.placement.shares import Floats
 
 SKEW: Final = 0.9
 """Exponent of Zipf's law: of 20,000 prompts, the first has a twentieth of all reads."""

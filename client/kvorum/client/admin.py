@@ -25,7 +25,7 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.status import node_statuses
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc
 

@@ -12,7 +12,7 @@ from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, shown
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 from kvorum.placement import Member, split_address
 
 _ENDPOINTS_MAX: Final = 64

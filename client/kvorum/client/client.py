@@ -29,8 +29,8 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.names import check_name
 from kvorum.core.tokens import Tokens, token_array
+from kvorum.core.validation import check_name
 from kvorum.v1.malloc import tune
 
 

@@ -31,7 +31,7 @@ from kvorum.core.keys import named_slot
 from kvorum.placement import Member
 from kvorum.v1 import named_pb2, named_pb2_grpc
 from kvorum.v1.status import DETAILS_KEY, from_rpc_error
-from kvorum.v1.verdict import verdict
+from kvorum.v1.stream_status import verdict
 
 _PIECE_BYTES: Final = limits.FRAME_BYTES
 _PAGE: Final = 1_000

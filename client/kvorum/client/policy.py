@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Final, Self, TypeVar
 
 from kvorum.core import limits
-from kvorum.core.checks import check_adaptive, check_at_writer
 from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.validation import check_adaptive, check_at_writer
 from kvorum.v1 import common_pb2, namespace_pb2
 
 OneT = TypeVar("OneT", bound=enum.StrEnum)

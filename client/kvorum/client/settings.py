@@ -8,9 +8,9 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.polling import SPAN_S_DEFAULT, SPAN_S_MAX
 
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20

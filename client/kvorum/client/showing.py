@@ -21,7 +21,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.placement import Member
-from kvorum.v1.bulk.layout import repeated
+from kvorum.v1.bulk.frame_sizes import repeated
 
 
 def show(operations: Operations, call: ViewCall) -> KvView | None:

@@ -29,9 +29,9 @@ from kvorum.placement import Member
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.bulk import PutResult
 from kvorum.v1.frames import Frame
-from kvorum.v1.packing import pack
+from kvorum.v1.put_chunking import pack
 from kvorum.v1.status import from_detail, from_rpc_error
-from kvorum.v1.verdict import verdict
+from kvorum.v1.stream_status import verdict
 
 _ANSWER_STALLS: Final = 2
 

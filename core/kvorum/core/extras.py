@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.checks import check_count
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.core.validation import check_count
 
 _MAGIC: Final = b"kvorum.key-extras.v1\0"
 

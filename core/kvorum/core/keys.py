@@ -19,7 +19,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 
 if TYPE_CHECKING:
     import numpy as np

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.names import check_name
-from kvorum.core.polling import SPAN_S_DEFAULT, SPAN_S_MAX
+from kvorum.core.validation import check_name
 from kvorum.node.engine.facts import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
 from kvorum.placement import split_address
 

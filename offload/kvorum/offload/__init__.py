@@ -9,9 +9,9 @@ to write one, and `python -m kvorum.offload.conformance NAME` tests it.
 """
 
 from kvorum.core.circuit_breaker import BreakerState
-from kvorum.offload.choice import choose
+from kvorum.offload.factory import ZstdStep, choose
 from kvorum.offload.fallback import FallbackEngine, OffloadStats
-from kvorum.offload.items import ItemEngine
+from kvorum.offload.item_engine import ItemEngine
 from kvorum.offload.plugin import PluginStats
 from kvorum.offload.protocol import (
     COMPRESSIONS,
@@ -24,7 +24,6 @@ from kvorum.offload.protocol import (
 from kvorum.offload.registry import GROUP, Refusal, RefusalReason, names
 from kvorum.offload.settings import OffloadSettings
 from kvorum.offload.software import SoftwareEngine
-from kvorum.offload.step import ZstdStep
 
 __all__ = [
     "COMPRESSIONS",

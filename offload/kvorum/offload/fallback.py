@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from kvorum.core.circuit_breaker import BreakerState
 from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.offload.jobs import Checksums, Compressions, Decompressions, Job
+from kvorum.offload.batch_jobs import Checksums, Compressions, Decompressions, Job
 from kvorum.offload.plugin import Asked, Plugin, PluginStats
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
 from kvorum.offload.registry import Refusal, Started

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from kvorum.core.errors import UnavailableError, install_hint
-from kvorum.offload.items import PENDING_ITEMS_MAX, ItemEngine
+from kvorum.offload.item_engine import PENDING_ITEMS_MAX, ItemEngine
 from kvorum.offload.protocol import Algorithm, Capabilities
 from kvorum.offload.software import fill, malformed
 

@@ -13,11 +13,11 @@ from typing import Final, Generic, TypeVar
 from kvorum.core.circuit_breaker import BreakerState, CircuitBreaker
 from kvorum.core.errors import DeadlineError, InvalidArgumentError
 from kvorum.offload import selftest
-from kvorum.offload.jobs import DoubtfulAnswerError, Job, WrongAnswerError
+from kvorum.offload.batch_jobs import DoubtfulAnswerError, Job, WrongAnswerError
+from kvorum.offload.futures import unfinished
 from kvorum.offload.registry import Started
 from kvorum.offload.settings import OffloadSettings
 from kvorum.offload.software import SoftwareEngine
-from kvorum.offload.waiting import unfinished
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20

@@ -16,8 +16,8 @@ from typing import Final
 
 from kvorum.core.errors import DeadlineError, UnavailableError, shown
 from kvorum.offload import selftest
-from kvorum.offload.guard import Guard
 from kvorum.offload.isal import IsalEngine
+from kvorum.offload.plugin_thread import Guard
 from kvorum.offload.protocol import INTERFACE_VERSION, Algorithm, Capabilities, OffloadEngine
 from kvorum.offload.settings import SOFTWARE
 from kvorum.offload.software import SoftwareEngine

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.offload.items import PENDING_ITEMS_MAX, WORKERS_MAX
+from kvorum.offload.item_engine import PENDING_ITEMS_MAX, WORKERS_MAX
 
 SOFTWARE: Final = "software"
 _COUNTS: Final = {

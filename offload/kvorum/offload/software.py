@@ -12,7 +12,7 @@ import zstandard
 
 from kvorum.core import checksum
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, shown
-from kvorum.offload.items import PENDING_ITEMS_MAX, ItemEngine
+from kvorum.offload.item_engine import PENDING_ITEMS_MAX, ItemEngine
 from kvorum.offload.protocol import BATCH_ITEMS_MAX, ITEM_BYTES_MAX, Algorithm, Capabilities
 
 _ZSTD_LEVEL: Final = 1

@@ -1,7 +1,7 @@
 """Where blocks live: slots, members, the cluster file, and plans to move slots. Pure."""
 
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.placement.clusterfile import DEFAULT_TENANT, ClusterFile
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 from kvorum.placement.moves import Action, Batch, MoveStep, Moving
 from kvorum.placement.plan import Move, apply, plan
 from kvorum.placement.slots import SlotMap, SlotRun

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.checks import check_adaptive, check_at_writer
 from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.names import check_name
-from kvorum.placement import canonical
+from kvorum.core.validation import check_adaptive, check_at_writer, check_name
+from kvorum.placement import canonical_encoding
 from kvorum.placement.slots import is_integer
 
 _SHA256_HEX: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
@@ -45,7 +44,7 @@ class Tenant:
 
     def canonical(self) -> bytes:
         """Return the bytes that are hashed."""
-        return canonical.text(self.name) + canonical.text(self.token_sha256)
+        return canonical_encoding.text(self.name) + canonical_encoding.text(self.token_sha256)
 
 
 EVENTUAL: Final = 1
@@ -146,10 +145,10 @@ class NamespaceSpec:
     def canonical(self) -> bytes:
         """Return the bytes that are hashed."""
         return (
-            canonical.text(self.tenant)
-            + canonical.text(self.name)
+            canonical_encoding.text(self.tenant)
+            + canonical_encoding.text(self.name)
             + self.fingerprint.digest()
-            + canonical.numbers(*self._hashed())
+            + canonical_encoding.numbers(*self._hashed())
         )
 
     def _hashed(self) -> list[int]:

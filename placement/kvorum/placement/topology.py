@@ -15,8 +15,8 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
-from kvorum.core.names import check_name
-from kvorum.placement import canonical
+from kvorum.core.validation import check_name
+from kvorum.placement import canonical_encoding
 from kvorum.placement.slots import SlotMap, check_shard, is_integer
 
 _MAGIC: Final = b"kvorum.cluster-map.v1\0"
@@ -184,14 +184,18 @@ class ClusterMap:
     def canonical(self) -> bytes:
         """Return the bytes that are hashed; the order of the members does not change them."""
         out = bytearray(_MAGIC)
-        out += canonical.text(self.cluster) + canonical.numbers(self.epoch, len(self.members))
+        out += canonical_encoding.text(self.cluster) + canonical_encoding.numbers(
+            self.epoch, len(self.members)
+        )
         for member in sorted(self.members, key=lambda m: m.name):
-            out += canonical.text(member.name) + canonical.text(member.zone)
-            out += canonical.numbers(member.shard) + canonical.text(member.address)
+            out += canonical_encoding.text(member.name) + canonical_encoding.text(member.zone)
+            out += canonical_encoding.numbers(member.shard) + canonical_encoding.text(
+                member.address
+            )
         runs = self.slots.runs()
-        out += canonical.numbers(len(runs))
+        out += canonical_encoding.numbers(len(runs))
         for run in runs:
-            out += canonical.numbers(run.count, run.shard)
+            out += canonical_encoding.numbers(run.count, run.shard)
         return bytes(out)
 
     def digest(self) -> bytes:

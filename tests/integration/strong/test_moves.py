@@ -20,7 +20,7 @@ from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.named_values import ValueName
 from kvorum.node.strong.put import STAGE_MS, Stored
 from kvorum.placement import Action, Batch, MoveStep, SlotMap
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence
 from kvorum.v1 import strong_pb2
 from tests.integration.strong.zones import NAMESPACE, Zones, get, item, put

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 
 from kvorum.core.errors import ChecksumError, UnavailableError
-from kvorum.offload.guard import Guard
+from kvorum.offload.plugin_thread import Guard
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
 from kvorum.offload.registry import Started
 from kvorum.offload.software import SoftwareEngine

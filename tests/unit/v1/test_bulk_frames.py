@@ -21,7 +21,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.v1 import bulk, status
-from kvorum.v1.bulk import failure, writes
+from kvorum.v1.bulk import errors, writes
 
 KEYS = st.binary(min_size=64, max_size=64)
 U64 = st.integers(0, 2**64 - 1)
@@ -192,8 +192,8 @@ def test_an_unknown_code_is_internal_and_long_texts_are_cut_between_characters()
 
 
 def test_errors_are_cut_as_in_grpc() -> None:
-    assert status._MESSAGE_BYTES_MAX == failure.MESSAGE_BYTES_MAX
-    assert status._FIELD_BYTES_MAX == failure.FIELD_BYTES_MAX
+    assert status._MESSAGE_BYTES_MAX == errors.MESSAGE_BYTES_MAX
+    assert status._FIELD_BYTES_MAX == errors.FIELD_BYTES_MAX
 
 
 def test_the_small_frames_come_back() -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import trustme
 
-from kvorum.v1.bulk.records import BURST_BYTES, RECORD_BYTES, burst
+from kvorum.v1.bulk.tls_records import BURST_BYTES, RECORD_BYTES, burst
 
 DATA = memoryview(random.Random(3).randbytes(3 << 20))
 Ends = tuple[ssl.SSLSocket, ssl.SSLSocket]

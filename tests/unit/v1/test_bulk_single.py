@@ -10,7 +10,7 @@ import pytest
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, QuotaError
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 KEY = bytes(range(limits.KEY_BYTES))
 PARENT = KEY[::-1]
@@ -36,7 +36,9 @@ def store(*, condition: int = bulk.IF_ABSENT, writer: str = "w", **fields: Any) 
     ],
 )
 def test_a_store_of_one_item_is_what_the_parser_says(body: bytes) -> None:
-    assert single.put_one(memoryview(body)) == bulk.parse_put(header(bulk.Opcode.PUT, body), body)
+    assert fast_requests.put_one(memoryview(body)) == bulk.parse_put(
+        header(bulk.Opcode.PUT, body), body
+    )
 
 
 @pytest.mark.parametrize(
@@ -57,7 +59,7 @@ def test_a_store_of_one_item_is_what_the_parser_says(body: bytes) -> None:
     ],
 )
 def test_any_other_store_is_left_to_the_parser(body: bytes) -> None:
-    assert single.put_one(memoryview(body)) is None
+    assert fast_requests.put_one(memoryview(body)) is None
 
 
 @pytest.mark.parametrize("what", ["put", "read"])
@@ -65,7 +67,7 @@ def test_of_damaged_bodies_it_takes_none_that_the_parser_refuses(what: str) -> N
     """Bytes of good bodies are changed at random: what is taken must be what the parser takes."""
     draw = random.Random(7)
     good = store() if what == "put" else bulk.pack_read([bulk.GetItem(KEY, 1, 2, 3)], 5, 6)
-    take = single.put_one if what == "put" else single.read_one
+    take = fast_requests.put_one if what == "put" else fast_requests.read_one
     parse = bulk.parse_put if what == "put" else bulk.parse_read
     taken = 0
     for _ in range(ROUNDS):
@@ -83,15 +85,15 @@ def test_of_damaged_bodies_it_takes_none_that_the_parser_refuses(what: str) -> N
 
 def test_a_read_of_a_range_is_left_to_the_parser() -> None:
     body = bulk.pack_read([bulk.GetItem(KEY, 0, 0, 3, 1, 2)])
-    assert single.read_one(memoryview(body)) is None
+    assert fast_requests.read_one(memoryview(body)) is None
 
 
 @pytest.mark.parametrize("lease", [(0, 0, 0, 0), (3, 4, 5, 6)])
 def test_a_part_is_packed_as_among_others(lease: tuple[int, int, int, int]) -> None:
     part = bulk.Part(0, 2, 1 << 60, 4_096, 16, (8, 8), b"12345678")
-    assert single.pack_part(part, lease) == bulk.pack_parts(bulk.Parts(0, *lease, [part]))
-    assert single.pack_part(bulk.Part(3), lease) is None
-    assert single.pack_part(part._replace(frame_sizes=(7, 9)), lease) is None
+    assert fast_requests.pack_part(part, lease) == bulk.pack_parts(bulk.Parts(0, *lease, [part]))
+    assert fast_requests.pack_part(bulk.Part(3), lease) is None
+    assert fast_requests.pack_part(part._replace(frame_sizes=(7, 9)), lease) is None
 
 
 @pytest.mark.parametrize(
@@ -104,7 +106,7 @@ def test_a_part_is_packed_as_among_others(lease: tuple[int, int, int, int]) -> N
 )
 def test_a_result_is_packed_as_among_others(result: bulk.PutResult) -> None:
     for _ in range(2):
-        assert single.pack_result(result) == bulk.pack_results([result])
+        assert fast_requests.pack_result(result) == bulk.pack_results([result])
     assert isinstance(result.error, KvorumError | None)
 
 
@@ -127,7 +129,7 @@ def test_a_lookup_is_what_the_parsers_say(count: int) -> None:
     data = bulk.pack_frame(
         bulk.Opcode.LOOKUP, 9, body, flags=4, epoch=5, incarnation=6, handle=7, count=count
     )
-    assert single.usual_lookup(memoryview(data)) == asked(data) is not None
+    assert fast_requests.usual_lookup(memoryview(data)) == asked(data) is not None
 
 
 def test_a_lookup_with_a_wrong_bit_is_left_to_the_parsers() -> None:
@@ -136,26 +138,26 @@ def test_a_lookup_with_a_wrong_bit_is_left_to_the_parsers() -> None:
     for bit in range(8 * len(data)):
         wrong = bytearray(data)
         wrong[bit >> 3] ^= 1 << (bit & 7)
-        assert single.usual_lookup(memoryview(bytes(wrong))) is None
+        assert fast_requests.usual_lookup(memoryview(bytes(wrong))) is None
     for other in (data[:-1], data + b"x", data[:64], b"", data + data):
-        assert single.usual_lookup(memoryview(other)) is None
+        assert fast_requests.usual_lookup(memoryview(other)) is None
 
 
 def test_a_lookup_of_another_kind_is_left_to_the_parsers() -> None:
     body = bulk.pack_lookup([KEY], 7)
     for fields in ({"flags": 1}, {"payload_bytes": 1}, {"count": 2}):
         data = bulk.pack_frame(bulk.Opcode.LOOKUP, 9, body, **({"count": 1} | fields))
-        assert single.usual_lookup(memoryview(data)) is None
+        assert fast_requests.usual_lookup(memoryview(data)) is None
     data = bulk.pack_frame(bulk.Opcode.LOOKUP, 9, bulk.pack_lookup([KEY], 1 << 31), count=1)
-    assert single.usual_lookup(memoryview(data)) is None
+    assert fast_requests.usual_lookup(memoryview(data)) is None
 
 
 def test_what_is_remembered_of_writers_is_bounded_in_bytes() -> None:
-    single._writer.cache_clear()
+    fast_requests._writer.cache_clear()
     for number in range(8):
         name = f"{number:05}" + "x" * 60_000
-        assert single.put_one(memoryview(store(writer=name))) is None
-    assert single._writer.cache_info().currsize == 0
+        assert fast_requests.put_one(memoryview(store(writer=name))) is None
+    assert fast_requests._writer.cache_info().currsize == 0
 
 
 def test_a_get_of_one_is_what_the_parsers_say() -> None:
@@ -169,12 +171,12 @@ def test_a_get_of_one_is_what_the_parsers_say() -> None:
     good = bulk.GetItem(KEY, 1, 2, 3)
     data = frame(good)
     reading = bulk.parse_read(bulk.parse_header(data), data[bulk.HEADER_BYTES :])
-    assert single.usual_get(memoryview(data)) == (9, 5, 6, 7, reading)
+    assert fast_requests.usual_get(memoryview(data)) == (9, 5, 6, 7, reading)
     for bit in range(8 * len(data)):
         wrong = bytearray(data)
         wrong[bit >> 3] ^= 1 << (bit & 7)
-        assert single.usual_get(memoryview(bytes(wrong))) is None
+        assert fast_requests.usual_get(memoryview(bytes(wrong))) is None
     others = [frame(good, flags=1), frame(good, count=2), frame(good, payload_bytes=1)]
     others += [frame(good._replace(slot=limits.SLOTS)), frame(good._replace(frame_end=1))]
     others += [data[:-1], data + b"x", b""]
-    assert not any(single.usual_get(memoryview(other)) for other in others)
+    assert not any(fast_requests.usual_get(memoryview(other)) for other in others)

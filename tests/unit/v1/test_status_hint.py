@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.core.errors import DrainingError
-from kvorum.v1.bulk.failure import pack_error, parse_error
+from kvorum.v1.bulk.errors import pack_error, parse_error
 from kvorum.v1.status import from_detail, to_detail
 
 

@@ -32,7 +32,7 @@ from kvorum.v1.bulk import (
     ViewLease,
     pack_read,
 )
-from kvorum.v1.bulk.layout import repeated
+from kvorum.v1.bulk.frame_sizes import repeated
 
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)

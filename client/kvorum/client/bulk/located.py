@@ -16,7 +16,7 @@ from kvorum.client.destinations import Destination
 from kvorum.client.tensors import Array
 from kvorum.core.errors import ChecksumError
 from kvorum.v1.bulk import Places, ViewLease, parse_places
-from kvorum.v1.bulk.layout import repeated
+from kvorum.v1.bulk.frame_sizes import repeated
 
 
 class Located:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.core.polling import Polling
+from kvorum.core.busy_poll import Polling
 
 _AT_ONCE: Final = int(socket.MSG_DONTWAIT)
 _now: Final = time.monotonic

@@ -19,9 +19,9 @@ from typing import Final, NoReturn
 
 from kvorum.client.bulk.looking import look
 from kvorum.client.bulk.patience import Patience
+from kvorum.core.busy_poll import Polling
 from kvorum.core.errors import DeadlineError, UnavailableError
-from kvorum.core.polling import Polling
-from kvorum.v1.bulk.records import burst
+from kvorum.v1.bulk.tls_records import burst
 
 PIECES_MAX: Final = 512
 """Runs of memory that one system call takes; Linux allows 1,024."""

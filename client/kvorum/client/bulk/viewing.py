@@ -18,7 +18,7 @@ from kvorum.client.tensors import Array
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError
 from kvorum.v1.bulk import GetItem, Opcode, Part, Parts, Same, ViewLease, pack_read
-from kvorum.v1.bulk.layout import CRC_BYTES, repeated
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES, repeated
 
 _VIEW: Final = int(Opcode.VIEW)
 _FROM: Final = int.from_bytes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvorum.core.codecs import delta, lossless, quantised
+from kvorum.core.codecs import delta, lossless, quantized
 from kvorum.core.codecs.frame import LOSSY, Codec, FrameShape, malformed
 from kvorum.core.codecs.zstd import Compressor, compressing
 from kvorum.core.errors import InvalidArgumentError, shown
@@ -46,7 +46,7 @@ def encode_frame(  # noqa: PLR0913  # each codec has at most one of those given 
     if codec is Codec.LOSSLESS:
         return lossless.encode(raw, shape, dense=dense)
     if codec in LOSSY:
-        return quantised.encode(codec, raw, shape, precise_heads)
+        return quantized.encode(codec, raw, shape, precise_heads)
     return delta.encode(raw, _base(base, shape.raw_bytes), shape)
 
 
@@ -97,7 +97,7 @@ def decode_frames(
             target[:] = frame
     elif codec in LOSSY:
         for frame, target in zip(frames, _cut(into, len(frames)), strict=True):
-            quantised.decode(codec, frame, target, shape)
+            quantized.decode(codec, frame, target, shape)
     else:
         bases = _cut(_base(base, into.nbytes), len(frames))
         for frame, target, against in zip(frames, _cut(into, len(frames)), bases, strict=True):

@@ -8,7 +8,8 @@ from typing import Final
 import numpy as np
 
 from kvorum.core.checksum import crc32c
-from kvorum.core.codecs import paired, words
+from kvorum.core.codecs import byte_planes, exponent_pairs
+from kvorum.core.codecs.channel_offsets import Octets, Words
 from kvorum.core.codecs.frame import (
     Codec,
     FrameShape,
@@ -17,7 +18,6 @@ from kvorum.core.codecs.frame import (
     pack_head,
     read_head,
 )
-from kvorum.core.codecs.offsets import Octets, Words
 from kvorum.core.codecs.scratch import borrowed, group_of
 from kvorum.core.codecs.sections import Piece, cut, join, joined_bytes, open_plane, pack_plane
 
@@ -42,18 +42,18 @@ def encode(raw: memoryview, shape: FrameShape, *, dense: bool = False) -> bytes:
         return _finish(FORM_BYTES, [pack_plane(raw[:half]), pack_plane(raw[half:])], raw, shape)
     upper, tail = _halves(raw, shape)
     frame = upper.reshape(shape.axes)
-    if paired.fits(shape) and not dense:
-        with borrowed(paired.Arrays, shape) as arrays:
-            sections = paired.encode(frame, arrays)
+    if exponent_pairs.fits(shape) and not dense:
+        with borrowed(exponent_pairs.Arrays, shape) as arrays:
+            sections = exponent_pairs.encode(frame, arrays)
             if sections is not None:
                 return _finish(FORM_PAIRED, sections + tail, raw, shape)
-    with borrowed(words.Arrays, shape) as wide:
+    with borrowed(byte_planes.Arrays, shape) as wide:
         step_bits = _STEP_BITS[shape.kv_dtype]
         if dense and shape.kv_dtype != "float16":
-            sections = words.encode_narrow(frame, step_bits, wide)
+            sections = byte_planes.encode_narrow(frame, step_bits, wide)
             if sections is not None:
                 return _finish(FORM_NARROW, sections + tail, raw, shape)
-        sections = words.encode_wide(frame, step_bits, wide)
+        sections = byte_planes.encode_wide(frame, step_bits, wide)
         return _finish(FORM_WIDE, sections + tail, raw, shape)
 
 
@@ -84,14 +84,14 @@ def _decode_group(frames: Sequence[memoryview], into: memoryview, shape: FrameSh
 
 def _decode_form(form: int, bodies: list[memoryview], into: memoryview, shape: FrameShape) -> None:
     """Decode frames of one form."""
-    if form == FORM_PAIRED and paired.fits(shape):
-        cuts, upper = _open_words(bodies, paired.SECTIONS, into, shape)
-        with borrowed(paired.Arrays, shape) as arrays:
-            paired.decode(cuts, upper, arrays)
+    if form == FORM_PAIRED and exponent_pairs.fits(shape):
+        cuts, upper = _open_words(bodies, exponent_pairs.SECTIONS, into, shape)
+        with borrowed(exponent_pairs.Arrays, shape) as arrays:
+            exponent_pairs.decode(cuts, upper, arrays)
     elif form in (FORM_NARROW, FORM_WIDE) and shape.kv_dtype in _STEP_BITS:
-        cuts, upper = _open_words(bodies, words.SECTIONS, into, shape)
-        decode_upper = words.decode_narrow if form == FORM_NARROW else words.decode_wide
-        with borrowed(words.Arrays, shape) as wide:
+        cuts, upper = _open_words(bodies, byte_planes.SECTIONS, into, shape)
+        decode_upper = byte_planes.decode_narrow if form == FORM_NARROW else byte_planes.decode_wide
+        with borrowed(byte_planes.Arrays, shape) as wide:
             decode_upper(cuts, _STEP_BITS[shape.kv_dtype], upper, wide)
     elif form in (FORM_RAW, FORM_BYTES):
         size = shape.raw_bytes

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from kvorum.node.arena import Arena
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
-from kvorum.v1.bulk.records import burst
+from kvorum.v1.bulk.tls_records import burst
 
 _NONE_IN_FLIGHT: Final = 0
 

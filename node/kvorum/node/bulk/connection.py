@@ -30,7 +30,7 @@ from kvorum.node.bulk.single import Single
 from kvorum.node.bulk.tasks import Task, Tasks
 from kvorum.node.bulk.watch import Watch
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -264,7 +264,11 @@ class Connection:
             self._refuse(task.request_id, incoming.failure)
             return
         results = incoming.results()
-        body = single.pack_result(results[0]) if len(results) == 1 else bulk.pack_results(results)
+        body = (
+            fast_requests.pack_result(results[0])
+            if len(results) == 1
+            else bulk.pack_results(results)
+        )
         self._outbox.say(reply(self._plane.role, _PUT, task.request_id, body, count=len(results)))
 
     # ------------------------------------------------------------------ out

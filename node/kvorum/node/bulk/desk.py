@@ -36,7 +36,7 @@ from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 Answer: TypeAlias = "bytes | Outgoing | Job | Put | Single | None"
 """A whole answer, one with descriptors, a job that makes it, where payload goes, or nothing."""
@@ -254,7 +254,7 @@ class Desk:
     def _get(self, header: bulk.Header, body: memoryview) -> Answer:
         space = self._space(header)
         if header.count == 1 and self.may_begin():
-            one = single.read_one(body)
+            one = fast_requests.read_one(body)
             answer = None if one is None else get_one(self._plane, space, one, header.request_id)
             if answer is not None:
                 return answer
@@ -270,7 +270,7 @@ class Desk:
             raise _no_sharing("VIEW")
         space = self._space(header)
         if header.count == 1 and self.may_begin():
-            one = single.read_one(body)
+            one = fast_requests.read_one(body)
             answer = None if one is None else view_one(plane, views, space, one, number)
             if answer is not None:
                 return answer
@@ -358,7 +358,7 @@ def _states(
 
 
 def _storing(header: bulk.Header, body: memoryview) -> bulk.Storing:
-    one = single.put_one(body) if header.count == 1 else None
+    one = fast_requests.put_one(body) if header.count == 1 else None
     return bulk.parse_put(header, body) if one is None else one
 
 

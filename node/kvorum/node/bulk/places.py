@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from kvorum.node.bulk.board import LeaseBoard
 from kvorum.node.engine.events import PartSpan
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
-from kvorum.v1.bulk.layout import equal_size
+from kvorum.v1.bulk import fast_requests
+from kvorum.v1.bulk.frame_sizes import equal_size
 
 
 def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
@@ -17,7 +17,7 @@ def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
     frame_bytes, frames = equal_size(sizes), len(sizes)
     if not frame_bytes:
         return b""
-    return single.pack_place(codec, frames, frame_bytes, *board.entry(offset), checksums)
+    return fast_requests.pack_place(codec, frames, frame_bytes, *board.entry(offset), checksums)
 
 
 def places_of(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes:

@@ -20,7 +20,7 @@ from kvorum.node.bulk.plane import Plane
 from kvorum.node.bulk.reading import get_one
 from kvorum.node.bulk.space import Space
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 _OPCODE_AT: Final = 5
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
@@ -99,7 +99,7 @@ class Prompt:
 
     def _read(self, frame: memoryview) -> Outgoing | None:
         """Return the answer to a GET of one part; None if it is another frame, or not as usual."""
-        asked = single.usual_get(frame)
+        asked = fast_requests.usual_get(frame)
         if asked is None:
             return None
         request_id, epoch, incarnation, handle, reading = asked
@@ -108,7 +108,7 @@ class Prompt:
 
     def _look(self, frame: memoryview) -> bytes | None:
         """Return the answer to a LOOKUP; None if it is another frame, or not as usual."""
-        asked = single.usual_lookup(frame)
+        asked = fast_requests.usual_lookup(frame)
         if asked is None:
             return None
         flags, request_id, epoch, incarnation, handle, keys, lease_ms = asked
@@ -138,7 +138,7 @@ class Prompt:
             return None
         span, until_ms = found
         left_ms = until_ms - now_ms if until_ms else 0
-        body = single.pack_present(role.shard, span[1], span[4], left_ms, until_ms)
+        body = fast_requests.pack_present(role.shard, span[1], span[4], left_ms, until_ms)
         board = self._plane.board
         if flags & bulk.LOCATE and board is not None and self._desk.views is not None:
             place = place_of(board, span)

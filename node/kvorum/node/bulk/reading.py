@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
     PartSpan,
 )
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 Step: TypeAlias = "Outgoing | asyncio.Future[Any] | None"
 Job: TypeAlias = "Generator[Step, None, None]"
@@ -250,7 +250,7 @@ def get_one(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) 
     if batch is None:
         return None
     grant_id, granted, parts = batch
-    body = single.pack_part(parts[0]) or bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
+    body = fast_requests.pack_part(parts[0]) or bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
     head = reply(plane.role, _GET, request_id, body, count=1, payload_bytes=granted)
     plane.counters.items_read += 1
     runs = ((parts[0].offset, granted),) if granted else ()

@@ -27,7 +27,7 @@ from kvorum.node.bulk.single import Single
 from kvorum.node.bulk.space import Space
 from kvorum.node.bulk.writing import Writing
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 INLINE_BYTES: Final = 1 << 20
 """What is copied at once: a MiB takes 0.2 ms, and handing it to a thread 0.1 ms more."""
@@ -166,7 +166,7 @@ def commit_one(
         store.abort()
         raise
     (result,) = store.results()
-    return reply(plane.role, _COMMIT, request_id, single.pack_result(result), count=1)
+    return reply(plane.role, _COMMIT, request_id, fast_requests.pack_result(result), count=1)
 
 
 def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) -> Job:

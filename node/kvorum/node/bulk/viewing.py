@@ -18,7 +18,7 @@ from kvorum.node.bulk.reading import Batch, Job, Read, begin_one
 from kvorum.node.bulk.replies import reply
 from kvorum.node.bulk.space import Space
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import single
+from kvorum.v1.bulk import fast_requests
 
 VIEW_ITEMS: Final = 256
 VIEW_BYTES: Final = 64 << 20
@@ -122,7 +122,7 @@ def view_one(
     lease = views.open(batch, reading.view_ms or _LEASE_MS_DEFAULT)
     plane.counters.items_read += 1
     parts = batch.parts
-    body = single.pack_part(parts[0], lease) or bulk.pack_parts(bulk.Parts(0, *lease, parts))
+    body = fast_requests.pack_part(parts[0], lease) or bulk.pack_parts(bulk.Parts(0, *lease, parts))
     return reply(plane.role, _VIEW, request_id, body, count=1)
 
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.core.polling import Polling
+from kvorum.core.busy_poll import Polling
 
 _now: Final = time.monotonic
 

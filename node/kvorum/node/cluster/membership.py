@@ -39,7 +39,7 @@ OVER_MEAN: Final = 8
 blocks that are read as well."""
 
 SHARE_MIN: Final = 1 / 20
-"""Part of a node's reads that it has at least: `kvorum.placement.heat` begins there, too."""
+"""Part of a node's reads that it has at least: `bench.load_planner` begins there, too."""
 
 SHARE_MAX: Final = 1 / 4
 """Part of them that does whatever the mean is, as where there are few prompts."""

@@ -16,10 +16,10 @@ from typing import Final, NoReturn
 import grpc.aio
 
 from kvorum.core import limits
-from kvorum.core.checks import check_range
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.validation import check_range
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ServedSlots

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
-from kvorum.core.sketch import Sketch
+from kvorum.core.set_sketch import Sketch
 from kvorum.node.engine.audit import CLAIMS_MAX, SEARCHED_MAX, AskPage, CheckClaims, Findings, Page
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.comparison import COMPARED_MAX, AskDigest, AskMissing, AskOutline, Contents

@@ -9,7 +9,7 @@ from kvorum.node.engine.event import Event
 
 HOT_MAX: Final = 32
 """Slots that are told of: more cannot have a twentieth of a node's reads each, which is what
-`kvorum.placement.heat` divides or holds in every zone."""
+`bench.load_planner` divides or holds in every zone."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from kvorum.node.groups.group import ChangeNotifier, Group
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.migration.context import MigrationContext, set_throttle, throttle_of
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
-from kvorum.placement.driving import Driver, Order, Progress, progress
+from kvorum.placement.move_driver import Driver, Order, Progress, progress
 from kvorum.placement.moves import batches
 
 NAME: Final = "moves"

@@ -16,7 +16,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration.context import MigrationContext
 from kvorum.placement import Action, Member, MoveStep
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from kvorum.v1 import common_pb2, shard_pb2, shard_pb2_grpc, status
 
 CALL_S: Final = 50.0

@@ -26,7 +26,7 @@ from kvorum.node.groups.group import members_of, shard_group
 from kvorum.node.groups.housekeeping import ZONES_MIN
 from kvorum.node.migration.context import MigrationContext, throttle_of
 from kvorum.placement import Action, Member, MoveStep
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import ACTIVE_MAX
 from kvorum.v1 import common_pb2, status, strong_pb2, strong_pb2_grpc
 

@@ -16,7 +16,7 @@ from typing import Final
 from kvorum.consensus.machines import ShardMachine
 from kvorum.consensus.machines.shard import slot_export
 from kvorum.core import limits
-from kvorum.core.checks import check_count, check_range
+from kvorum.core.validation import check_count, check_range
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
 from kvorum.node.service.context import Authorizer

@@ -19,7 +19,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import named_slot
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.eventual_values import LastWriterValues

@@ -29,7 +29,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import tenant_salt
 from kvorum.core.limits import NAMESPACES_MAX
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.service.context import ServiceContext

@@ -12,12 +12,18 @@ from dataclasses import asdict
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.checks import check_adaptive, check_at_writer, check_count, check_key, check_range
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, KvorumError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.names import check_name
+from kvorum.core.validation import (
+    check_adaptive,
+    check_at_writer,
+    check_count,
+    check_key,
+    check_name,
+    check_range,
+)
 from kvorum.node.engine.events import (
     BlockInfo,
     BlockView,

@@ -33,7 +33,7 @@ from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.bulk import REFUSED, PutItem, PutResult
 from kvorum.v1.frames import Frame
-from kvorum.v1.packing import pack
+from kvorum.v1.put_chunking import pack
 
 MARGIN_S: Final = 0.05
 """Seconds of a call's time that are left for the answer's way."""

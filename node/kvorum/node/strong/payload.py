@@ -19,9 +19,9 @@ from google.protobuf.message import DecodeError
 from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES
 from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX
 from kvorum.core import limits
-from kvorum.core.checks import check_count, check_range
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
+from kvorum.core.validation import check_count, check_range
 from kvorum.v1 import strong_pb2
 
 GRANULE_BYTES: Final = 4_096

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.offload.conformance import answers, conduct
+from kvorum.offload.conformance import lifecycle_cases, result_cases
 from kvorum.offload.conformance.case import Case, Ending, Factory, Outcome
 
 CASES: Final = tuple(
     Case(check.__name__, check)
     for check in (
-        conduct.capabilities_hold,
-        answers.checksums_of_known_data,
-        answers.round_trips,
-        answers.formats_are_public,
-        answers.malformed_data_is_refused,
-        answers.damaged_data_does_no_harm,
-        answers.inputs_stay_as_they_are,
-        conduct.empty_batches_are_nothing,
-        conduct.limits_are_enforced,
-        conduct.misuse_is_refused,
-        conduct.futures_tell_the_same,
-        conduct.cancelling_leaves_it_usable,
-        conduct.threads_do_not_mix,
-        conduct.overload_is_told,
-        conduct.the_end_is_final,
+        lifecycle_cases.capabilities_hold,
+        result_cases.checksums_of_known_data,
+        result_cases.round_trips,
+        result_cases.formats_are_public,
+        result_cases.malformed_data_is_refused,
+        result_cases.damaged_data_does_no_harm,
+        result_cases.inputs_stay_as_they_are,
+        lifecycle_cases.empty_batches_are_nothing,
+        lifecycle_cases.limits_are_enforced,
+        lifecycle_cases.misuse_is_refused,
+        lifecycle_cases.futures_tell_the_same,
+        lifecycle_cases.cancelling_leaves_it_usable,
+        lifecycle_cases.threads_do_not_mix,
+        lifecycle_cases.overload_is_told,
+        lifecycle_cases.the_end_is_final,
     )
 )
 

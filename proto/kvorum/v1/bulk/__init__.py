@@ -11,7 +11,8 @@ raises `struct.error`. Numbers are little-endian. `docs/wire.md` specifies every
 `tests/vectors/wire.json` holds examples.
 """
 
-from kvorum.v1.bulk.failure import pack_error, parse_error
+from kvorum.v1.bulk.errors import pack_error, parse_error
+from kvorum.v1.bulk.fast_responses import answer_bytes, usual_found, usual_parts, usual_results
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     FATAL,
@@ -34,13 +35,6 @@ from kvorum.v1.bulk.header import (
     pack_frame,
     pack_plain,
     parse_header,
-)
-from kvorum.v1.bulk.places import (
-    PLACES_BYTES_MAX,
-    Places,
-    pack_places,
-    parse_places,
-    places_bytes,
 )
 from kvorum.v1.bulk.reads import (
     BlockState,
@@ -79,7 +73,13 @@ from kvorum.v1.bulk.session import (
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.usual import answer_bytes, usual_found, usual_parts, usual_results
+from kvorum.v1.bulk.shm_locations import (
+    PLACES_BYTES_MAX,
+    Places,
+    pack_places,
+    parse_places,
+    places_bytes,
+)
 from kvorum.v1.bulk.writes import (
     IF_ABSENT,
     IF_GROUP,

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.checks import check_number, check_range
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.validation import check_number, check_range
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES, equal_size, pack_sizes, parse_shapes, repeated
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     LOCATE,
@@ -18,7 +19,6 @@ from kvorum.v1.bulk.header import (
     check_length,
     check_payload,
 )
-from kvorum.v1.bulk.layout import CRC_BYTES, equal_size, pack_sizes, parse_shapes, repeated
 
 LEASE_MS_MAX: Final = round(limits.LEASE_S_MAX * 1000)
 

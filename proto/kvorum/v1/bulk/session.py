@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.checks import check_number
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name, check_number
 from kvorum.v1.bulk.header import Header, Octets, check_length
 
 DIGEST_BYTES: Final = 32

@@ -8,12 +8,11 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.checks import check_number, check_range
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.names import check_name
-from kvorum.v1.bulk.failure import bare, pack_error, parse_error_at
+from kvorum.core.validation import check_name, check_number, check_range
+from kvorum.v1.bulk.errors import bare, pack_error, parse_error_at
+from kvorum.v1.bulk.frame_sizes import equal_size, pack_sizes, parse_shapes
 from kvorum.v1.bulk.header import Header, Octets, check_length
-from kvorum.v1.bulk.layout import equal_size, pack_sizes, parse_shapes
 
 INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX // limits.BLOCK_TOKENS_MULTIPLE - 1
 IF_ABSENT: Final = 1

@@ -12,7 +12,7 @@ from kvorum.consensus.machines import ControlMachine, Kind, Result
 from kvorum.core.errors import UnavailableError
 from kvorum.node.migration import MigrationCoordinator, TierMigrator
 from kvorum.placement import Action, MoveStep
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from tests.unit.consensus.machines.moving import Mover as Log
 
 PATIENCE_S = 60.0

@@ -24,7 +24,7 @@ from kvorum.node.groups.housekeeping import ownership_of
 from kvorum.node.migration.strong import StrongMigrator
 from kvorum.node.service.migration import PassageService
 from kvorum.placement import Action, Batch, MoveStep
-from kvorum.placement.driving import Driver, Order
+from kvorum.placement.move_driver import Driver, Order
 from kvorum.v1 import strong_pb2
 from tests.unit.consensus.machines.moving import Mover as ControlLog
 from tests.unit.consensus.machines.proposing import NAMESPACE, block, key_of, restored, versioned

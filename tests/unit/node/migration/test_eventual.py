@@ -13,7 +13,7 @@ from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration import eventual
 from kvorum.node.migration.eventual import FEW, EventualMigrator
 from kvorum.placement import Action, Batch, ClusterMap, Member, MoveStep, SlotMap
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence
 from kvorum.v1 import shard_pb2
 

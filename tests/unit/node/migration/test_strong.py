@@ -13,7 +13,7 @@ from kvorum.consensus.machines.shard.slot_ownership import TransitionSlots
 from kvorum.core.errors import UnavailableError
 from kvorum.node.migration.strong import StrongMigrator
 from kvorum.placement import Action, Batch, MoveStep, SlotMap
-from kvorum.placement.driving import Order
+from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence
 
 

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from kvorum.consensus.machines import Outcome
 from kvorum.consensus.machines.control.commands import LeaseGuard
 from kvorum.placement import MoveStep
-from kvorum.placement.driving import Driver, Order
+from kvorum.placement.move_driver import Driver, Order
 from tests.unit.consensus.machines.moving import SLOT, World
 
 POINTS_MAX = 300

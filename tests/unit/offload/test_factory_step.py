@@ -9,11 +9,11 @@ import pytest
 
 from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.offload import step as module
+from kvorum.offload import factory as module
+from kvorum.offload.factory import ZstdStep
 from kvorum.offload.fallback import FallbackEngine
 from kvorum.offload.protocol import Algorithm
 from kvorum.offload.settings import OffloadSettings
-from kvorum.offload.step import ZstdStep
 from tests.unit.offload import engines
 
 SHAPE = FrameShape(4, 64, 64, "bfloat16")

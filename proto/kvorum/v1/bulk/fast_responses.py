@@ -17,7 +17,8 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     HEADER_BYTES,
@@ -28,7 +29,6 @@ from kvorum.v1.bulk.header import (
     VERSION,
     Opcode,
 )
-from kvorum.v1.bulk.layout import CRC_BYTES
 from kvorum.v1.bulk.reads import BlockState, Found, Same
 from kvorum.v1.bulk.writes import REFUSED, PutResult
 

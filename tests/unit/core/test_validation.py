@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.checks import check_adaptive
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.validation import check_adaptive
 
 
 @pytest.mark.parametrize(("ttl", "idle_ttl"), [(0, 0), (9, 0), (0, 9), (8, 9)])

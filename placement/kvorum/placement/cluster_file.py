@@ -22,8 +22,8 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.placement import canonical
-from kvorum.placement.clustertext import FORMAT, ClusterDocument, errors_at, parse_document
+from kvorum.placement import canonical_encoding
+from kvorum.placement.cluster_file_schema import FORMAT, ClusterDocument, errors_at, parse_document
 from kvorum.placement.slots import SlotMap, SlotRun
 from kvorum.placement.tenancy import NamespaceSpec, Tenant
 from kvorum.placement.topology import ClusterMap, Member
@@ -143,7 +143,7 @@ class ClusterFile:
         namespaces = sorted(self.namespaces, key=lambda spec: (spec.tenant, spec.name))
         out = bytearray(_MAGIC)
         out += self.map.digest() + hashlib.sha3_256(self.key_secret).digest()
-        out += canonical.numbers(len(tenants), len(namespaces))
+        out += canonical_encoding.numbers(len(tenants), len(namespaces))
         out += b"".join(tenant.canonical() for tenant in tenants)
         out += b"".join(spec.canonical() for spec in namespaces)
         return hashlib.sha3_256(out).digest()

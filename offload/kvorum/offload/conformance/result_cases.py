@@ -8,8 +8,7 @@ from itertools import pairwise
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
-from kvorum.offload.conformance.asking import checksums, compressions, packed, unpacked
-from kvorum.offload.conformance.case import require
+from kvorum.offload.conformance.case import checksums, compressions, packed, require, unpacked
 from kvorum.offload.protocol import Algorithm, Octets, OffloadEngine
 from kvorum.offload.selftest import CRC32C_VECTORS, sample
 from kvorum.offload.software import SoftwareEngine

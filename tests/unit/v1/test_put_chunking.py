@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.core import limits
-from kvorum.v1.packing import pack
+from kvorum.v1.put_chunking import pack
 
 MIB = limits.FRAME_BYTES
 DATA = np.random.default_rng(0).bytes(2 * MIB)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.core.names import check_name
+from kvorum.core.validation import check_name
 
 
 @given(st.from_regex(r"[a-z0-9._-]{1,128}", fullmatch=True))

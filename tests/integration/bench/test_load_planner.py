@@ -9,11 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from bench.load_planner import BOUND, Floats, LoadPlan, plan_by_load
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.placement import SlotMap, apply
-from kvorum.placement.heat import BOUND, LoadPlan, plan_by_load
-from kvorum.placement.shares import Floats
 
 
 def reads(skew: float, prompts: int, seed: int) -> Floats:

@@ -21,7 +21,7 @@ from google.rpc import status_pb2
 
 from kvorum.core.errors import OverloadedError
 from kvorum.v1.status import DETAILS_KEY, from_rpc_error, to_detail
-from kvorum.v1.verdict import verdict
+from kvorum.v1.stream_status import verdict
 
 CALLS = 20
 SIZE = 3_000_000

@@ -11,8 +11,8 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from kvorum.core.codecs.channel_offsets import Words
 from kvorum.core.codecs.frame import malformed
-from kvorum.core.codecs.offsets import Words
 
 _BYTES: Final = 6
 

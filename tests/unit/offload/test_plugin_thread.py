@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
-from kvorum.offload.guard import WAITING_CALLS_MAX, Guard
+from kvorum.offload.plugin_thread import WAITING_CALLS_MAX, Guard
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES, equal_size, repeated
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     HEADER_BYTES,
@@ -22,7 +23,6 @@ from kvorum.v1.bulk.header import (
     Octets,
     Opcode,
 )
-from kvorum.v1.bulk.layout import CRC_BYTES, equal_size, repeated
 from kvorum.v1.bulk.reads import LEASE_MS_MAX, GetItem, Part, Reading
 from kvorum.v1.bulk.writes import (
     IF_ABSENT,

@@ -5,6 +5,13 @@ the same words, and one slot may be read more than ten shards could bear. So thi
 means. A slot that is too hot for one shard gets readers, which copy it; and a shard that is over
 the bound even so gives slots away, those first that relieve it most. Nothing carries such a plan
 out yet; `python -m bench.heat` measures what it would come to.
+
+Shares: what the shards bear, and what a move of a slot would change. Pure arithmetic.
+
+Everything is a share of the whole: a slot's reads of its zone's reads, a shard's capacity of the
+cluster's. So the *burden* of a shard is 1.0 where it bears exactly what its capacity stands for.
+Each zone is a row of its own, because a slot's homes lie in some zones and not in others; the last
+row is room, of which every slot takes the same.
 """
 
 from __future__ import annotations
@@ -20,9 +27,10 @@ import numpy.typing as npt
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.placement.plan import Move
-from kvorum.placement.shares import Floats, Integers, Shares
 from kvorum.placement.slots import SlotMap, check_shard
 
+Floats = npt.NDArray[np.float64]
+Integers = npt.NDArray[np.int64]
 BOUND: Final = 1.15
 """Times its share that a node may bear."""
 _WARM: Final = 0.05
@@ -36,6 +44,64 @@ _DIVISIONS: Final = (1, 2, 4)
 _ROUNDING: Final = 1e-6
 _HOT_SLOTS_MAX: Final = 4_096
 _NOBODY: Final[Mapping[int, Sequence[int]]] = {}
+
+
+class Shares:
+    """Slots on shards. Shards are counted by position here, not by number.
+
+    Attributes:
+        owners: position of each slot's shard; -1 for a slot whose shard is to be emptied.
+        demand: what each slot takes, a row for each zone, and one for room.
+        used: what each shard bears, likewise.
+        capacity: share of the cluster that each shard is worth.
+
+    Args:
+        owners: see there.
+        demand: see there.
+        capacity: see there.
+    """
+
+    def __init__(self, owners: Integers, demand: Floats, capacity: Floats) -> None:
+        self.owners = owners.copy()
+        self.demand = demand
+        self.capacity = capacity
+        placed = owners >= 0
+        self.used: Floats = np.stack(
+            [np.bincount(owners[placed], row[placed], len(capacity)) for row in demand]
+        )
+
+    def burdens(self) -> Floats:
+        """Return the greatest burden of each shard, over its zones and its room."""
+        most: Floats = (self.used / self.capacity).max(axis=0)
+        return most
+
+    def room(self) -> Floats:
+        """Return how many of the slots that are its due each shard owns: 1.0 for all."""
+        room: Floats = self.used[-1] / self.capacity
+        return room
+
+    def of(self, shard: int) -> Integers:
+        """Return the slots of a shard."""
+        return np.flatnonzero(self.owners == shard)
+
+    def burdens_with(self, taken: Floats) -> Floats:
+        """Return the burden that each shard would have if it bore `taken` besides."""
+        most: Floats = ((self.used + taken[:, None]) / self.capacity).max(axis=0)
+        return most
+
+    def change(self, slot: int, reads: float) -> None:
+        """Have a slot take `reads` of its owner in every zone."""
+        rows = self.used[:-1, self.owners[slot]]
+        rows += reads - self.demand[:-1, slot]
+        self.demand[:-1, slot] = reads
+
+    def move(self, slot: int, target: int) -> None:
+        """Give a slot to another shard."""
+        taken, source = self.demand[:, slot], self.owners[slot]
+        if source >= 0:
+            self.used[:, source] -= taken
+        self.used[:, target] += taken
+        self.owners[slot] = target
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.placement import Action, Batch, MoveStep
-from kvorum.placement.driving import (
+from kvorum.placement.move_driver import (
     HURRY_MS,
     RETRY_MS_MAX,
     RETRY_MS_MIN,

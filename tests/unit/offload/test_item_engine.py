@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, OverloadedError
-from kvorum.offload.items import ItemEngine
+from kvorum.offload.item_engine import ItemEngine
 from kvorum.offload.protocol import Algorithm
 from kvorum.offload.software import SoftwareEngine
 from tests.unit.offload.engines import Hanging

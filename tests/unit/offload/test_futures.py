@@ -6,7 +6,7 @@ import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from kvorum.offload.waiting import unfinished
+from kvorum.offload.futures import unfinished
 
 
 def test_what_a_pool_that_shut_down_has_cancelled_is_not_waited_for() -> None:

@@ -17,8 +17,15 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.offload.conformance.asking import batches, checksums, compressions, packed, unpacked
-from kvorum.offload.conformance.case import require
+from kvorum.offload.conformance.case import (
+    batches,
+    checksums,
+    compressions,
+    packed,
+    require,
+    unpacked,
+)
+from kvorum.offload.futures import unfinished
 from kvorum.offload.protocol import (
     COMPRESSIONS,
     INTERFACE_VERSION,
@@ -28,7 +35,6 @@ from kvorum.offload.protocol import (
     OffloadEngine,
 )
 from kvorum.offload.selftest import sample
-from kvorum.offload.waiting import unfinished
 
 ResultT = TypeVar("ResultT")
 

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from kvorum.core.codecs import far
+from kvorum.core.codecs import outliers
+from kvorum.core.codecs.channel_offsets import Octets, Words
 from kvorum.core.codecs.frame import FrameShape, malformed
-from kvorum.core.codecs.offsets import Octets, Words
 from kvorum.core.codecs.scratch import group_of
 from kvorum.core.codecs.sections import Piece, open_plane, pack_plane
 
@@ -117,7 +117,7 @@ def encode(words: Words, arrays: Arrays) -> list[Piece] | None:
         _pack_low(words, arrays),
         _ORIGINS.pack(*chosen.origins, is_coded),
         pack_plane(symbols.data),
-        far.pack(words, where),
+        outliers.pack(words, where),
     ]
 
 
@@ -143,7 +143,7 @@ def decode(bodies: list[Sections], out: Words, arrays: Arrays) -> None:
     np.bitwise_and(lower, _SIGN_AND_MANTISSA, out=lower)
     flat = out.reshape(frames, -1)
     np.bitwise_or(upper, lower.view(np.uint16), out=flat)
-    far.put([sections[3] for sections in bodies], flat)
+    outliers.put([sections[3] for sections in bodies], flat)
 
 
 def _choose(exponents: Octets) -> _Offsets:

@@ -19,9 +19,9 @@ from typing import Final, TypeAlias, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from kvorum.core.codecs import far, offsets, sixbits
+from kvorum.core.codecs import bit_packing, channel_offsets, outliers
+from kvorum.core.codecs.channel_offsets import Octets, Offsets, Words
 from kvorum.core.codecs.frame import FrameShape, malformed
-from kvorum.core.codecs.offsets import Octets, Offsets, Words
 from kvorum.core.codecs.scratch import group_of
 from kvorum.core.codecs.sections import Piece, open_plane, pack_plane
 
@@ -45,7 +45,7 @@ class Arrays:
 
     def __init__(self, shape: FrameShape) -> None:
         count, half = shape.elements, shape.elements // 2
-        run = sixbits.run_length(count)
+        run = bit_packing.run_length(count)
         channels = 2 * shape.heads * shape.dim
         self.group = group_of(shape)
         self.count = count
@@ -83,7 +83,7 @@ def encode_narrow(words: Words, step_bits: int, arrays: Arrays) -> list[Piece] |
         return None
     np.copyto(arrays.low, moved, casting="unsafe")
     np.bitwise_and(arrays.low, np.uint8(0x3F), out=arrays.low)
-    low = sixbits.pack(arrays.runs, arrays.small[0, : arrays.runs.size // 4])
+    low = bit_packing.pack(arrays.runs, arrays.small[0, : arrays.runs.size // 4])
     symbols, signs = arrays.symbols[arrays.channels :], arrays.signs
     np.right_shift(moved, np.uint16(8), out=spare)
     np.copyto(signs, spare, casting="unsafe")
@@ -95,9 +95,9 @@ def encode_narrow(words: Words, step_bits: int, arrays: Arrays) -> list[Piece] |
     low_bits = low.view(np.uint8).data
     return [
         low_bits,
-        offsets.pack_origins(chosen),
+        channel_offsets.pack_origins(chosen),
         *_pack_symbols(chosen, arrays),
-        far.pack(words, where),
+        outliers.pack(words, where),
     ]
 
 
@@ -117,10 +117,10 @@ def decode_narrow(bodies: list[Sections], step_bits: int, out: Words, arrays: Ar
     # Widened with its sign, a symbol has its top bit at the top of the word; the copies of it that
     # the multiplication left between the two are masked away.
     np.bitwise_and(moved, _SIGN_AND_SEVEN, out=moved)
-    sixbits.unpack(arrays.packed[:frames], arrays.group_runs[:frames], arrays.small[:frames])
+    bit_packing.unpack(arrays.packed[:frames], arrays.group_runs[:frames], arrays.small[:frames])
     np.bitwise_or(moved, arrays.group_low[:frames], out=moved)
     _add_offsets(step_bits, out, arrays)
-    far.put([sections[4] for sections in bodies], out.reshape(frames, -1))
+    outliers.put([sections[4] for sections in bodies], out.reshape(frames, -1))
 
 
 def encode_wide(words: Words, step_bits: int, arrays: Arrays) -> list[Piece]:
@@ -131,7 +131,7 @@ def encode_wide(words: Words, step_bits: int, arrays: Arrays) -> list[Piece]:
     np.right_shift(moved, np.uint16(8), out=moved)
     np.copyto(arrays.symbols[arrays.channels :], moved, casting="unsafe")
     symbols = _pack_symbols(chosen, arrays)
-    return [arrays.low.data, offsets.pack_origins(chosen), *symbols, b""]
+    return [arrays.low.data, channel_offsets.pack_origins(chosen), *symbols, b""]
 
 
 def decode_wide(bodies: list[Sections], step_bits: int, out: Words, arrays: Arrays) -> None:
@@ -150,12 +150,12 @@ def decode_wide(bodies: list[Sections], step_bits: int, out: Words, arrays: Arra
 
 
 def _subtract(words: Words, step_bits: int, centre: int, arrays: Arrays) -> Offsets:
-    chosen = offsets.choose(words, step_bits, centre)
+    chosen = channel_offsets.choose(words, step_bits, centre)
     _, heads, _, dim = words.shape
-    codes = offsets.ZERO_STEPS if chosen.codes is None else chosen.codes
+    codes = channel_offsets.ZERO_STEPS if chosen.codes is None else chosen.codes
     arrays.codes[0] = codes
     arrays.origins[0] = chosen.origins
-    channels = offsets.expand(arrays.codes[:1], arrays.origins[:1], step_bits)
+    channels = channel_offsets.expand(arrays.codes[:1], arrays.origins[:1], step_bits)
     np.subtract(words, channels.reshape(2, heads, 1, dim), out=arrays.frame)
     return chosen
 
@@ -179,7 +179,7 @@ def _widen_symbols(
 
     Symbols are signed bytes if the halves are signed. The offsets of the channels are noted.
     """
-    origins, coded = offsets.read_origins(sections[1])
+    origins, coded = channel_offsets.read_origins(sections[1])
     half = arrays.count // 2
     skipped = arrays.channels if coded else 0
     keys: Octets = np.frombuffer(open_plane(sections[2], skipped + half), dtype=np.uint8)
@@ -187,13 +187,13 @@ def _widen_symbols(
     kind = np.int8 if isinstance(factor, np.int16) else np.uint8
     np.multiply(keys[skipped:].view(kind), factor, out=halves[0])
     np.multiply(values.view(kind), factor, out=halves[1])
-    arrays.codes[index] = keys[:skipped] if coded else offsets.ZERO_STEPS
+    arrays.codes[index] = keys[:skipped] if coded else channel_offsets.ZERO_STEPS
     arrays.origins[index] = origins
 
 
 def _add_offsets(step_bits: int, out: Words, arrays: Arrays) -> None:
     """Put the words of the group, with the offsets of their channels, into `out`."""
     frames, _, heads, _, dim = out.shape
-    channels = offsets.expand(arrays.codes[:frames], arrays.origins[:frames], step_bits)
+    channels = channel_offsets.expand(arrays.codes[:frames], arrays.origins[:frames], step_bits)
     offset = channels.reshape(frames, 2, heads, 1, dim)
     np.add(arrays.frames[:frames], offset, out=out)

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.bulk.header import Octets
-from kvorum.v1.bulk.layout import CRC_BYTES
 
 PLACES_BYTES_MAX: Final = 8 << 10
 """Bytes that they may take in an answer; without them it is as good, and a read asks again."""
