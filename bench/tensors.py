@@ -28,7 +28,7 @@ from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.client import Client, ClientSettings, NamespacePolicy
-from kvorum.client.tensors import Array
+from kvorum.client.buffers.tensors import Array
 from kvorum.core.layout import BlockLayout
 
 MODEL: Final = replace(

@@ -23,7 +23,7 @@ from bench.scale.popularity import INTERVAL_READS, Population, Steering
 from bench.scale.wires import Channels, Pool, Wires
 from bench.scale.work import FINGERPRINT, NAMESPACE, NEW
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.client.view import View
+from kvorum.client.cluster.metadata import View
 from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt

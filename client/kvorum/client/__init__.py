@@ -3,24 +3,18 @@
 from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
 from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
 from kvorum.client.client import AsyncClient
-from kvorum.client.consistency import Consistency
-from kvorum.client.namedresults import NamedChange, NamedEntry, NamedValue, NamedWrite
-from kvorum.client.namedvalues import AsyncNamedValues, NamedValues
-from kvorum.client.nodes import (
-    GroupReplica,
-    NamespaceUse,
-    NodeInfo,
-    NodeState,
-    NodeStatus,
-    PeerLag,
-    Topology,
-)
-from kvorum.client.policy import Locality, NamespacePolicy, Tier
+from kvorum.client.named import AsyncNamedValues, NamedValues
+from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
 from kvorum.client.results import (
     BlockStat,
     Fetched,
     Hit,
+    KvView,
     LocatedBlock,
+    NamedChange,
+    NamedEntry,
+    NamedValue,
+    NamedWrite,
     NodeLease,
     StoredBlock,
     StoreOutcome,
@@ -30,7 +24,15 @@ from kvorum.client.security import Tls
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.sync import Client
-from kvorum.client.views import KvView
+from kvorum.client.topology import (
+    GroupReplica,
+    NamespaceUse,
+    NodeInfo,
+    NodeState,
+    NodeStatus,
+    PeerLag,
+    Topology,
+)
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.miss_reason import MissReason

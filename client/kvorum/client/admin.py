@@ -1,8 +1,15 @@
-"""AsyncAdmin: what operators do: namespaces, draining nodes, and letting them back in."""
+"""AsyncAdmin: what operators do: namespaces, draining nodes, and letting them back in.
+
+Shards: what operators do with slots: spread them over shards, and see how far that is.
+
+Anywhere: asks one node after the other what any of them can answer.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
@@ -10,32 +17,274 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client import arguments
-from kvorum.client.anywhere import Anywhere
-from kvorum.client.caller import Caller, request_context
-from kvorum.client.health import Health
-from kvorum.client.maps import Maps
-from kvorum.client.nodes import NodeStatus
+from kvorum.client.cluster.discovery import Maps
+from kvorum.client.cluster.health import Health
+from kvorum.client.cluster.status import node_statuses
+from kvorum.client.errors import write_error
+from kvorum.client.ops import validation
 from kvorum.client.policy import NamespacePolicy
-from kvorum.client.pool import Pool
 from kvorum.client.security import Tls, call_metadata
 from kvorum.client.settings import ClientSettings
-from kvorum.client.shards import Shards
 from kvorum.client.stats import ClientStats
-from kvorum.client.status import node_statuses
-from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.client.topology import NodeStatus
+from kvorum.client.transport.rpc import Caller, Link, Pool, request_context
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.validation import check_name
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc
+from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
 
 RequestT = TypeVar("RequestT", bound=Any)
 AnswerT = TypeVar("AnswerT", bound=Message)
+Method: TypeAlias = "Callable[[Link], grpc.aio.UnaryUnaryMultiCallable[RequestT, AnswerT]]"
+"""Picks the method from the stubs of a node."""
+_CONTROL_SHARD: Final = 0
 _Method: TypeAlias = (
     "Callable[[namespace_pb2_grpc.NamespaceServiceAsyncStub], "
     "grpc.aio.UnaryUnaryMultiCallable[RequestT, AnswerT]]"
 )
 _INCARNATION_MAX: Final = 2**64 - 1
+
+
+class Anywhere:
+    """Calls of operators.
+
+    Args:
+        caller: calls nodes.
+        maps: says which there are.
+        timeout_s: seconds that one call may take.
+    """
+
+    def __init__(self, caller: Caller, maps: Maps, timeout_s: float) -> None:
+        self._caller = caller
+        self._maps = maps
+        self._timeout_s = timeout_s
+
+    async def ask(
+        self,
+        method: Method[RequestT, AnswerT],
+        request: RequestT,
+        *,
+        writes: bool = False,
+        shard: int | None = None,
+    ) -> AnswerT:
+        """Ask one node after the other, where that is sure to do no harm.
+
+        Args:
+            method: which one.
+            request: its `context` is filled in.
+            writes: whether the call changes something.
+            shard: whose members can answer; None for all.
+
+        Raises:
+            OutcomeUnknownError: something may have changed.
+            KvorumError: no node answers, or what they answered.
+        """
+        end = time.monotonic() + self._timeout_s
+        cluster_map, digest = await self._maps.current(None)
+        request.context.CopyFrom(request_context(digest))
+        members = [one for one in cluster_map.members if shard in (None, one.shard)]
+        random.shuffle(members)  # spreads load, guards nothing
+        last: KvorumError = UnavailableError("the cluster has no nodes")
+        for count, member in enumerate(members):
+            left_s = max(end - time.monotonic(), 0.001)
+            share_s = left_s if writes else left_s / (len(members) - count)
+            call = method(self._caller.link(member))
+            try:
+                return await self._caller.anonymous(member.name, call, request, share_s)
+            except KvorumError as error:
+                last = write_error(error, error.__cause__, member.name) if writes else error
+                if not last.retryable:
+                    if last is error:
+                        raise
+                    raise last from error
+        raise last
+
+
+@dataclass(frozen=True, slots=True)
+class ShardInfo:
+    """A shard.
+
+    Attributes:
+        shard: its number.
+        slots: how many slots it owns.
+        nodes: names of its members, by zone.
+    """
+
+    shard: int
+    slots: int
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedMove:
+    """So many slots go from shard `source` to shard `target`."""
+
+    source: int
+    target: int
+    slots: int
+
+
+@dataclass(frozen=True, slots=True)
+class MoveBatch:
+    """Slots that go together.
+
+    Attributes:
+        number: its name.
+        source: the shard that had them.
+        target: the shard that gets them.
+        slots: how many they are.
+        step: "planned", "prepare", "copy", "verify", "switch", "clean", "done" or "cancel".
+        since_s: seconds since it came to that.
+    """
+
+    number: int
+    source: int
+    target: int
+    slots: int
+    step: str
+    since_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Moves:
+    """How far the latest plan is.
+
+    Attributes:
+        slots: of the plan; 0 if there was none.
+        moved: those that have their new owner.
+        cancelled: those that stay where they were.
+        eta_s: seconds until the last slot has its new owner; None if that cannot be said yet.
+        bytes_per_s: what all copies together may take.
+        driver: the node that drives the moves; empty if none does.
+        batches: slots that go together.
+    """
+
+    slots: int
+    moved: int
+    cancelled: int
+    eta_s: float | None
+    bytes_per_s: int
+    driver: str
+    batches: tuple[MoveBatch, ...]
+
+    @property
+    def is_over(self) -> bool:
+        """Whether nothing is left to do, tidying up included."""
+        return all(batch.step == "done" for batch in self.batches)
+
+
+class Shards:
+    """The shards of a cluster; everything but `infos` needs the operator's token.
+
+    Args:
+        anywhere: asks nodes.
+        maps: says which nodes there are.
+    """
+
+    def __init__(self, anywhere: Anywhere, maps: Maps) -> None:
+        self._anywhere = anywhere
+        self._maps = maps
+
+    async def infos(self) -> list[ShardInfo]:
+        """Return all shards, those without slots included.
+
+        Raises:
+            KvorumError: no node answers.
+        """
+        cluster_map, _ = await self._maps.current(None)
+        counts = cluster_map.slots.counts()
+        return [
+            ShardInfo(
+                shard,
+                counts.get(shard, 0),
+                tuple(member.name for member in cluster_map.shard_members(shard)),
+            )
+            for shard in cluster_map.shards
+        ]
+
+    async def rebalance(
+        self,
+        *,
+        add: Iterable[int] = (),
+        remove: Iterable[int] = (),
+        weights: Mapping[int, int] | None = None,
+        bytes_per_s: int = 0,
+        dry_run: bool = False,
+    ) -> list[PlannedMove]:
+        """Have slots move until they are balanced; return the plan, and don't wait for it.
+
+        Args:
+            add: shards that shall own slots besides those that do.
+            remove: shards that shall own none any more.
+            weights: share of a shard, by its number; 1 where absent.
+            bytes_per_s: what all copies together may take; 0 leaves it as it is.
+            dry_run: whether to return the plan alone.
+
+        Raises:
+            InvalidArgumentError: it cannot be, or slots move already.
+            PermissionDeniedError: the token is not the operator's.
+            OutcomeUnknownError: the plan may be under way.
+            KvorumError: it is not.
+        """
+        request = shard_pb2.RebalanceRequest(
+            add=add, remove=remove, weights=weights, bytes_per_s=bytes_per_s, dry_run=dry_run
+        )
+        answer = await self._anywhere.ask(
+            lambda link: link.shards.Rebalance, request, writes=not dry_run, shard=_CONTROL_SHARD
+        )
+        return [PlannedMove(one.source, one.target, one.slots) for one in answer.moves]
+
+    async def moves(self) -> Moves:
+        """Return how far the latest plan is.
+
+        Raises:
+            PermissionDeniedError: the token is not the operator's.
+            KvorumError: no node answers, or what they answered.
+        """
+        answer = await self._anywhere.ask(
+            lambda link: link.shards.GetMoves, shard_pb2.GetMovesRequest(), shard=_CONTROL_SHARD
+        )
+        return Moves(
+            answer.slots,
+            answer.moved,
+            answer.cancelled,
+            answer.eta_s if answer.HasField("eta_s") else None,
+            answer.bytes_per_s,
+            answer.driver,
+            tuple(
+                MoveBatch(one.number, one.source, one.target, one.slots, one.step, one.since_s)
+                for one in answer.batches
+            ),
+        )
+
+    async def throttle(self, bytes_per_s: int) -> None:
+        """Let all copies together take so many bytes a second from now on.
+
+        Raises:
+            PermissionDeniedError: the token is not the operator's.
+            KvorumError: no node confirmed it; to ask again does no harm.
+        """
+        request = shard_pb2.ThrottleMovesRequest(bytes_per_s=bytes_per_s)
+        await self._anywhere.ask(
+            lambda link: link.shards.ThrottleMoves, request, shard=_CONTROL_SHARD
+        )
+
+    async def cancel(self, batches: Sequence[int] = ()) -> int:
+        """Send slots back that have not their new owner yet; return how many batches go.
+
+        Args:
+            batches: their numbers; none for all.
+
+        Raises:
+            PermissionDeniedError: the token is not the operator's.
+            KvorumError: no node confirmed it; to ask again does no harm.
+        """
+        request = shard_pb2.CancelMovesRequest(batches=batches)
+        answer = await self._anywhere.ask(
+            lambda link: link.shards.CancelMoves, request, shard=_CONTROL_SHARD
+        )
+        return answer.batches
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +350,11 @@ class AsyncAdmin:
         tls: Tls | None = None,
         timeout_s: float = 10.0,
     ) -> None:
-        self._timeout_s = arguments.check_seconds(timeout_s, 0.001, "timeout_s")
+        self._timeout_s = validation.check_seconds(timeout_s, 0.001, "timeout_s")
         health = Health(replace(ClientSettings(), call_deadline_s=self._timeout_s), ClientStats())
         self._caller = Caller(Pool(tls, 1), health, call_metadata(token), lambda _: None)
         self._maps = Maps(
-            arguments.check_endpoints(endpoints, token=token, tls=tls),
+            validation.check_endpoints(endpoints, token=token, tls=tls),
             self._caller,
             self._timeout_s,
             loopback_only=token is not None and tls is None,
@@ -271,7 +520,7 @@ class AsyncAdmin:
             PermissionDeniedError: the token is not the operator's.
             KvorumError: the node does not answer, or what it answered.
         """
-        wait_s = arguments.check_seconds(timeout_s, 0.0, "timeout_s")
+        wait_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
         cluster_map, digest = await self._maps.current(None)
         member = _member(cluster_map, node)
         request = cluster_pb2.DrainNodeRequest(

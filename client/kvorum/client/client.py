@@ -9,22 +9,20 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Self
 
-from kvorum.client import arguments
-from kvorum.client.calls import FetchCall, LookupCall, StoreCall, ViewCall
-from kvorum.client.consistency import Consistency, check_consistency
-from kvorum.client.finder import Target
-from kvorum.client.nodes import NodeStatus, Topology
-from kvorum.client.operations import Operations
-from kvorum.client.policy import DEFAULT_POLICY, NamespacePolicy
-from kvorum.client.pool import Pool
-from kvorum.client.preparation import Preparation
-from kvorum.client.results import BlockStat, Fetched, Hit, StoreResult
+from kvorum.client.buffers.tensors import Into, Kv
+from kvorum.client.cluster.discovery import Target
+from kvorum.client.ops import validation
+from kvorum.client.ops.async_driver import Operations
+from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, ViewCall
+from kvorum.client.ops.validation import Preparation
+from kvorum.client.ops.view import copied, show
+from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy, check_consistency
+from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
 from kvorum.client.security import Tls, call_metadata
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
-from kvorum.client.showing import copied, show
 from kvorum.client.stats import ClientStats
-from kvorum.client.tensors import Into, Kv
-from kvorum.client.views import KvView
+from kvorum.client.topology import NodeStatus, Topology
+from kvorum.client.transport.rpc import Pool
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras
@@ -84,14 +82,14 @@ class AsyncClient:
         settings: ClientSettings = DEFAULT_SETTINGS,
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
-        self.fingerprint = arguments.check_fingerprint(fingerprint)
+        self.fingerprint = validation.check_fingerprint(fingerprint)
         self._digests = fingerprint.digest(), fingerprint.alias().digest()
         self.preparation = Preparation(
-            namespace, fingerprint, settings, arguments.check_writer(writer)
+            namespace, fingerprint, settings, validation.check_writer(writer)
         )
         target = Target(
-            endpoints=arguments.check_endpoints(endpoints, token=token, tls=tls),
-            zone=arguments.check_zone(zone),
+            endpoints=validation.check_endpoints(endpoints, token=token, tls=tls),
+            zone=validation.check_zone(zone),
             namespace=namespace,
             fingerprint=fingerprint,
             policy=policy,
@@ -100,7 +98,7 @@ class AsyncClient:
         )
         self.operations = Operations(
             target,
-            arguments.check_part(part, fingerprint),
+            validation.check_part(part, fingerprint),
             Pool(tls, settings.channels_per_node),
             call_metadata(token),
             settings,
@@ -151,7 +149,7 @@ class AsyncClient:
             DeadlineError: the time was too short to know.
         """
         operations = self.use()
-        timeout_s = arguments.check_seconds(timeout_s, 0.0, "timeout_s")
+        timeout_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
         await operations.connect(time.monotonic() + timeout_s)
 
     async def lookup(
@@ -325,8 +323,8 @@ class AsyncClient:
             InvalidArgumentError: an argument is malformed or out of its range.
         """
         operations = self.use()
-        hit = arguments.check_hit(hit, self.namespace, *self._digests)
-        return await operations.touch(hit, arguments.check_lease(lease_s))
+        hit = validation.check_hit(hit, self.namespace, *self._digests)
+        return await operations.touch(hit, validation.check_lease(lease_s))
 
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Keep the full blocks of `tokens` from eviction, at every replica that holds them.

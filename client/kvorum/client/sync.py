@@ -12,19 +12,17 @@ from concurrent.futures import CancelledError, Future
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
+from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.client import AsyncClient
-from kvorum.client.consistency import Consistency
-from kvorum.client.direct import Direct
 from kvorum.client.forks import Forks
-from kvorum.client.nodes import NodeStatus, Topology
-from kvorum.client.policy import DEFAULT_POLICY, NamespacePolicy
-from kvorum.client.results import BlockStat, Fetched, Hit, StoreResult
+from kvorum.client.ops.sync_driver import Direct
+from kvorum.client.ops.view import show
+from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
+from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
 from kvorum.client.security import Tls
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
-from kvorum.client.showing import show
 from kvorum.client.stats import ClientStats
-from kvorum.client.tensors import Into, Kv
-from kvorum.client.views import KvView
+from kvorum.client.topology import NodeStatus, Topology
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.extras import KeyExtras

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings, Fetched, Fingerprint, Hit, NamespacePolicy
-from kvorum.client.tensors import Array
+from kvorum.client.buffers.tensors import Array
 from kvorum.core.layout import BlockLayout
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens

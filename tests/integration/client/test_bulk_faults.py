@@ -15,9 +15,9 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, MissReason, NamespacePolicy
-from kvorum.client.bulk import plane
-from kvorum.client.bulk.endpoints import Endpoint, choose
 from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk import pool
+from kvorum.client.transport.bulk.endpoints import Endpoint, choose
 from kvorum.placement import Member
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import PATIENCE_S
@@ -130,7 +130,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
             before.target_port = int(ways[0].address.rpartition(":")[2])
             return [Endpoint(Transport.TCP, before.address)]
 
-        monkeypatch.setattr(plane, "choose", through)
+        monkeypatch.setattr(pool, "choose", through)
         yield before
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
-from kvorum.client.tensors import Array
+from kvorum.client.buffers.tensors import Array
 from kvorum.core import limits
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import FingerprintError, InvalidArgumentError

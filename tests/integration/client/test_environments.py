@@ -12,7 +12,7 @@ import trustme
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
-from kvorum.client.bulk import endpoints
+from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.channel import server_context
 from tests.integration.support.values import OPAQUE

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.client.tensors import Array
+from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.keys import chain
 from kvorum.core.layout import BlockLayout

@@ -9,17 +9,9 @@ from __future__ import annotations
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import (
-    AsyncClient,
-    Client,
-    ClientSettings,
-    Hit,
-    MissReason,
-    NamespacePolicy,
-    coded,
-    coder,
-)
-from kvorum.client.tensors import Array
+from kvorum.client import AsyncClient, Client, ClientSettings, Hit, MissReason, NamespacePolicy
+from kvorum.client.buffers import codec
+from kvorum.client.buffers.tensors import Array
 from tests.integration.client.conftest import Connect, draw_tensor
 from tests.integration.client.lying_cluster import LyingCluster
 from tests.integration.client.lying_node import Message
@@ -82,13 +74,13 @@ async def test_if_no_zone_has_it_the_prefix_ends_before_it(
 def test_the_node_is_told_what_its_writer_spoiled(
     monkeypatch: pytest.MonkeyPatch, transport: str
 ) -> None:
-    whole = coded.encode_block
+    whole = codec.encode_block
 
     def spoil(source: object, position: int, *rest: object) -> tuple[bytes, ...]:
         first, *others = whole(source, position, *rest)  # type: ignore[arg-type]
         return (first if position != BAD else b"\xff" + first[1:], *others)
 
-    monkeypatch.setattr(coder, "encode_block", spoil)
+    monkeypatch.setattr(codec, "encode_block", spoil)
     prompt = Prompt.draw(BLOCKS, 1)
     settings = ClientSettings(lookup_budget_s=20.0, stall_s=10.0, transport=transport)
     with (

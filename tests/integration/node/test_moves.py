@@ -23,8 +23,8 @@ from kvorum.client import (
     NamespacePolicy,
     Tier,
 )
+from kvorum.client.admin import PlannedMove, Shards
 from kvorum.client.history import check, read_histories
-from kvorum.client.shards import PlannedMove, Shards
 from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control import migrations as machine_moves
 from kvorum.consensus.machines.shard import slot_ownership as machine_passages

@@ -13,15 +13,9 @@ from functools import partial
 
 import pytest
 
-from kvorum.client import (
-    AsyncClient,
-    AsyncNamedValues,
-    NamespacePolicy,
-    StoreOutcome,
-    Tier,
-    keeper,
-)
-from kvorum.client.watching import Watching
+from kvorum.client import AsyncClient, AsyncNamedValues, NamespacePolicy, StoreOutcome, Tier
+from kvorum.client.cluster import refresher
+from kvorum.client.cluster.refresher import Watching
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control.commands import set_slots
 from kvorum.core import limits
@@ -74,7 +68,7 @@ async def blocks_at(nodes: list[Node]) -> list[int]:
 async def test_a_running_client_stores_where_the_control_group_says(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(keeper, "_REFRESH_S", 3_600.0)  # it is told, and never asks
+    monkeypatch.setattr(refresher, "_REFRESH_S", 3_600.0)  # it is told, and never asks
     file = with_namespace(local_file(1, 2), 1)
     names = [member.name for member in file.map.members]
     data = memoryview(bytes(range(256)))

@@ -19,7 +19,7 @@ import grpc.aio
 import numpy as np
 
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.client.tensors import Array
+from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import OverloadedError
 from kvorum.core.keys import chain
 from kvorum.placement import ClusterMap, Member, SlotMap

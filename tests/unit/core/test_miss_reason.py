@@ -3,8 +3,8 @@ import logging
 import pytest
 
 from kvorum.client import MissReason
-from kvorum.client.nodes import NodeState
 from kvorum.client.results import StoreOutcome
+from kvorum.client.topology import NodeState
 from kvorum.core.miss_reason import WireEnum
 
 

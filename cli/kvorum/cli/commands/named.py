@@ -14,7 +14,7 @@ from kvorum.cli.files.local_io import open_source, open_target
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
 from kvorum.cli.output import Table, format_size, print_json, print_result
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
-from kvorum.client.namedcalls import VALUE_BYTES_MAX
+from kvorum.client.ops.named import VALUE_BYTES_MAX
 from kvorum.core.errors import NamespaceNotFoundError
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])

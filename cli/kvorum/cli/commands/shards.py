@@ -21,7 +21,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_count, format_size, print_result
 from kvorum.client import AsyncAdmin
-from kvorum.client.shards import Moves, PlannedMove
+from kvorum.client.admin import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.config import parse_size

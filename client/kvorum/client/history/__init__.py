@@ -2,7 +2,7 @@
 
 from kvorum.client.history.check import Report, Violation, check
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
-from kvorum.client.history.reading import History, read_histories
+from kvorum.client.history.reader import History, read_histories
 from kvorum.client.history.recorder import Recorder
 
 __all__ = [

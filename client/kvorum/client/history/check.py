@@ -11,8 +11,7 @@ import msgspec
 
 from kvorum.client.history import search, zones
 from kvorum.client.history.operation import STRONG, Kind, Operation, Outcome
-from kvorum.client.history.register import is_observation
-from kvorum.client.history.search import STEPS_MAX, Verdict
+from kvorum.client.history.search import STEPS_MAX, Verdict, is_observation
 
 NEVER_WRITTEN: Final = "value that nobody wrote"
 UNEXPLAINED: Final = "no order of operations explains this answer"

@@ -12,7 +12,7 @@ from kvorum.cli import options
 from kvorum.cli.commands import shards
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
-from kvorum.client.shards import MoveBatch, Moves, PlannedMove, ShardInfo
+from kvorum.client.admin import MoveBatch, Moves, PlannedMove, ShardInfo
 from kvorum.core.errors import UnavailableError
 
 TOKEN = ("--admin-token", "secret")

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from kvorum.client import watching
+from kvorum.client.cluster import refresher
 from kvorum.node.groups import control_client, control_view, host, housekeeping, replica
 from kvorum.node.groups import replica as session
 from kvorum.node.service import cluster, named_values
@@ -30,7 +30,7 @@ SECTIONS = [
         ),
         14,
     ),
-    ("Watching the cluster map", (cluster, watching), 3),
+    ("Watching the cluster map", (cluster, refresher), 3),
 ]
 
 

@@ -1,0 +1,350 @@
+"""Arguments of callers, checked before anything is sent; every error names field and limit.
+
+Preparation: makes calls of what a caller passed, once it is in order.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from kvorum.client.buffers.codec import coded_destination
+from kvorum.client.buffers.destinations import open_destination
+from kvorum.client.buffers.sources import open_source
+from kvorum.client.buffers.tensors import Into, Kv
+from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, ViewCall
+from kvorum.client.policy import Consistency, check_consistency
+from kvorum.client.results import Hit
+from kvorum.client.security import Tls
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
+from kvorum.core import limits
+from kvorum.core.errors import FingerprintError, InvalidArgumentError, shown
+from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.layout import BlockLayout
+from kvorum.core.tokens import Tokens, token_array
+from kvorum.core.validation import check_name
+from kvorum.placement import Member, split_address
+
+_ENDPOINTS_MAX: Final = 64
+_SECONDS_MAX: Final = 3_600.0
+_SINGLE_WRITER: Final = "single"
+_WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
+_GIB: Final = 1 << 30
+
+
+def check_endpoints(
+    endpoints: str | Sequence[str], *, token: str | None, tls: Tls | None
+) -> tuple[str, ...]:
+    """Return the endpoints as a tuple.
+
+    Raises:
+        InvalidArgumentError: there are none or too many, one is no address, or a token would
+            travel in plain text to another machine.
+    """
+    listed = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
+    if not 1 <= len(listed) <= _ENDPOINTS_MAX:
+        raise InvalidArgumentError(
+            f"{len(listed)} endpoints", field="endpoints", limit=f"1 to {_ENDPOINTS_MAX}"
+        )
+    for at, endpoint in enumerate(listed):
+        try:
+            split_address(endpoint)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(
+                error.message, field=f"endpoints[{at}]", limit=error.limit, hint=error.hint
+            ) from None
+        check_privacy(endpoint, f"endpoints[{at}]", token=token, tls=tls)
+    return listed
+
+
+def check_privacy(address: str, field: str, *, token: str | None, tls: Tls | None) -> None:
+    """Check that credentials do not travel in plain text between machines.
+
+    Raises:
+        InvalidArgumentError: they would.
+    """
+    if token is None or tls is not None:
+        return
+    if not Member(name="endpoint", zone="any", shard=0, address=address).is_loopback:
+        raise InvalidArgumentError(
+            f"a token would travel to {address} in plain text",
+            field=field,
+            limit="a loopback address, or tls",
+        )
+
+
+def check_zone(zone: str | None) -> str | None:
+    """Return the zone if it is a name, or None.
+
+    Raises:
+        InvalidArgumentError: it is no name.
+    """
+    return None if zone is None else check_name(zone, "zone")
+
+
+def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
+    """Return the fingerprint if a client can work with it.
+
+    Raises:
+        FingerprintError: it is none.
+        InvalidArgumentError: it describes blocks that cannot be stored; see `BlockLayout.of`.
+    """
+    if not isinstance(fingerprint, Fingerprint):
+        raise FingerprintError(
+            f"fingerprint is {shown(fingerprint)}", field="fingerprint", limit="a Fingerprint"
+        )
+    if fingerprint.parts > limits.PARTS_MAX:
+        raise FingerprintError(
+            f"a block has {fingerprint.parts} parts",
+            field="fingerprint.tp_size",
+            limit=f"{limits.PARTS_MAX} parts",
+        )
+    if fingerprint.layout != "opaque":
+        BlockLayout.of(fingerprint)
+    return fingerprint
+
+
+def check_part(part: int, fingerprint: Fingerprint) -> int:
+    """Return the part if the fingerprint has it.
+
+    Raises:
+        InvalidArgumentError: it has not.
+    """
+    return _check_range(part, 0, fingerprint.parts - 1, "part")
+
+
+def check_writer(writer: str | None) -> str | None:
+    """Return the writer's name, or None.
+
+    Raises:
+        InvalidArgumentError: it is no name.
+    """
+    if writer is None or (isinstance(writer, str) and 1 <= len(writer) <= limits.NAME_CHARS_MAX):
+        return writer
+    raise InvalidArgumentError(f"writer is {shown(writer)}", field="writer", limit=_WRITER)
+
+
+def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
+    """Return the writer's name for a store; blocks of one part need none.
+
+    Without a name all clients count as one writer, so that equal blocks are equal groups.
+
+    Raises:
+        InvalidArgumentError: it is missing where parts must be told apart.
+    """
+    if writer is None and fingerprint.parts > 1:
+        raise InvalidArgumentError(
+            f"a block has {fingerprint.parts} parts and writer is missing",
+            field="writer",
+            limit=_WRITER,
+        )
+    return writer or _SINGLE_WRITER
+
+
+def check_seconds(value: float | None, default: float, field: str) -> float:
+    """Return `value`, or the default if it is None.
+
+    Raises:
+        InvalidArgumentError: it is not a number from 0 to 3,600.
+    """
+    if value is None:
+        return default
+    if type(value) is float and 0.0 <= value <= _SECONDS_MAX:
+        return value
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not number or not math.isfinite(value) or not 0 <= value <= _SECONDS_MAX:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit=f"0 to {_SECONDS_MAX:g} seconds"
+        )
+    return float(value)
+
+
+def check_lease(lease_s: float) -> float:
+    """Return the lease.
+
+    Raises:
+        InvalidArgumentError: it is not a number from 0 to `limits.LEASE_S_MAX`.
+    """
+    if type(lease_s) is float and 0.0 <= lease_s <= limits.LEASE_S_MAX:
+        return lease_s
+    lease_s = check_seconds(lease_s, 0.0, "lease_s")
+    if lease_s > limits.LEASE_S_MAX:
+        raise InvalidArgumentError(
+            f"lease_s is {lease_s:g}", field="lease_s", limit=f"0 to {limits.LEASE_S_MAX:g} seconds"
+        )
+    return lease_s
+
+
+def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
+    """Return the hit if it is one of this client's namespace and fingerprint digests.
+
+    Raises:
+        InvalidArgumentError: it is not.
+    """
+    if not isinstance(hit, Hit):
+        raise InvalidArgumentError(f"hit is {shown(hit)}", field="hit", limit="a Hit")
+    if hit.blocks and (hit.namespace != namespace or hit.fingerprint_digest not in digests):
+        raise InvalidArgumentError(
+            f"the hit is of the namespace {hit.namespace} or of another fingerprint",
+            field="hit",
+            limit=f"a hit of {namespace}, under this client's fingerprint",
+        )
+    return hit
+
+
+def check_layers(
+    layers: tuple[int, int] | None, fingerprint: Fingerprint
+) -> tuple[int, int] | None:
+    """Return the range of layers; None for all.
+
+    Raises:
+        InvalidArgumentError: the layout has no layers, or not these.
+    """
+    if layers is None:
+        return None
+    count = 0 if fingerprint.layout == "opaque" else BlockLayout.of(fingerprint).layers
+    limit = f"(begin, end) with 0 <= begin < end <= {count}"
+    if not count:
+        raise InvalidArgumentError(
+            "opaque blocks have no layers", field="layers", limit="None for opaque blocks"
+        )
+    if not isinstance(layers, Sequence) or len(layers) != 2:
+        raise InvalidArgumentError(f"layers is {shown(layers)}", field="layers", limit=limit)
+    begin, end = layers
+    if not all(isinstance(at, int) and not isinstance(at, bool) for at in (begin, end)):
+        raise InvalidArgumentError("layers holds no integers", field="layers", limit=limit)
+    if not 0 <= begin < end <= count:
+        raise InvalidArgumentError(f"layers is ({begin}, {end})", field="layers", limit=limit)
+    return begin, end
+
+
+def check_first_block(first_block: int, blocks: int) -> int:
+    """Return the position at which a store begins.
+
+    Raises:
+        InvalidArgumentError: it is behind the last full block.
+    """
+    return _check_range(first_block, 0, blocks, "first_block")
+
+
+def _check_range(value: int, low: int, high: int, field: str) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
+        )
+    return value
+
+
+class Preparation:
+    """Checks arguments; every error is as the methods of `AsyncClient` say.
+
+    Args:
+        namespace: name of the client's namespace.
+        fingerprint: the client's fingerprint.
+        settings: deadlines that a caller left out.
+        writer: name of the client's writer; None without one.
+    """
+
+    def __init__(
+        self, namespace: str, fingerprint: Fingerprint, settings: ClientSettings, writer: str | None
+    ) -> None:
+        self._namespace = namespace
+        self._fingerprint = fingerprint
+        self._digests = fingerprint.digest(), fingerprint.alias().digest()
+        self._settings = settings
+        self._writer = writer
+
+    def lookup(
+        self,
+        tokens: Tokens,
+        budget_s: float | None,
+        lease_s: float,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        extras: KeyExtras | str | bytes | None = None,
+    ) -> LookupCall:
+        """Return a lookup whose arguments are in order; see `lookup`."""
+        is_patient = budget_s is None
+        if budget_s is None:
+            budget_s = self._settings.lookup_budget_s
+        else:
+            budget_s = check_seconds(budget_s, 0.0, "budget_s")
+        lease_s = check_lease(lease_s)
+        array = token_array(tokens)
+        return LookupCall(
+            array,
+            array.size // self._fingerprint.block_tokens,
+            budget_s,
+            lease_s,
+            consistency=check_consistency(consistency),
+            is_patient=is_patient,
+            extras=check_extras(extras),
+        )
+
+    def fetch(
+        self,
+        hit: Hit,
+        into: Into | None,
+        deadline_s: float | None,
+        layers: tuple[int, int] | None,
+    ) -> FetchCall:
+        """Return a fetch whose arguments are in order; see `fetch`."""
+        hit = check_hit(hit, self._namespace, *self._digests)
+        sizes = [block.size_bytes for block in hit.blocks]
+        limit_s = self._fetch_deadline_s(sum(sizes))
+        end = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        layers = check_layers(layers, self._fingerprint)
+        destination = open_destination(into, self._fingerprint, sizes, layers)
+        destination = coded_destination(destination, self._fingerprint, layers)
+        call = FetchCall(hit, destination, layers, end)
+        if self._settings.history is not None:
+            call.begun_ns = time.monotonic_ns()
+        return call
+
+    def store(
+        self,
+        tokens: Tokens,
+        kv: Kv,
+        first_block: int,
+        deadline_s: float | None,
+        *,
+        overwrite: bool,
+        extras: KeyExtras | str | bytes | None = None,
+    ) -> StoreCall:
+        """Return a store whose arguments are in order; see `store`."""
+        array = token_array(tokens)
+        blocks = array.size // self._fingerprint.block_tokens
+        first_block = check_first_block(first_block, blocks)
+        source = open_source(kv, self._fingerprint, blocks - first_block)
+        limit_s = self._settings.store_deadline_s
+        if limit_s == DEFAULT_SETTINGS.store_deadline_s and blocks - first_block > 1:
+            limit_s *= max(1, sum(source.frame_sizes(0)) * (blocks - first_block) / _GIB)
+        end = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        writer = require_writer(self._writer, self._fingerprint)
+        return StoreCall(
+            array,
+            source,
+            first_block,
+            blocks,
+            writer,
+            overwrite=bool(overwrite),
+            end=end,
+            extras=check_extras(extras),
+        )
+
+    def view(
+        self, hit: Hit, layers: tuple[int, int] | None, lease_s: float, *, verify: bool
+    ) -> ViewCall:
+        """Return a view whose arguments are in order; see `view`."""
+        hit = check_hit(hit, self._namespace, *self._digests)
+        layers = check_layers(layers, self._fingerprint)
+        lease_s = check_lease(lease_s) or limits.LEASE_S_DEFAULT
+        end = time.monotonic() + self._fetch_deadline_s(sum([one.size_bytes for one in hit.blocks]))
+        return ViewCall(hit, layers, lease_s, verify=bool(verify), end=end)
+
+    def _fetch_deadline_s(self, size_bytes: int) -> float:
+        limit_s = self._settings.fetch_deadline_s
+        is_default = limit_s == DEFAULT_SETTINGS.fetch_deadline_s
+        return limit_s * max(1, size_bytes / _GIB) if is_default else limit_s

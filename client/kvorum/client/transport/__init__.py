@@ -1,0 +1,1 @@
+"""Requests to a single node, over the bulk protocol or gRPC."""

@@ -1,0 +1,1 @@
+"""Bulk protocol client: payload over TCP, TLS, a Unix socket or shared memory."""

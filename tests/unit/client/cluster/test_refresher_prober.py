@@ -1,0 +1,112 @@
+"""Goal: nodes in doubt are probed soon, from whatever thread the doubt comes, and nothing else is.
+
+Method: the health of two nodes and a caller that is none; looks at the nodes are counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvorum.client import ClientSettings
+from kvorum.client.cluster.health import Health
+from kvorum.client.cluster.refresher import Prober
+from kvorum.client.stats import ClientStats
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.v1 import cluster_pb2, common_pb2
+from tests.unit.client.samples import build_map
+
+SETTINGS = ClientSettings(breaker_failures=1, breaker_timeouts=1, breaker_open_s=0.05)
+
+
+class Counted(Health):
+    """Counts how often somebody looks for nodes to probe."""
+
+    looks = 0
+
+    def probe_at(self) -> float:
+        self.looks += 1
+        return super().probe_at()
+
+
+class Calls:
+    """What probes find."""
+
+    def __init__(self) -> None:
+        self.health = Counted(SETTINGS, ClientStats())
+        self.error: KvorumError | None = None
+        self.asked: list[str] = []
+        self.pool = SimpleNamespace(drop=self.drop)
+
+    def link(self, _: object) -> Any:
+        return SimpleNamespace(cluster=SimpleNamespace(GetTopology=None))
+
+    async def drop(self, _: str) -> None: ...
+
+    async def anonymous(
+        self, node: str, *_: object, **__: object
+    ) -> cluster_pb2.GetTopologyResponse:
+        self.asked.append(node)
+        if self.error is not None:
+            raise self.error
+        answerer = common_pb2.Answerer(node=node, incarnation=1)
+        return cluster_pb2.GetTopologyResponse(answerer=answerer)
+
+
+@pytest.fixture
+async def calls() -> AsyncIterator[Calls]:
+    made = Calls()
+    caller: Any = made
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as group:
+            await Prober(caller, 1.0, lambda _: None).run(group, lambda: build_map("ab", 1))
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(0.05)
+    yield made
+    task.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await task
+
+
+async def until(check: Any) -> None:
+    async with asyncio.timeout(10):
+        while not check():  # what is waited for has no event
+            await asyncio.sleep(0.005)
+
+
+async def test_without_doubt_nobody_looks(calls: Calls) -> None:
+    before = calls.health.looks
+    await asyncio.sleep(0.2)
+    assert calls.health.looks == before
+    assert not calls.asked
+
+
+async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
+    await asyncio.to_thread(calls.health.late, "n-a-0")
+    await until(lambda: calls.asked)
+    await until(lambda: calls.health.of("n-a-0").breaker.healthy)
+    assert calls.asked == ["n-a-0"]
+
+
+async def test_a_node_that_is_down_is_probed_until_it_answers(calls: Calls) -> None:
+    calls.error = UnavailableError("down")
+    calls.health.failed("n-b-0", calls.error, time.monotonic())
+    await until(lambda: len(calls.asked) >= 2)
+    assert not calls.health.allows("n-b-0")
+    calls.error = None
+    await until(lambda: calls.health.allows("n-b-0"))
+
+
+async def test_a_node_that_is_no_member_is_no_reason_to_spin(calls: Calls) -> None:
+    calls.health.late("stranger")
+    await asyncio.sleep(0.3)
+    assert calls.health.looks < 10
+    assert not calls.asked

@@ -1,0 +1,136 @@
+"""Calls about named values: how often a cluster is asked that refuses everybody."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import grpc.aio
+import pytest
+
+from kvorum.client.cluster.metadata import View
+from kvorum.client.ops.named import Naming
+from kvorum.client.policy import Consistency
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import DeadlineError
+from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.v1 import named_pb2
+from tests.unit.client import virtual
+
+MEMBERS = tuple(
+    Member(f"n-{zone}-0", zone, 0, f"127.0.0.1:{port}") for port, zone in enumerate("abc", 1)
+)
+
+
+def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
+    asked = 0
+
+    async def refuse(_request: object, **_: object) -> None:
+        nonlocal asked
+        asked += 1
+        nothing = grpc.aio.Metadata()
+        raise grpc.aio.AioRpcError(
+            grpc.StatusCode.UNAVAILABLE, nothing, nothing, "Connection refused"
+        )
+
+    link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=refuse))
+    caller = SimpleNamespace(link=lambda _: link, metadata=())
+    cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
+    view = SimpleNamespace(
+        map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True
+    )
+
+    async def delete() -> None:
+        naming = Naming(cast("Any", caller))
+        await naming.delete(cast("View", view), "name", 0, time.monotonic() + 10.0)
+
+    with pytest.raises(DeadlineError, match="Connection refused"):
+        virtual.run(delete())
+    assert 3 * 10 < asked < 3 * 25
+
+
+class Answers:
+    """What one node answers a read: pieces of a value, or an end.
+
+    Args:
+        what: the value that it sends with the checksum of `b"right"`, or what ends the call.
+    """
+
+    def __init__(self, what: bytes | BaseException) -> None:
+        self._what = what
+
+    async def __aiter__(self) -> AsyncIterator[named_pb2.GetNamedResponse]:
+        if not isinstance(self._what, bytes):
+            raise self._what
+        yield named_pb2.GetNamedResponse(
+            version=1, size_bytes=len(self._what), crc32c=crc32c(b"right"), data=self._what
+        )
+
+    def cancel(self) -> None:
+        """The caller has enough."""
+
+
+@pytest.mark.parametrize("strong", [True, False])
+@pytest.mark.parametrize(
+    "first", [b"wrong", asyncio.CancelledError()], ids=["damaged", "channel closed"]
+)
+def test_what_one_replica_fails_to_send_is_read_at_the_next(
+    first: bytes | BaseException, *, strong: bool
+) -> None:
+    answers = iter([first, b"right"])
+    link = SimpleNamespace(named=SimpleNamespace(GetNamed=lambda *_, **__: Answers(next(answers))))
+    caller = SimpleNamespace(link=lambda _: link, metadata=())
+    view = SimpleNamespace(
+        map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1)),
+        map_digest=bytes(32),
+        namespace="n",
+        zone="a",
+        strong=strong,
+        replicas_of=lambda _: MEMBERS,
+    )
+
+    async def read() -> bytes:
+        naming, end = Naming(cast("Any", caller)), time.monotonic() + 10.0
+        found = await naming.get(cast("View", view), "name", Consistency.LINEARIZABLE, end)
+        return b"" if found is None else found.value
+
+    assert virtual.run(read()) == b"right"
+
+
+def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> None:
+    asked = 0
+
+    async def watch(*_: object, **__: object) -> AsyncIterator[named_pb2.WatchNamedResponse]:
+        nonlocal asked
+        asked += 1
+        if asked == 1:
+            raise asyncio.CancelledError
+        change = named_pb2.NamedChange(name="name", version=7, size_bytes=1, revision=1)
+        yield named_pb2.WatchNamedResponse(changes=[change], revision=1)
+
+    class Call:
+        def __init__(self, *_: object, **__: object) -> None:
+            """Take the request."""
+
+        def __aiter__(self) -> AsyncIterator[named_pb2.WatchNamedResponse]:
+            return watch()
+
+        def cancel(self) -> None:
+            """The caller has enough."""
+
+    link = SimpleNamespace(named=SimpleNamespace(WatchNamed=Call))
+    caller = SimpleNamespace(link=lambda _: link, metadata=())
+    cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
+    view = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
+
+    async def first_change() -> str:
+        async with asyncio.timeout(10.0):
+            async for change in Naming(cast("Any", caller)).watch(cast("View", view), ""):
+                return change.name
+        return ""
+
+    assert virtual.run(first_change()) == "name"

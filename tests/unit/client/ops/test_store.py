@@ -1,0 +1,92 @@
+"""Goal: a store goes from replica to replica only while blocks are open, and waits only then."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from kvorum.client.ops.planner import Budget
+from kvorum.client.ops.store import Store, _Block, _Group, _Job, ended_block
+from kvorum.client.results import StoredBlock, StoreOutcome
+from kvorum.client.settings import ClientSettings
+from kvorum.client.stats import ClientStats
+from kvorum.core.errors import OutcomeUnknownError, OverloadedError
+from kvorum.placement import Member
+from kvorum.v1.bulk import REFUSED, PutResult
+
+_VIEW = SimpleNamespace(strong=False, fingerprint=SimpleNamespace(parts=1))
+EVENTUAL = cast("Any", SimpleNamespace(view=_VIEW))
+"""A call in a namespace of the eventual tier, whose blocks have one part."""
+
+
+class Offers(Store):
+    """A store that notes whom it asks; each answer is taken from `answers`."""
+
+    def __init__(self, answers: list[bool], down: str = "") -> None:
+        nodes = SimpleNamespace(draining_until=0.0)
+        health = SimpleNamespace(
+            allows=lambda name: name not in down, doubted=lambda _: False, of=lambda _: nodes
+        )
+        lines = cast("Any", SimpleNamespace(caller=SimpleNamespace(health=health)))
+        settings = ClientSettings(attempts_max=len(answers) + 1)
+        super().__init__(lines, Budget(0.0, 16), settings, ClientStats())
+        self.answers = answers
+        self.steps: list[str] = []
+
+    async def _store_at(self, member: Member, blocks: Sequence[_Block], job: _Job) -> None:  # noqa: ARG002
+        self.steps.append(member.name)
+        for block in blocks:
+            if self.answers[len(self.steps) - 1 - self.steps.count("pause")]:
+                block.result = StoredBlock(block.index, StoreOutcome.STORED)
+            else:
+                block.error = OverloadedError("busy")
+
+    async def _pause(self, group: _Group, attempt: int, job: _Job) -> None:  # noqa: ARG002
+        self.steps.append("pause")
+
+
+@pytest.mark.parametrize(
+    ("replicas", "answers", "steps"),
+    [
+        (1, [True], ["a"]),
+        (2, [True], ["a"]),
+        (2, [False, True], ["a", "b"]),
+        (1, [False, True], ["a", "pause", "a"]),
+        (2, [False, False, True], ["a", "b", "pause", "a"]),
+    ],
+)
+async def test_only_a_refusal_by_all_is_waited_out(
+    replicas: int, answers: list[bool], steps: list[str]
+) -> None:
+    members = [Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab"]
+    group = _Group(tuple(members[:replicas]), [_Block(0, 1)])
+    store = Offers(answers)
+    job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
+    await store._store_group(group, job, asyncio.Semaphore(1))
+    assert store.steps == steps
+    assert not group.open()
+
+
+async def test_a_replica_that_is_down_does_not_keep_a_busy_one_from_being_asked_again() -> None:
+    members = tuple(Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab")
+    group = _Group(members, [_Block(0, 1)])
+    store = Offers([False, True], down="b")
+    job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
+    await store._store_group(group, job, asyncio.Semaphore(1))
+    assert store.steps == ["a", "pause", "a"]
+
+
+def test_only_an_unknown_outcome_ends_a_block_that_was_refused() -> None:
+    """It may have been stored: offered again, it could take the place of what came meanwhile."""
+    unknown = OutcomeUnknownError("no answer came")
+    ended = ended_block(3, PutResult(REFUSED, unknown))
+    assert ended == StoredBlock(3, StoreOutcome.REFUSED, unknown)
+    assert ended_block(3, PutResult(REFUSED, OverloadedError("busy"))) is None
+    stored = ended_block(3, PutResult(1, None, 2, 9, ("a", "b"), 3))
+    assert stored is not None
+    assert (stored.outcome, stored.version) == (StoreOutcome.STORED, 9)

@@ -1,0 +1,62 @@
+"""Which failures of a strong write are definite; everything else is unknown."""
+
+from __future__ import annotations
+
+import grpc
+import grpc.aio
+import pytest
+
+from kvorum.client.errors import answered_error, write_error
+from kvorum.core.errors import (
+    DeadlineError,
+    InternalError,
+    InvalidArgumentError,
+    KvorumError,
+    OutcomeUnknownError,
+    OverloadedError,
+    UnavailableError,
+)
+from kvorum.v1.status import DETAILS_KEY
+
+
+def told(code: grpc.StatusCode, details: str = "", *, typed: bool = False) -> grpc.aio.AioRpcError:
+    trailing = grpc.aio.Metadata((DETAILS_KEY, b"x")) if typed else grpc.aio.Metadata()
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=details)
+
+
+@pytest.mark.parametrize("error", [OverloadedError("full"), InvalidArgumentError("bad")])
+def test_a_typed_refusal_is_definite(error: KvorumError) -> None:
+    cause = told(grpc.StatusCode.RESOURCE_EXHAUSTED, typed=True)
+    assert write_error(error, cause, "n") is error
+
+
+@pytest.mark.parametrize("error", [DeadlineError("late"), InternalError("defect")])
+def test_a_handler_that_was_interrupted_may_have_committed(error: KvorumError) -> None:
+    cause = told(grpc.StatusCode.INTERNAL, typed=True)
+    assert isinstance(write_error(error, cause, "n"), OutcomeUnknownError)
+
+
+def test_a_connection_that_never_stood_sent_nothing() -> None:
+    error = UnavailableError("away")
+    cause = told(grpc.StatusCode.UNAVAILABLE, "Failed to connect to remote host")
+    assert write_error(error, cause, "n") is error
+
+
+@pytest.mark.parametrize(
+    "cause", [told(grpc.StatusCode.UNAVAILABLE, "Socket closed"), TimeoutError(), None]
+)
+def test_a_connection_that_broke_says_nothing(cause: BaseException | None) -> None:
+    assert isinstance(write_error(UnavailableError("broke"), cause, "n"), OutcomeUnknownError)
+
+
+def test_what_the_node_does_not_know_stays_so() -> None:
+    error = OutcomeUnknownError("no answer came")
+    assert write_error(error, told(grpc.StatusCode.UNKNOWN, typed=True), "n") is error
+
+
+def test_over_the_bulk_plane_only_the_nodes_own_word_is_definite() -> None:
+    full = OverloadedError("full")
+    assert answered_error(full, "n", is_answer=True) is full
+    assert isinstance(answered_error(full, "n", is_answer=False), OutcomeUnknownError)
+    late = DeadlineError("late")
+    assert isinstance(answered_error(late, "n", is_answer=True), OutcomeUnknownError)

@@ -1,0 +1,163 @@
+"""Peer: the node's end of a bulk connection, played by a test, honest or not."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+
+from kvorum.client.buffers.destinations import PackedDestination
+from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.endpoints import Endpoint
+from kvorum.client.transport.bulk.get import Getting, Request
+from kvorum.client.transport.bulk.stream import Patience, Stream
+from kvorum.core.checksum import crc32c
+from kvorum.core.miss_reason import MissReason
+from kvorum.v1 import bulk
+
+NODE: Final = "peer-a-0"
+INCARNATION: Final = 7
+DIGEST: Final = bytes(range(32))
+TIMEOUT_S: Final = 20.0
+SIZE: Final = 1_000
+GUARD: Final = 0xA5
+
+Asked = tuple[bulk.Header, bytes, bytes]
+
+
+def patience(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Patience:
+    """Return patience from now on."""
+    return Patience(time.monotonic() + end_s, stall_s)
+
+
+class Peer:
+    """The other end of a channel."""
+
+    def __init__(self) -> None:
+        self.socket, theirs = socket.socketpair()
+        self.socket.settimeout(TIMEOUT_S)
+        self.channel = Channel(Stream(theirs, NODE), Endpoint(Transport.TCP, "x:1"), DIGEST)
+        self.channel.incarnation = INCARNATION
+
+    def take(self) -> Asked:
+        """Return the next request: header, body and payload."""
+        header = bulk.parse_header(self._exactly(bulk.HEADER_BYTES))
+        body = self._exactly(header.body_bytes)
+        bulk.check_body(header, body)
+        return header, body, self._exactly(header.payload_bytes)
+
+    def answer(self, asked: Asked, body: bytes = b"", payload: bytes = b"", **fields: Any) -> None:
+        """Answer a request; any field may be something else than it should be."""
+        values: dict[str, Any] = {
+            "opcode": asked[0].opcode,
+            "request_id": asked[0].request_id,
+            "flags": bulk.REPLY | bulk.LAST,
+            "incarnation": INCARNATION,
+            "payload_bytes": len(payload),
+        }
+        self.socket.sendall(bulk.pack_frame(body=body, **(values | fields)) + payload)
+
+    def close(self) -> None:
+        """End the connection."""
+        self.socket.close()
+
+    def _exactly(self, count: int) -> bytes:
+        data = b""
+        while len(data) < count:
+            got = self.socket.recv(count - len(data))
+            if not got:
+                raise ConnectionError("closed")
+            data += got
+        return data
+
+
+@contextmanager
+def playing(script: Callable[[Peer], None]) -> Iterator[Channel]:
+    """Yield a channel whose other end follows a script."""
+    peer = Peer()
+
+    def play() -> None:
+        try:
+            script(peer)
+        except OSError:
+            return  # the client has closed the connection, as it should
+
+    thread = threading.Thread(target=play)
+    thread.start()
+    try:
+        yield peer.channel
+    finally:
+        peer.channel.close()
+        thread.join(TIMEOUT_S)
+        peer.close()
+    assert not thread.is_alive()
+
+
+def part(data: bytes, **fields: Any) -> bulk.Part:
+    """Return what describes a part with these bytes, in one frame."""
+    values: dict[str, Any] = {
+        "miss": 0,
+        "group": 1,
+        "size": len(data),
+        "frame_sizes": (len(data),),
+        "frame_crc32c": struct.pack("<I", crc32c(data)),
+    }
+    return bulk.Part(**(values | fields))
+
+
+def parts(*described: bulk.Part, first: int = 0, **fields: Any) -> bytes:
+    """Return the body of one frame of an answer to GET."""
+    values = {"slot": 0, "generation": 0, "lease_ms": 0, "lease_expires_unix_ms": 0} | fields
+    return bulk.pack_parts(bulk.Parts(first, parts=list(described), **values))
+
+
+@dataclass
+class Room:
+    """A destination with guards around it, and what became of each position."""
+
+    count: int
+    outcomes: dict[int, MissReason | bool] = field(default_factory=dict)
+    claimed: Callable[[int], bool] = lambda _: True
+
+    def __post_init__(self) -> None:
+        self.memory = np.full(SIZE * (self.count + 2), GUARD, dtype=np.uint8)
+        inside = self.memory[SIZE:-SIZE].data
+        sizes = [SIZE] * self.count
+        self.destination = PackedDestination(inside, sizes, None, "uint8")
+
+    def getting(self, channel: Channel, wait: Patience, first_wait_s: float = 20.0) -> Getting:
+        """Return a GET of all positions."""
+        request = Request(
+            items=[bulk.GetItem(bytes([at]) * 64, 0, 1) for at in range(self.count)],
+            positions=range(self.count),
+            frame_sizes=(SIZE,),
+            handle=1,
+            lease_incarnation=0,
+            destination=self.destination,
+            claim=self.claimed,
+            done=self.outcomes.__setitem__,
+        )
+        return Getting(channel, request, wait, first_wait_s)
+
+    def block(self, at: int) -> bytes:
+        """Return the bytes of a position."""
+        return self.memory[SIZE * (at + 1) : SIZE * (at + 2)].tobytes()
+
+    def guarded(self) -> bool:
+        """Return whether nothing was written before or behind the destination."""
+        outside = (self.memory[:SIZE], self.memory[-SIZE:])
+        return all(bool((edge == GUARD).all()) for edge in outside)
+
+
+def blocks(count: int, seed: int = 0) -> Sequence[bytes]:
+    """Return random blocks of `SIZE` bytes."""
+    random = np.random.default_rng(seed)
+    return [random.bytes(SIZE) for _ in range(count)]

@@ -1,0 +1,302 @@
+"""Channel: one request at a time, late answers passed over, and nothing of a broken one kept."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import struct
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.endpoints import Endpoint
+from kvorum.client.transport.bulk.put import put
+from kvorum.client.transport.bulk.shm import SharedMemory
+from kvorum.client.transport.messages import Offer
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import (
+    ChecksumError,
+    DeadlineError,
+    IncarnationError,
+    InternalError,
+    InvalidArgumentError,
+    KvorumError,
+    TooLargeError,
+    UnavailableError,
+)
+from kvorum.v1 import bulk, memfd
+from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, patience, playing
+
+KEYS = (bytes(64), bytes([1]) * 64)
+FOUND = bulk.Found(2, 1_000, 5, [bulk.BlockState(0, 0, 1, 10, 3), bulk.BlockState(1, 0, 0, 0, 0)])
+
+
+def told(peer: Peer, found: bulk.Found = FOUND) -> None:
+    asked = peer.take()
+    flags = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
+    peer.answer(asked, bulk.pack_found(found), flags=flags, count=len(found.states))
+
+
+def look(channel: Channel, lease_ms: int, wait_s: float) -> bulk.Found | None:
+    """Ask which of two blocks are present, and wait so long for the answer."""
+    wait = patience()
+    channel.ask_lookup(1, KEYS, lease_ms, wait.end)
+    return channel.found(len(KEYS), wait, wait_s)
+
+
+def test_a_lookup_comes_back_as_the_node_said_it() -> None:
+    with playing(told) as channel:
+        assert look(channel, 1_000, 5.0) == FOUND
+
+
+def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
+    later = threading.Event()
+
+    def script(peer: Peer) -> None:
+        first, _, _ = peer.take()
+        later.wait(5.0)
+        body = bulk.pack_found(bulk.Found(0, 0, 0, []))
+        peer.answer((first, b"", b""), body)
+        told(peer)
+
+    with playing(script) as channel:
+        assert look(channel, 0, 0.01) is None
+        assert channel.open
+        later.set()
+        assert look(channel, 0, 5.0) == FOUND
+
+
+def test_a_node_that_owes_too_many_answers_loses_the_channel() -> None:
+    def script(peer: Peer) -> None:
+        for _ in range(9):
+            peer.take()
+
+    with playing(script) as channel:
+        for _ in range(5):
+            assert look(channel, 0, 0.0) is None
+        assert not channel.open
+
+
+@pytest.mark.parametrize("count", [0, 1, 3])
+def test_a_lookup_that_describes_other_blocks_ends_the_channel(count: int) -> None:
+    found = bulk.Found(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
+    with playing(lambda peer: told(peer, found)) as channel:
+        with pytest.raises(ChecksumError):
+            look(channel, 0, 5.0)
+        assert not channel.open
+
+
+def test_more_than_was_asked_for_ends_the_channel() -> None:
+    def script(peer: Peer) -> None:
+        told(peer)
+
+    def twice(peer: Peer) -> None:
+        asked = peer.take()
+        flags = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
+        frame = bulk.pack_frame(
+            asked[0].opcode,
+            asked[0].request_id,
+            bulk.pack_found(FOUND),
+            flags=flags,
+            count=2,
+            incarnation=7,
+        )
+        peer.socket.sendall(frame + frame)
+
+    with playing(twice) as channel, pytest.raises(ChecksumError, match="more than"):
+        look(channel, 0, 5.0)
+    with playing(script) as channel:
+        look(channel, 0, 5.0)
+
+
+def test_a_namespace_is_opened_once() -> None:
+    opened = []
+
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        opened.append(bulk.parse_open(asked[1]))
+        peer.answer(asked, handle=9)
+
+    with playing(script) as channel:
+        digest = bytes([3]) * 64
+        assert [channel.handle("ns", digest, patience()) for _ in range(3)] == [9, 9, 9]
+    assert opened == [bulk.Opening(bytes([3]) * 64, "ns")]
+
+
+def test_giving_up_ends_the_wait_of_another_thread() -> None:
+    def script(peer: Peer) -> None:
+        peer.take()
+        peer.take()
+
+    with playing(script) as channel:
+        timer = threading.Timer(0.05, channel.give_up)
+        timer.start()
+        with pytest.raises(UnavailableError, match="given up"):
+            channel.ask(bulk.Opcode.PING, b"", patience())
+        assert not channel.open
+        timer.join()
+
+
+# ------------------------------------------------------------ stores
+
+
+def offer(*data: bytes) -> Offer:
+    items = [
+        bulk.PutItem(
+            key=bytes([at]) * 64,
+            parent=bytes(64),
+            index=at,
+            slot=0,
+            part=0,
+            parts=1,
+            frame_sizes=(len(octets),),
+            frame_crc32c=struct.pack("<I", crc32c(octets)),
+            size=len(octets),
+        )
+        for at, octets in enumerate(data)
+    ]
+    return Offer(items, [[memoryview(octets)] for octets in data], "w", bulk.IF_ABSENT, 1)
+
+
+def test_a_store_sends_its_bytes_in_order_and_takes_every_result() -> None:
+    got: list[bytes] = []
+    results = [bulk.PutResult(1, None, 1, 5, ("a",), 2), bulk.PutResult(2, None, 1, 6, ("a",), 2)]
+
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        got.append(asked[2])
+        peer.answer(asked, bulk.pack_results(results), count=2)
+
+    data = (os.urandom(300_000), os.urandom(7))
+    with playing(script) as channel:
+        assert put(channel, lambda _: [offer(*data)], patience()) == results
+    assert got == [b"".join(data)]
+
+
+@pytest.mark.parametrize("count", [0, 1, 3])
+def test_another_number_of_results_ends_the_channel(count: int) -> None:
+    def script(peer: Peer) -> None:
+        results = [bulk.PutResult(1)] * count
+        peer.answer(peer.take(), bulk.pack_results(results), count=count)
+
+    with playing(script) as channel:
+        with pytest.raises((InternalError, InvalidArgumentError)):
+            put(channel, lambda _: [offer(b"a", b"b")], patience())
+        assert not channel.open
+
+
+def test_a_store_that_is_refused_before_its_end_says_why() -> None:
+    def script(peer: Peer) -> None:
+        header = bulk.parse_header(peer.socket.recv(bulk.HEADER_BYTES))
+        asked = (header, b"", b"")
+        flags = bulk.REPLY | bulk.LAST | bulk.FATAL
+        body = bulk.pack_error(TooLargeError("too much"))
+        peer.answer(asked, body, opcode=bulk.Opcode.ERROR, flags=flags)
+        peer.socket.shutdown(0)
+
+    with playing(script) as channel:
+        with pytest.raises(KvorumError) as caught:
+            put(channel, lambda _: [offer(bytes(8 << 20))], patience(stall_s=0.3))
+        assert not channel.open
+    assert isinstance(caught.value, TooLargeError | UnavailableError | DeadlineError)
+
+
+# ------------------------------------------------------------ welcome and shared memory
+
+
+def welcome(**changes: object) -> bulk.Welcome:
+    fields: dict[str, object] = {
+        "session_ms": 1, "requests_max": 1, "handles_max": 1, "board_slots": 4,
+        "arena_bytes": 4_096, "stage_bytes_max": 0, "part_bytes_max": 1, "node": NODE, "zone": "a",
+    }  # fmt: skip
+    return bulk.Welcome(**(fields | changes))  # type: ignore[arg-type]
+
+
+def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
+    path = str(tmp_path / "s")
+    server = socket.socket(socket.AF_UNIX)
+    server.bind(path)
+    server.listen()
+
+    def serve() -> None:
+        peer = Peer()
+        peer.close()
+        peer.channel.close()
+        peer.socket, _ = server.accept()
+        peer.answer(peer.take(), bulk.pack_welcome(welcome(node="other-a-0")))
+        peer.close()
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    with pytest.raises(IncarnationError):
+        Channel.connect(Endpoint(Transport.UNIX, path), NODE, bytes(32), DIGEST, patience())
+    thread.join()
+    server.close()
+
+
+def memory(size: int, *, sealed: bool = True) -> int:
+    """Return a memory file with room for an arena, or a board, of so many bytes."""
+    size += bulk.ARENA_HEAD_BYTES
+    fd = memfd.create("test")
+    os.ftruncate(fd, size)
+    if sealed:
+        fcntl.fcntl(fd, 1033, 0x0002 | 0x0004)
+    return fd
+
+
+def test_memory_that_could_shrink_or_is_too_short_is_not_mapped() -> None:
+    good, short, open_ended = memory(4_096), memory(8), memory(4_096, sealed=False)
+    shared = SharedMemory(welcome(), 7, [good, memory(16)])
+    assert not shared.arena.flags.writeable
+    for descriptors in ([short, good], [open_ended, good], [good, short], [good]):
+        with pytest.raises(InternalError):
+            SharedMemory(welcome(board_slots=4_000), 7, descriptors)
+
+
+def test_a_lease_holds_while_its_slot_has_its_generation() -> None:
+    board = memory(16)
+    shared = SharedMemory(welcome(), 7, [memory(4_096), board])
+    leases = [bulk.ViewLease(2, 9)]
+    os.pwrite(board, np.array([0, 0, 9, 0], dtype="<u4").tobytes(), 0)
+    assert shared.valid(leases)
+    os.pwrite(board, struct.pack("<I", 10), 8)
+    assert not shared.valid(leases)
+    inside = bulk.Parts(0, 3, 1, 0, 0, [bulk.Part(0, offset=4_000, size=96)])
+    assert shared.holds(inside)
+    assert not shared.holds(inside._replace(slot=4))
+    assert not shared.holds(inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
+
+
+def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
+    def script(peer: Peer) -> None:
+        asked = [peer.take() for _ in range(3)]
+        for at in (2, 0, 1):
+            peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1, None, 1, at + 1)]), count=1)
+
+    with playing(script) as channel:
+        offers = [offer(bytes([at]) * 9) for at in range(3)]
+        stored = put(channel, lambda _: offers, patience())
+    assert [result.group for result in stored] == [1, 2, 3]
+
+
+def test_after_an_offer_that_was_refused_the_channel_is_as_good_as_before() -> None:
+    def script(peer: Peer) -> None:
+        asked = [peer.take() for _ in range(3)]
+        body = bulk.pack_error(TooLargeError("too much"))
+        for at in (1, 0, 2):
+            if at == 1:
+                peer.answer(asked[at], body, opcode=bulk.Opcode.ERROR)
+            else:
+                peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1)]), count=1)
+
+    with playing(script) as channel:
+        offers = [offer(bytes([at]) * 9) for at in range(3)]
+        with pytest.raises(TooLargeError) as caught:
+            put(channel, lambda _: offers, patience())
+        assert channel.open
+        assert caught.value is channel.refusal

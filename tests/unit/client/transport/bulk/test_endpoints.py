@@ -1,0 +1,104 @@
+"""Endpoints: which of a node's ways a client takes, and none that would show its session around."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvorum.client import Tls
+from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk.endpoints import Endpoint, boot_id, choose, connect
+from kvorum.core.errors import UnavailableError
+from kvorum.placement import Member
+from kvorum.v1 import bulk_pb2
+
+MEMBER = Member("n-a-0", "a", 0, "127.0.0.1:7411")
+TCP, UNIX = bulk_pb2.BULK_TRANSPORT_TCP, bulk_pb2.BULK_TRANSPORT_UNIX
+CERTIFICATES = Tls()
+
+
+def offer(*, boot: str | None = None, **changes: Any) -> bulk_pb2.BulkServiceHelloResponse:
+    tcp: dict[str, Any] = {"transport": TCP, "address": "127.0.0.1:9", "tls": False} | changes
+    return bulk_pb2.BulkServiceHelloResponse(
+        boot_id=boot_id() if boot is None else boot,
+        endpoints=[
+            bulk_pb2.BulkEndpoint(**tcp),
+            bulk_pb2.BulkEndpoint(transport=UNIX, address="/run/s"),
+        ],
+    )
+
+
+def ways(
+    answer: bulk_pb2.BulkServiceHelloResponse,
+    transport: str,
+    tls: Tls | None = None,
+    *,
+    loopback_only: bool = False,
+) -> list[tuple[str, str]]:
+    found = choose(answer, MEMBER, Transport(transport), tls, loopback_only=loopback_only)
+    return [(way.transport.value, way.address) for way in found]
+
+
+@pytest.mark.parametrize(
+    ("transport", "taken"),
+    [
+        ("auto", [("shm", "/run/s"), ("tcp", "127.0.0.1:9")]),
+        ("shm", [("shm", "/run/s")]),
+        ("unix", [("unix", "/run/s")]),
+        ("tcp", [("tcp", "127.0.0.1:9")]),
+        ("grpc", []),
+    ],
+)
+def test_a_setting_picks_among_the_ways(transport: str, taken: list[tuple[str, str]]) -> None:
+    assert ways(offer(), transport) == taken
+
+
+@pytest.mark.parametrize("boot", ["", "another machine"])
+def test_on_another_machine_a_socket_is_no_way(boot: str) -> None:
+    assert ways(offer(boot=boot), "auto") == [("tcp", "127.0.0.1:9")]
+    assert ways(offer(boot=boot), "shm") == []
+
+
+def test_encryption_is_neither_dropped_nor_made_up() -> None:
+    assert ways(offer(), "tcp", CERTIFICATES) == []
+    assert ways(offer(tls=True), "tcp") == []
+    assert ways(offer(tls=True), "tcp", CERTIFICATES) == [("tcp", "127.0.0.1:9")]
+
+
+def test_a_session_of_a_token_stays_on_the_machine_in_plain_text() -> None:
+    far = offer(address="10.0.0.1:9")
+    assert ways(far, "tcp") == [("tcp", "10.0.0.1:9")]
+    assert ways(far, "tcp", loopback_only=True) == []
+    assert ways(offer(), "tcp", loopback_only=True) == [("tcp", "127.0.0.1:9")]
+
+
+@pytest.mark.parametrize(
+    ("said", "taken"),
+    [
+        ("0.0.0.0:9", [("tcp", "127.0.0.1:9")]),
+        ("[::]:9", [("tcp", "127.0.0.1:9")]),
+        ("[::1]:9", [("tcp", "[::1]:9")]),
+        ("nonsense", []),
+        ("host:0", []),
+        ("", []),
+    ],
+)
+def test_an_address_is_one_that_can_be_reached_or_none(
+    said: str, taken: list[tuple[str, str]]
+) -> None:
+    assert ways(offer(address=said), "tcp") == taken
+
+
+@pytest.mark.parametrize(
+    "way",
+    [
+        Endpoint(Transport.TCP, "127.0.0.1:1"),
+        Endpoint(Transport.SHM, "/nowhere/s"),
+        Endpoint(Transport.UNIX, "/" + "x" * 200),
+        Endpoint(Transport.TCP, "127.0.0.1:1", Tls(ca=b"no certificate")),
+    ],
+)
+def test_what_cannot_be_reached_is_unavailable(way: Endpoint) -> None:
+    with pytest.raises(UnavailableError):
+        connect(way, 0.5, "n-a-0")

@@ -1,0 +1,178 @@
+"""Goal: a store of one offer is answered as any other: whatever comes, over either way.
+
+Method: the node's end is played; what it got, and what the caller is told, must be what was sent.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+
+import pytest
+
+from kvorum.client.transport.bulk.put import put, put_once
+from kvorum.client.transport.bulk.shm import Stage
+from kvorum.client.transport.messages import Offer
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
+from kvorum.v1 import bulk, memfd
+from tests.unit.client.transport.bulk.peer import Peer, patience, playing
+
+STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
+
+
+def offer(*data: bytes) -> Offer:
+    items = [
+        bulk.PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), b"", size=len(one))
+        for at, one in enumerate(data)
+    ]
+    return Offer(items, [[memoryview(one)] for one in data], "w", bulk.IF_ABSENT, 1)
+
+
+def area(size: int) -> Stage:
+    """Return a staging area; that the node has it too is not of interest here."""
+    descriptor = memfd.create("test")
+    os.ftruncate(descriptor, size)
+    stage = Stage(descriptor, size)
+    os.close(descriptor)
+    return stage
+
+
+def test_one_offer_goes_with_its_bytes_and_their_checksums() -> None:
+    data, got = (os.urandom(5_000), b"x"), []
+
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        got.append(asked)
+        peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
+
+    with playing(script) as channel:
+        assert put_once(channel, offer(*data), patience()) == [STORED, STORED]
+        assert channel.open
+    header, body, payload = got[0]
+    assert payload == b"".join(data)
+    items = bulk.parse_put(header, body).items
+    assert [item.frame_crc32c for item in items] == [struct.pack("<I", crc32c(x)) for x in data]
+    assert [item.offset for item in items] == [0, 0]
+
+
+def test_a_refusal_is_told_item_by_item() -> None:
+    refused = bulk.PutResult(bulk.REFUSED, OverloadedError("full"))
+
+    def script(peer: Peer) -> None:
+        peer.answer(peer.take(), bulk.pack_results([STORED, refused]), count=2)
+
+    with playing(script) as channel:
+        results = put_once(channel, offer(b"a", b"b"), patience())
+        assert channel.open
+    assert [result.outcome for result in results] == [1, bulk.REFUSED]
+    assert isinstance(results[1].error, OverloadedError)
+
+
+def test_an_error_of_the_node_leaves_the_channel_as_good_as_before() -> None:
+    def script(peer: Peer) -> None:
+        peer.answer(peer.take(), bulk.pack_error(OverloadedError("full")), opcode=bulk.Opcode.ERROR)
+        peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
+
+    with playing(script) as channel:
+        with pytest.raises(OverloadedError) as caught:
+            put_once(channel, offer(b"a"), patience())
+        assert caught.value is channel.refusal
+        assert channel.open
+        assert put_once(channel, offer(b"a"), patience()) == [STORED]
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_another_number_of_results_ends_the_channel(count: int) -> None:
+    def script(peer: Peer) -> None:
+        peer.answer(peer.take(), bulk.pack_results([STORED] * count), count=count)
+
+    with playing(script) as channel:
+        with pytest.raises((InternalError, InvalidArgumentError)):
+            put_once(channel, offer(b"a"), patience())
+        assert not channel.open
+
+
+def test_more_than_an_answer_ends_the_channel() -> None:
+    def script(peer: Peer) -> None:
+        header, _, _ = peer.take()
+        frame = bulk.pack_frame(
+            header.opcode,
+            header.request_id,
+            bulk.pack_results([STORED]),
+            flags=bulk.REPLY | bulk.LAST,
+            incarnation=7,
+            count=1,
+        )
+        peer.socket.sendall(frame + frame)
+
+    with playing(script) as channel, pytest.raises(ChecksumError, match="more than"):
+        put_once(channel, offer(b"a"), patience())
+
+
+@pytest.mark.parametrize("once", [True, False])
+def test_staged_bytes_are_where_the_items_say(
+    monkeypatch: pytest.MonkeyPatch, *, once: bool
+) -> None:
+    data, got = (os.urandom(700_001), os.urandom(9)), []
+    stage = area(1 << 20)
+    monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
+
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        got.append(asked)
+        peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
+
+    with playing(script) as channel:
+        if once:
+            results = put_once(channel, offer(*data), patience())
+        else:
+            results = put(channel, lambda _: [offer(*data)], patience())
+    assert results == [STORED, STORED]
+    header, body, payload = got[0]
+    assert (header.opcode, payload) == (bulk.Opcode.COMMIT, b"")
+    octets = stage.octets
+    for item, sent in zip(bulk.parse_put(header, body).items, data, strict=True):
+        lies = octets[item.offset : item.offset + item.size].tobytes()
+        assert lies == sent
+        assert item.frame_crc32c == struct.pack("<I", crc32c(sent))
+
+
+def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    got, stage = [], area(4_096)
+
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        got.append(asked)
+        peer.answer(asked, bulk.pack_results([STORED]), count=1)
+
+    with playing(script) as channel:
+        monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
+        assert put_once(channel, offer(bytes(5_000)), patience()) == [STORED]
+    assert got[0][0].opcode == bulk.Opcode.PUT
+    assert got[0][2] == bytes(5_000)
+
+
+@pytest.mark.parametrize(("is_taken", "parts"), [(True, 1), (False, 1), (True, 2)])
+def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
+    is_taken: bool, parts: int
+) -> None:
+    data, got = memoryview(os.urandom(2_500_000)), []
+    sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
+    large = offer(bytes(data))
+    large.items = [large.items[0]._replace(parts=parts, frame_sizes=(1_500_000, 1_000_000))]
+    large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]]
+
+    def script(peer: Peer) -> None:
+        got.append(peer.take())
+        peer.answer(got[0], bulk.pack_results([STORED]), count=1)
+
+    with playing(script) as channel:
+        channel.takes_trailers = is_taken
+        assert put_once(channel, large, patience()) == [STORED]
+    header, body, payload = got[0]
+    told = header.flags, bulk.parse_put(header, body).items[0].frame_crc32c, payload[len(data) :]
+    assert payload[: len(data)] == data
+    assert told == ((bulk.TRAILER, bytes(8), sums) if is_taken and parts == 1 else (0, sums, b""))

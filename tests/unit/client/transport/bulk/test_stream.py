@@ -1,0 +1,223 @@
+"""Stream: every byte arrives in its place however it is cut, in plain text and under TLS."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+import pytest
+import trustme
+
+from kvorum.client import Tls
+from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk.endpoints import Endpoint, connect
+from kvorum.client.transport.bulk.stream import PIECES_MAX, Stream, behind
+from kvorum.core.errors import DeadlineError, UnavailableError
+from tests.unit.client.transport.bulk.peer import patience
+
+MIB = 1 << 20
+
+
+@contextmanager
+def plain() -> Iterator[tuple[Stream, socket.socket]]:
+    ours, theirs = socket.socketpair()
+    stream = Stream(ours, "n")
+    theirs.settimeout(20)
+    try:
+        yield stream, theirs
+    finally:
+        stream.close()
+        theirs.close()
+
+
+@contextmanager
+def encrypted() -> Iterator[tuple[Stream, socket.socket]]:
+    ca = trustme.CA()
+    server, client = ca.issue_cert("127.0.0.1"), ca.issue_cert("client@x")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.configure_cert(context)
+    ca.configure_trust(context)
+    context.verify_mode = ssl.CERT_REQUIRED
+    accepted: list[socket.socket] = []
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        def accept() -> None:
+            connection, _ = listener.accept()
+            connection.settimeout(20)
+            accepted.append(context.wrap_socket(connection, server_side=True))
+
+        thread = threading.Thread(target=accept)
+        thread.start()
+        tls = Tls(
+            ca=ca.cert_pem.bytes(),
+            cert=b"".join(blob.bytes() for blob in client.cert_chain_pems),
+            key=client.private_key_pem.bytes(),
+        )
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        stream = Stream(connect(Endpoint(Transport.TCP, address, tls), 20.0, "n"), "n")
+        thread.join()
+    try:
+        yield stream, accepted[0]
+    finally:
+        stream.close()
+        accepted[0].close()
+
+
+BOTH = pytest.mark.parametrize("kind", [plain, encrypted])
+Kind = Callable[[], AbstractContextManager[tuple[Stream, socket.socket]]]
+
+
+@BOTH
+def test_many_pieces_are_sent_in_order(kind: Kind) -> None:
+    pieces = [os.urandom(size) for size in (1, 3 * MIB, 7, *range(1, PIECES_MAX + 50))]
+    whole = b"".join(pieces)
+    got = bytearray()
+    with kind() as (stream, far):
+
+        def read() -> None:
+            while len(got) < len(whole):
+                got.extend(far.recv(1 << 16))
+
+        reader = threading.Thread(target=read)
+        reader.start()
+        stream.send([memoryview(piece) for piece in pieces], patience())
+        reader.join()
+    assert got == whole
+
+
+@BOTH
+def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
+    sizes = (1, 2 * MIB, 5, *range(1, PIECES_MAX + 50))
+    whole = os.urandom(sum(sizes))
+    rooms = [bytearray(size) for size in sizes]
+    with kind() as (stream, far):
+        writer = threading.Thread(target=far.sendall, args=(whole,))
+        writer.start()
+        stream.scatter([memoryview(room) for room in rooms], patience())
+        writer.join()
+    assert b"".join(rooms) == whole
+
+
+@BOTH
+def test_silence_ends_in_time(kind: Kind) -> None:
+    with kind() as (stream, _):
+        with pytest.raises(DeadlineError, match="no progress"):
+            stream.receive(memoryview(bytearray(10)), patience(stall_s=0.03))
+        assert not stream.open
+
+
+def test_a_time_that_is_over_is_not_waited_for() -> None:
+    with plain() as (stream, _), pytest.raises(DeadlineError, match="is over"):
+        stream.receive(memoryview(bytearray(10)), patience(end_s=-1.0))
+
+
+def test_a_peer_that_takes_nothing_ends_a_send() -> None:
+    with plain() as (stream, _), pytest.raises(DeadlineError, match="no progress"):
+        stream.send([bytes(64 * MIB)], patience(stall_s=0.03))
+
+
+@pytest.mark.parametrize("half", [0, 5])
+def test_a_closed_connection_is_unavailable(half: int) -> None:
+    with plain() as (stream, far):
+        far.sendall(bytes(half))
+        far.close()
+        with pytest.raises(UnavailableError):
+            stream.receive(memoryview(bytearray(10)), patience())
+        assert not stream.open
+
+
+def test_who_was_answered_a_moment_ago_does_not_look_whether_the_stream_is_idle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Goal: the look, a system call, is spared just after an answer, and no longer."""
+    now = [100.0]
+    monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: now[0])
+    with plain() as (stream, far):
+        far.sendall(b"answer")
+        assert stream.ask(b"question", memoryview(bytearray(6)), 5.0) == 6
+        far.sendall(b"x")
+        assert stream.idle()
+        now[0] += 1.0
+        assert not stream.idle()
+
+
+def test_a_stream_with_something_to_read_is_not_idle() -> None:
+    with plain() as (stream, far):
+        assert stream.idle()
+        far.sendall(b"x")
+        assert not stream.idle()
+
+
+@pytest.mark.parametrize(
+    ("count", "left"), [(0, b"abcdef"), (1, b"bcdef"), (2, b"cdef"), (5, b"f"), (6, b"")]
+)
+def test_what_is_left_of_pieces(count: int, left: bytes) -> None:
+    assert b"".join(behind([b"ab", b"", b"cde", b"f"], count)) == left
+
+
+@pytest.mark.parametrize("wait_s", [1.0, 0.04, 20.0])
+@BOTH
+def test_who_asks_takes_what_comes_next(kind: Kind, wait_s: float) -> None:
+    with kind() as (stream, peer):
+        peer.sendall(b"answer")
+        into = bytearray(10)
+        got = stream.ask(b"question", memoryview(into), wait_s)
+        assert (got, bytes(into[:got])) == (6, b"answer")
+        assert peer.recv(10) == b"question"
+
+
+@pytest.mark.parametrize("wait_s", [0.0, 0.01, 0.06])
+@BOTH
+def test_who_asks_in_vain_may_go_on(kind: Kind, wait_s: float) -> None:
+    """Below and above the wait that the kernel itself bounds, and with a bound left from before."""
+    with kind() as (stream, peer):
+        into = memoryview(bytearray(4))
+        assert stream.ask(b"?", into, wait_s) == 0
+        assert stream.ask(b"?", into, wait_s) == 0
+        assert stream.open
+        peer.sendall(b"late")
+        stream.receive(into, patience())
+        assert bytes(into) == b"late"
+
+
+def test_an_answer_may_come_after_the_kernels_bound_and_before_the_callers() -> None:
+    with plain() as (stream, peer):
+        stream._set_timeout(socket.SO_RCVTIMEO, 0.06)
+        timer = threading.Timer(0.3, peer.sendall, (b"late",))
+        timer.start()
+        assert stream.ask(b"?", memoryview(bytearray(4)), 20.0) == 4
+        timer.join()
+
+
+@BOTH
+def test_who_asks_a_peer_that_is_gone_is_told(kind: Kind) -> None:
+    with kind() as (stream, peer):
+        peer.close()
+        with pytest.raises(UnavailableError):
+            stream.ask(b"?", memoryview(bytearray(4)), 5.0)
+        assert not stream.open
+
+
+def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with encrypted() as (stream, theirs):
+        monkeypatch.setattr(socket.socket, "shutdown", lambda *_: stream.send_short(b"a secret"))
+        stream.give_up()
+        assert theirs.recv(100) == b"a secret"
+
+
+def test_the_rest_of_a_send_that_was_given_up_never_arrives() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        stream = Stream(socket.create_connection(listener.getsockname()), "n")
+        theirs, _ = listener.accept()
+    with pytest.raises(DeadlineError):
+        stream.send([bytes(64 * MIB)], patience(0.1))
+    stream.close()
+    theirs.settimeout(20)
+    with theirs, theirs.makefile("rb") as received, pytest.raises(ConnectionResetError):
+        received.read()

@@ -1,0 +1,75 @@
+"""Writing: what a store comes to whose call ends while it is being written to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import grpc.aio
+import pytest
+
+from kvorum.client.transport.grpc_put import put_grpc
+from kvorum.core.errors import OutcomeUnknownError, UnavailableError
+from kvorum.placement import Member
+from kvorum.v1 import cache_pb2
+from kvorum.v1.frames import Frame
+
+OPENING = Frame(cache_pb2.PutRequest())
+PAYLOAD = [OPENING, OPENING]
+
+
+class Call:
+    """A call that breaks at one of its steps: a message, or the end of writing behind the last."""
+
+    def __init__(self, breaks_at: int, error: Exception) -> None:
+        self._left = breaks_at
+        self._error = error
+
+    async def write(self, _: object) -> None:
+        if not self._left:
+            raise self._error
+        self._left -= 1
+
+    async def done_writing(self) -> None:
+        await self.write(None)
+
+    def add_done_callback(self, _: object) -> None:
+        """Never call it: nothing came of the node."""
+
+    def cancel(self) -> None:
+        """Be over."""
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from asyncio.sleep(0).__await__()
+        nothing = grpc.aio.Metadata()
+        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, "Socket closed")
+
+
+@pytest.mark.parametrize(
+    "error", [asyncio.InvalidStateError("over"), grpc.aio.InternalError('Failed "execute_batch"')]
+)
+@pytest.mark.parametrize(
+    ("breaks_at", "strong", "expected"),
+    [
+        pytest.param(1, True, UnavailableError, id="before the last message"),
+        pytest.param(2, True, OutcomeUnknownError, id="with the last message"),
+        pytest.param(3, True, OutcomeUnknownError, id="when all is written"),
+        pytest.param(3, False, UnavailableError, id="eventual tier"),
+    ],
+)
+async def test_a_store_is_as_if_it_had_not_been_only_if_the_node_lacks_some_of_it(
+    error: Exception, breaks_at: int, expected: type[Exception], *, strong: bool
+) -> None:
+    call = Call(breaks_at, error)
+    caller: Any = SimpleNamespace(
+        link=lambda _: SimpleNamespace(put=lambda: lambda **_: call),
+        metadata=(),
+        failed=lambda _, error: error,
+    )
+    node = Member("n", "a", 0, "n:1")
+    end = asyncio.get_running_loop().time() + 20.0
+    with pytest.raises(expected):
+        await put_grpc(caller, node, OPENING, cast("Any", PAYLOAD), end, 5.0, strong=strong)
