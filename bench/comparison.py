@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.set_sketch import Sketch
-from kvorum.node.engine.comparison import BUCKETS, Contents
-from kvorum.node.engine.sums import Sums
+from kvorum.node.engine.events import BUCKETS, Contents
+from kvorum.node.engine.index.namespaces import Sums
 from kvorum.node.replication.comparison import plan_sketches
 
 UNLIKE: Final = (0, 1, 10, 100, 1_000, 10_000)

@@ -21,8 +21,8 @@ from bench.cluster_replay import replay
 from bench.prefix_tree import Trace, coarsen, join, load, working_set
 from bench.simulation import Score, optimum, simulate
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.facts import DEFAULT_EVICTION
-from kvorum.node.engine.policies.registry import FORMER, POLICIES
+from kvorum.node.engine.eviction.registry import FORMER, POLICIES
+from kvorum.node.engine.settings import DEFAULT_EVICTION
 
 FRACTIONS = (0.01, 0.02, 0.05, 0.10, 0.25)
 OPTIMUM = "optimum"

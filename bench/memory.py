@@ -31,7 +31,7 @@ from kvorum.cli.output import format_size
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import OverloadedError
 from kvorum.node.config import parse_size
-from kvorum.node.engine.allocator import granule_bytes
+from kvorum.node.engine.memory.allocator import granule_bytes
 
 REST_BYTES_MAX: Final = 150 * 1000 * 1000
 _CALL_S: Final = 30.0

@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 
 from bench.prefix_tree import Runs, Trace, growing, runs
-from kvorum.node.engine.policies.base import EvictionPolicy
+from kvorum.node.engine.eviction.policy import EvictionPolicy
 
 _SPACE = 0
 

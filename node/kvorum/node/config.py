@@ -24,7 +24,7 @@ from kvorum.core import limits
 from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.validation import check_name
-from kvorum.node.engine.facts import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
+from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
 from kvorum.placement import split_address
 
 _MIB: Final = 1 << 20

@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
-from kvorum.node.engine.event import Event
-from kvorum.node.engine.values import NamespaceId
+from kvorum.node.engine.events import Event, NamespaceId
 from kvorum.v1.bulk import PutItem, PutResult
 
 AREA: Final = Struct("<Q")

@@ -12,7 +12,7 @@ import pytest
 
 from bench.prefix_tree import Trace, coarsen, growing, join, load, runs, working_set
 from bench.simulation import optimum, simulate
-from kvorum.node.engine.policies.registry import POLICIES
+from kvorum.node.engine.eviction.registry import POLICIES
 
 SIZE = 4
 

@@ -24,7 +24,7 @@ from kvorum.client.history.search import STEPS_MAX
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.auth import credentials
-from kvorum.node.engine.comparison import BUCKETS
+from kvorum.node.engine.events import BUCKETS
 from kvorum.placement import ClusterFile, Member
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 

@@ -14,7 +14,7 @@ import os
 from typing import Final
 
 from kvorum.node.bulk.memoryfile import read_only, shared_file
-from kvorum.node.engine.allocator import entry_of
+from kvorum.node.engine.memory.allocator import entry_of
 
 _WORD: Final = 4
 _END: Final = 1 << 32

@@ -34,7 +34,7 @@ from kvorum.node.bulk.viewing import Views, view, view_one
 from kvorum.node.bulk.writing import Writing
 from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
-from kvorum.node.engine.namespaces import EVENTUAL
+from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 

@@ -31,7 +31,7 @@ from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.hot import HOT_MAX, SetHot
+from kvorum.node.engine.events import HOT_MAX, SetHot
 from kvorum.placement import ClusterMap, Member
 
 OVER_MEAN: Final = 8

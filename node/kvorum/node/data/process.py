@@ -37,8 +37,8 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
-from kvorum.node.engine.namespaces import EVENTUAL
-from kvorum.node.engine.tombstones import RecallTombstones, Tombstone
+from kvorum.node.engine.index.namespaces import EVENTUAL
+from kvorum.node.engine.index.tombstones import RecallTombstones, Tombstone
 from kvorum.node.handover import Handed, Handover
 from kvorum.node.port.messages import (
     CloseSession,

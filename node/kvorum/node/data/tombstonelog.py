@@ -25,8 +25,8 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.tombstones import Tombstone
-from kvorum.node.engine.values import NamespaceRecord
+from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.storage.files import errno_name, sync_existing
 from kvorum.node.storage.record_log import RecordLog, read_log
 

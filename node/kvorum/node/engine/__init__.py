@@ -10,17 +10,17 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.node.engine.counters import EngineStatus, NamespaceUsage
     from kvorum.node.engine.engine import Engine
     from kvorum.node.engine.settings import EngineSettings
+    from kvorum.node.engine.status import EngineStatus, NamespaceUsage
 
 __all__ = ["Engine", "EngineSettings", "EngineStatus", "NamespaceUsage"]
 
 _MODULES: Final = {
     "Engine": "kvorum.node.engine.engine",
     "EngineSettings": "kvorum.node.engine.settings",
-    "EngineStatus": "kvorum.node.engine.counters",
-    "NamespaceUsage": "kvorum.node.engine.counters",
+    "EngineStatus": "kvorum.node.engine.status",
+    "NamespaceUsage": "kvorum.node.engine.status",
 }
 
 

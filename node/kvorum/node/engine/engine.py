@@ -15,35 +15,31 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
-from kvorum.node.engine import audit, events, scrub, tombstones, warm
-from kvorum.node.engine.allocator import Ledger
-from kvorum.node.engine.batching import Batching
-from kvorum.node.engine.comparing import Comparing
-from kvorum.node.engine.counters import EngineStatus, NamespaceUsage
-from kvorum.node.engine.departing import Departing
-from kvorum.node.engine.ending import Ending
+from kvorum.node.engine import events
 from kvorum.node.engine.events import (
     Effect,
     Event,
     NamespaceId,
     NamespaceRecord,
     PartSpan,
+    SetHot,
     Snapshot,
 )
-from kvorum.node.engine.filters import Filters
-from kvorum.node.engine.hot import SetHot
-from kvorum.node.engine.keeping import Keeping
-from kvorum.node.engine.lookups import Lookups
-from kvorum.node.engine.namespaces import Namespace
-from kvorum.node.engine.reads import Reads
-from kvorum.node.engine.recoding import Recoding
-from kvorum.node.engine.replicas import Replicas
-from kvorum.node.engine.restamping import Restamping
-from kvorum.node.engine.restoring import Restoring
+from kvorum.node.engine.handlers import reads
+from kvorum.node.engine.handlers.admin import Keeping
+from kvorum.node.engine.handlers.anti_entropy import Comparing, Departing
+from kvorum.node.engine.handlers.batch_writes import Batching, Ending
+from kvorum.node.engine.handlers.lookups import Filters, Lookups
+from kvorum.node.engine.handlers.reads import Reads
+from kvorum.node.engine.handlers.replicas import Replicas, Restamping
+from kvorum.node.engine.handlers.tiers import Recoding, Restoring, Tiering
+from kvorum.node.engine.handlers.writes import Writes
+from kvorum.node.engine.index import tombstones
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.memory.allocator import Ledger
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
-from kvorum.node.engine.tiering import Tiering
-from kvorum.node.engine.writes import Writes
+from kvorum.node.engine.status import EngineStatus, NamespaceUsage
 
 ReplyT = TypeVar("ReplyT")
 
@@ -62,7 +58,7 @@ class Engine:
         self._replicas = Replicas(state)
         self._tiering = Tiering(state, self._reads, self._replicas)
         self._recoding = Recoding(state, self._reads)
-        self._scrubbing = scrub.Scrubbing(state, self._reads)
+        self._scrubbing = reads.Scrubbing(state, self._reads)
         self._restoring = Restoring(state, self._replicas, self._tiering)
         self._restamping = Restamping(state)
         self._batching = Batching(state, self._writes)
@@ -237,18 +233,18 @@ class Engine:
             events.RestoreCold: self._tiering.restore,
             events.RestoreColdBatch: self._restoring.restore,
             events.ForgetCold: self._tiering.forget,
-            warm.BeginRecode: self._recoding.begin,
-            warm.StageRecode: self._recoding.stage,
-            warm.CommitRecode: self._recoding.commit,
-            warm.AbortRecode: self._recoding.abort,
-            scrub.BeginScrub: self._scrubbing.begin,
-            scrub.EndScrub: self._scrubbing.end,
+            events.BeginRecode: self._recoding.begin,
+            events.StageRecode: self._recoding.stage,
+            events.CommitRecode: self._recoding.commit,
+            events.AbortRecode: self._recoding.abort,
+            reads.BeginScrub: self._scrubbing.begin,
+            reads.EndScrub: self._scrubbing.end,
             events.AskFilter: self._ask_filter,
             events.AskDigest: comparing.digest,
             events.AskOutline: comparing.outline,
             events.AskMissing: comparing.compare,
-            audit.AskPage: comparing.page,
-            audit.CheckClaims: comparing.check,
+            events.AskPage: comparing.page,
+            events.CheckClaims: comparing.check,
             events.AskDeletes: departing.deletes,
             events.AskHeld: departing.held,
             events.DropSlots: departing.drop,

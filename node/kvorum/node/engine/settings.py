@@ -1,13 +1,30 @@
-"""Settings of the engine: every bound of what a node keeps, and how the bounds relate."""
+"""Settings of the engine: every bound of what a node keeps, and how the bounds relate.
+
+What a node's settings are checked against before there is an engine; nothing else is loaded.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.clock import AHEAD_MS_MAX
-from kvorum.node.engine.facts import DEFAULT_EVICTION, PAGE_BYTES
-from kvorum.node.engine.policies.registry import POLICIES
+
+PAGE_BYTES: Final = 4096
+"""What the capacity of an arena must be a multiple of."""
+
+DEFAULT_EVICTION: Final = "learned"
+EVICTIONS: Final = (
+    DEFAULT_EVICTION,
+    "prefix-lru",
+    "radix-lru",
+    "lfu",
+    "lru-k",
+    "hybrid",
+    "s3-fifo",
+)
+"""Names of the eviction policies: the keys of `policies.registry.POLICIES`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,8 +85,8 @@ class EngineSettings:
             raise _invalid(
                 "capacity_bytes", self.capacity_bytes, f"a positive multiple of {PAGE_BYTES}"
             )
-        if self.eviction not in POLICIES:
-            raise _invalid("eviction", self.eviction, "one of " + ", ".join(sorted(POLICIES)))
+        if self.eviction not in EVICTIONS:
+            raise _invalid("eviction", self.eviction, "one of " + ", ".join(sorted(EVICTIONS)))
         for name in ("staged_bytes_max", "pinned_bytes_max"):
             if getattr(self, name) > self.capacity_bytes:
                 raise _invalid(name, getattr(self, name), "capacity_bytes")

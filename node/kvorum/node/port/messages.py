@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.engine import EngineStatus, events
-from kvorum.node.engine.audit import AskPage, CheckClaims
 from kvorum.node.engine.events import (
     Event,
     Miss,
@@ -24,7 +23,6 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
-from kvorum.node.engine.hot import SetHot
 from kvorum.node.handover import Handed, Handover
 from kvorum.node.port.codec import Shape, reply_type
 
@@ -162,9 +160,6 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SetBehind,
     SetInformed,
     SetSlots,
-    SetHot,
-    AskPage,
-    CheckClaims,
     Handed,
 )
 

@@ -22,17 +22,22 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.audit import CLAIMS_MAX, AskPage, Claim, Findings
-from kvorum.node.engine.comparison import BUCKETS, COMPARED_MAX, slots_of
 from kvorum.node.engine.events import (
+    BUCKETS,
+    CLAIMS_MAX,
+    COMPARED_MAX,
     ApplyTombstone,
     AskDigest,
     AskMissing,
+    AskPage,
+    Claim,
     Contents,
+    Findings,
     NamespaceId,
     NamespaceRecord,
     Replicate,
     Stat,
+    slots_of,
 )
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member

@@ -26,8 +26,8 @@ from kvorum.core.errors import TooLargeError
 from kvorum.node.cluster.membership import HotSlots
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.comparison import BUCKETS
 from kvorum.node.engine.events import (
+    BUCKETS,
     AskDigest,
     AskMissing,
     DropBlocks,
@@ -35,7 +35,7 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Replicate,
 )
-from kvorum.node.engine.pipe import REFUSALS_MAX
+from kvorum.node.engine.replication_queue import REFUSALS_MAX
 from kvorum.node.replication.comparison import ReplicaComparer
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from kvorum.placement import Member

@@ -36,7 +36,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Stat,
 )
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.placement import ClusterMap, Member

@@ -34,12 +34,12 @@ from kvorum.node.engine.events import (
     Corrupt,
     EndRead,
     Miss,
+    NamespaceId,
     Replicate,
     ReplicateTombstone,
     Snapshot,
 )
-from kvorum.node.engine.pipe import Pipe, PipeEntry
-from kvorum.node.engine.values import NamespaceId
+from kvorum.node.engine.replication_queue import Pipe, PipeEntry
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.port.messages import TakeSnapshot

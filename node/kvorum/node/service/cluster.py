@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from kvorum.consensus import Status
 from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.engine.counters import NamespaceUsage
+from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.replication.replicator import PeerReport, Replicator
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update

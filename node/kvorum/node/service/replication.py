@@ -39,20 +39,23 @@ from kvorum.core.errors import (
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.prefix_pruner import handle_prune
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.audit import CLAIMS_MAX, CheckClaims, Claim
-from kvorum.node.engine.comparison import BUCKETS, slots_of
 from kvorum.node.engine.events import (
+    BUCKETS,
+    CLAIMS_MAX,
     AbortReplica,
     ApplyTombstone,
     AskDigest,
     AskOutline,
     BeginReplica,
+    CheckClaims,
+    Claim,
     CommitReplica,
     Extent,
     NamespaceId,
     Outcome,
     ReplicaBlock,
     ReplicaGrant,
+    slots_of,
 )
 from kvorum.node.port.messages import Settle
 from kvorum.node.replication.compression import WIRE_CODECS

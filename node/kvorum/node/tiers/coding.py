@@ -10,9 +10,8 @@ from kvorum.core.codecs import Codec, Compressor, FrameShape, encode_frame
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.node.engine.events import Extent
-from kvorum.node.engine.parts import packed
-from kvorum.node.engine.warm import RecodedPart
+from kvorum.node.engine.events import Extent, RecodedPart
+from kvorum.node.engine.index.parts import packed
 from kvorum.node.tiers.files import check_part
 from kvorum.offload import ZstdStep
 

@@ -30,7 +30,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     RestoreColdBatch,
 )
-from kvorum.node.engine.scrub import Copy
+from kvorum.node.engine.handlers.reads import Copy
 from kvorum.node.tiers.demotion import Copying
 from kvorum.node.tiers.persistence import Persistence
 from kvorum.node.tiers.promotion import Promotion

@@ -20,11 +20,13 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.driver import Driver
-from kvorum.node.engine.events import CorruptPart, NamespaceId, NamespaceRecord
-from kvorum.node.engine.warm import (
+from kvorum.node.engine.events import (
     AbortRecode,
     BeginRecode,
     CommitRecode,
+    CorruptPart,
+    NamespaceId,
+    NamespaceRecord,
     Recodable,
     StageRecode,
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.node.cluster.membership import READS_MIN, HotSlots
-from kvorum.node.engine.hot import HOT_MAX
+from kvorum.node.engine.events import HOT_MAX
 
 ENOUGH = READS_MIN
 MANY = 1_000

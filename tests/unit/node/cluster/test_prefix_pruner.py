@@ -9,7 +9,7 @@ from kvorum.node.cluster.prefix_pruner import PrefixPruner, handle_prune
 from kvorum.node.engine import events
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.client import virtual
-from tests.unit.node.engine.test_segment_links import PROMPT, SPACE, Node, keys_of
+from tests.unit.node.engine.eviction.test_segment_links import PROMPT, SPACE, Node, keys_of
 
 MEMBERS = tuple(Member(zone, zone, 0, f"{zone}:1") for zone in "abc")
 EVICTED = events.SegmentEvicted(SPACE, keys_of(PROMPT, [1])[-1], keys_of(PROMPT, [2])[:1])

@@ -13,7 +13,7 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.data import tombstonelog
 from kvorum.node.data.tombstonelog import TombstoneLog
 from kvorum.node.engine.events import NamespaceRecord, Policy
-from kvorum.node.engine.tombstones import Tombstone
+from kvorum.node.engine.index.tombstones import Tombstone
 from tests.unit.node.stand import OPAQUE, SPACE
 
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=7)

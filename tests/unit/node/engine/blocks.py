@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.node.engine import Engine
-from kvorum.node.engine.columns import NOTHING
 from kvorum.node.engine.events import Extent, NamespaceId
-from kvorum.node.engine.namespaces import Namespace
-from kvorum.node.engine.rows import (
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
     KNOWN,
     LIVE,
+    NOTHING,
     ORPHANED,
     PARKED,
     PINNED,

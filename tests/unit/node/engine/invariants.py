@@ -6,9 +6,8 @@ from collections import Counter
 
 from kvorum.core import limits
 from kvorum.node.engine import Engine
-from kvorum.node.engine.allocator import GRANULE_BYTES
-from kvorum.node.engine.runs import AWAY, LIVE
-from kvorum.node.engine.sums import Sums
+from kvorum.node.engine.index.namespaces import Sums
+from kvorum.node.engine.memory.allocator import AWAY, GRANULE_BYTES, LIVE
 from tests.unit.node.engine.blocks import Block
 
 

@@ -27,7 +27,7 @@ from kvorum.node.engine.events import (
     Tick,
     WriteItem,
 )
-from kvorum.node.engine.namespaces import Namespace
+from kvorum.node.engine.index.namespaces import Namespace
 from tests.unit.node.engine.arena import TaggedArena
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants

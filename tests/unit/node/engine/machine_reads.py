@@ -24,7 +24,7 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
-from kvorum.node.engine.scrub import BeginScrub, EndScrub
+from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
 from tests.unit.node.engine.machine import NAME, PARTS, PROMPT, WORD, Machine, OpenRead
 from tests.unit.node.engine.model import Model
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, key_of, slot, words

@@ -32,7 +32,7 @@ from kvorum.node.engine.events import (
     WriteGrant,
     WriteReply,
 )
-from kvorum.node.engine.parts import unpacked
+from kvorum.node.engine.index.parts import unpacked
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.machine import (
     NAME,

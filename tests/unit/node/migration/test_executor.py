@@ -11,7 +11,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.migration import executor
 from kvorum.node.migration.executor import (
     Backfill,

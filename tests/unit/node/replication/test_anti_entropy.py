@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.node.cluster.membership import HotSlots
 from kvorum.node.engine.events import NamespaceId, Policy, Replicate
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.replication import anti_entropy
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.placement import ClusterMap, Member, SlotMap

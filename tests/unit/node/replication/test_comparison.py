@@ -7,8 +7,7 @@ import random
 import pytest
 
 from kvorum.core import limits
-from kvorum.node.engine.comparison import BUCKETS, COMPARED_MAX
-from kvorum.node.engine.events import Contents
+from kvorum.node.engine.events import BUCKETS, COMPARED_MAX, Contents
 from kvorum.node.replication.comparison import plan_sketches
 
 SLOTS = range(limits.SLOTS)

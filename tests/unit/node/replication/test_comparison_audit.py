@@ -7,14 +7,23 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.engine import Engine, comparing
-from kvorum.node.engine.audit import AskPage, CheckClaims, Claim, Findings
-from kvorum.node.engine.events import Condition, Delete, Event, NamespaceId
-from kvorum.node.engine.tombstones import RecallTombstones
+from kvorum.node.engine import Engine
+from kvorum.node.engine.events import (
+    AskPage,
+    CheckClaims,
+    Claim,
+    Condition,
+    Delete,
+    Event,
+    Findings,
+    NamespaceId,
+)
+from kvorum.node.engine.handlers import anti_entropy
+from kvorum.node.engine.index.tombstones import RecallTombstones
 from kvorum.node.replication import comparison
+from tests.unit.node.engine.handlers.test_anti_entropy import ALL_SLOTS, CHAT, engine, lacking
 from tests.unit.node.engine.prompts import fingerprint, item, key_of, record
 from tests.unit.node.engine.steps import put
-from tests.unit.node.engine.test_comparing import ALL_SLOTS, CHAT, engine, lacking
 
 
 class Pair:
@@ -64,7 +73,7 @@ async def test_a_delete_reaches_only_what_was_stored_before_it() -> None:
 async def test_a_turn_is_bounded_and_the_next_goes_on_behind_it(
     monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
-    monkeypatch.setattr(comparing, bound, 2)
+    monkeypatch.setattr(anti_entropy, bound, 2)
     monkeypatch.setattr(comparison, "PAGES_MAX", 2)
     pair = Pair(engine(*"abcdefg"), engine())
     await pair.turn()

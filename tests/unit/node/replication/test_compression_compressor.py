@@ -16,7 +16,7 @@ from kvorum.core.codecs import Codec, FrameShape
 from kvorum.core.codecs.lossless import encode
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.engine.events import Miss, Replicate, Stat
-from kvorum.node.engine.pipe import Pipe, PipeEntry
+from kvorum.node.engine.replication_queue import Pipe, PipeEntry
 from kvorum.node.replication.compression import Compressor
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream

@@ -13,8 +13,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.engine.comparison import BUCKETS
 from kvorum.node.engine.events import (
+    BUCKETS,
     AskDigest,
     AskMissing,
     DropBlocks,
@@ -22,7 +22,7 @@ from kvorum.node.engine.events import (
     Policy,
     Replicate,
 )
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
 from kvorum.node.replication.stream import BackfillThrottle
 from kvorum.placement import ClusterMap, Member, SlotMap

@@ -15,8 +15,14 @@ from kvorum.core.keys import slot_of
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.events import BeginWrite, CommitWrite, Condition, Refetch, WriteGrant
-from kvorum.node.engine.values import WriteItem
+from kvorum.node.engine.events import (
+    BeginWrite,
+    CommitWrite,
+    Condition,
+    Refetch,
+    WriteGrant,
+    WriteItem,
+)
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication import replicator as module
 from kvorum.node.replication.replicator import Refetcher

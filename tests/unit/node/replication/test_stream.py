@@ -12,7 +12,7 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import Replicate
-from kvorum.node.engine.pipe import Pipe, PipeEntry
+from kvorum.node.engine.replication_queue import Pipe, PipeEntry
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication import stream as module
 from kvorum.node.replication.stream import ReplicationStream, runs

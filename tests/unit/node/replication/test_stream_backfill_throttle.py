@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, Replicate
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.replication import stream
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from tests.unit.client import virtual

@@ -22,7 +22,7 @@ from kvorum.node.engine.events import (
     Replicate,
     Stat,
 )
-from kvorum.node.engine.pipe import Pipe
+from kvorum.node.engine.replication_queue import Pipe
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream

@@ -1,0 +1,287 @@
+"""The part that policies share whose order among the candidates is one value a row.
+
+Least often used first; of equals the one used longest ago.
+
+By the last use but one: once is chance, twice is a habit.
+
+Recency and frequency in one number: every use makes a row as good as one used later.
+
+Three queues, and no order but the order of coming: S3-FIFO on the prefix tree.
+"""
+
+from __future__ import annotations
+
+import heapq
+from abc import ABC, abstractmethod
+from array import array
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from kvorum.node.engine.eviction.policy import NOTHING, Lineage
+
+_SLACK: Final = 64
+
+Order = tuple[int, int]
+"""What rows are sorted by: a value, and the request that used the row last."""
+_REQUESTS_PER_DOUBLING: Final = 256
+_SMALL_SHARE: Final = 10
+_FREQUENCY_MAX: Final = 3
+_GHOSTS_MIN: Final = 64
+
+
+class OrderedPolicy(ABC):
+    """Least order first; it is taken when a row becomes a candidate, and stands until it is none.
+
+    Whoever uses a row takes it out before and puts it in again after, so no order grows stale.
+    """
+
+    def __init__(self) -> None:
+        self.lineage = Lineage()
+        self._orders: dict[int, Order] = {}
+        self._heap: list[tuple[Order, int]] = []
+
+    @abstractmethod
+    def order(self, row: int) -> Order:
+        """Return the order of a row that becomes a candidate."""
+
+    def __len__(self) -> int:
+        return len(self._orders)
+
+    def __contains__(self, row: int) -> bool:
+        return row in self._orders
+
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
+        """Keep everything."""
+        return True
+
+    def store(
+        self,
+        now_ms: int,
+        space: int,
+        above: int,
+        rows: Sequence[int],
+        keys: Sequence[int],  # noqa: ARG002  # subclasses remember what went
+    ) -> None:
+        """Note new rows."""
+        self.lineage.store(now_ms, space, above, rows)
+
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self.lineage.link(row, above)
+
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
+        """Note a use."""
+        self.lineage.use(now_ms, row)
+
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # alike
+        """Queue a candidate."""
+        order = self._orders[row] = self.order(row)
+        heapq.heappush(self._heap, (order, row))
+        if len(self._heap) > 2 * len(self._orders) + _SLACK:
+            self._heap = [(order, row) for row, order in self._orders.items()]
+            heapq.heapify(self._heap)
+
+    def remove(self, row: int) -> None:
+        """Take a candidate out; what the heap has of it goes later."""
+        del self._orders[row]
+
+    def drop(self, row: int) -> None:
+        """Pass on what is known of `row`."""
+        self.lineage.drop(row)
+
+    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+        """Yield the candidate of the least order, again and again."""
+        while self._orders:
+            row = self._first() if space is None else self._first_of(space)
+            if row is None:
+                return
+            yield row
+
+    def _first(self) -> int:
+        while True:
+            order, row = self._heap[0]
+            if self._orders.get(row) == order:
+                return row
+            heapq.heappop(self._heap)
+
+    def _first_of(self, space: int) -> int | None:
+        mine = (row for row in self._orders if self.lineage.space[row] == space)
+        return min(mine, key=lambda row: (self._orders[row], row), default=None)
+
+
+class Lfu(OrderedPolicy):
+    """By how many requests used a row since it came."""
+
+    def order(self, row: int) -> Order:
+        """By uses, then by age."""
+        return self.lineage.uses[row], self.lineage.stamp[row]
+
+
+class LruK(OrderedPolicy):
+    """LRU-2 (O'Neil, O'Neil and Weikum, SIGMOD 1993): the longest time since the use before last.
+
+    Rows used once go first, in the order of LRU. A row that continues the end of a chain takes
+    over its last use: the conversation has come back, though the row is new.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._before = array("q")
+
+    def store(
+        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+    ) -> None:
+        """Note new rows."""
+        is_longer = above >= 0 and self.lineage.heir[above] < 0
+        before = self._before[above] if is_longer else 0
+        super().store(now_ms, space, above, rows, keys)
+        self._reach(len(self.lineage.stamp))
+        for row in rows:
+            self._before[row] = before
+
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
+        """Note a use."""
+        self._before[row] = self.lineage.stamp[row]
+        super().use(now_ms, row, is_end=is_end)
+
+    def drop(self, row: int) -> None:
+        """Let the row before inherit the two youngest uses of both."""
+        above = self.lineage.above[row]
+        if above >= 0:
+            stamp = self.lineage.stamp
+            uses = {stamp[row], stamp[above], self._before[row], self._before[above]}
+            self._before[above] = sorted(uses)[-2] if len(uses) > 1 else 0
+        super().drop(row)
+
+    def order(self, row: int) -> Order:
+        """By the use before the last, then by the last."""
+        return self._before[row], self.lineage.stamp[row]
+
+    def _reach(self, rows: int) -> None:
+        more = rows - len(self._before)
+        self._before.frombytes(bytes(more * self._before.itemsize))
+
+
+class Hybrid(OrderedPolicy):
+    """LRU whose clock is ahead for rows that were used often.
+
+    Each doubling of a row's uses counts as much as 256 requests of youth: a coarse form of LRFU
+    (Lee et al., IEEE Transactions on Computers 50/12, 2001) that needs no floating weights.
+    """
+
+    def order(self, row: int) -> Order:
+        """By the last use, put later by the octave of the uses."""
+        lineage = self.lineage
+        bonus = (lineage.uses[row].bit_length() - 1) * _REQUESTS_PER_DOUBLING
+        return lineage.stamp[row] + bonus, lineage.stamp[row]
+
+
+class S3Fifo:
+    """Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023.
+
+    New rows wait in the small queue, a tenth of all candidates. Used more than once there, they
+    move to the main queue; otherwise they go, and are remembered as ghosts. A ghost that comes
+    back enters the main queue at once. In the main queue a row that was used goes round again.
+    Only leaves queue here, and a row whose last continuation went joins the queue that it was in.
+    """
+
+    def __init__(self) -> None:
+        self._lineage = Lineage()
+        self._key = array("Q")
+        self._frequency = bytearray()
+        self._is_main = bytearray()
+        self._small: OrderedDict[int, None] = OrderedDict()
+        self._main: OrderedDict[int, None] = OrderedDict()
+        self._ghosts: OrderedDict[int, None] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._small) + len(self._main)
+
+    def __contains__(self, row: int) -> bool:
+        return row in self._small or row in self._main
+
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
+        """Keep everything."""
+        return True
+
+    def store(
+        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+    ) -> None:
+        """Note new rows: what was a ghost, or continues the main queue's, is for the main queue."""
+        self._lineage.store(now_ms, space, above, rows)
+        more = len(self._lineage.above) - len(self._key)
+        self._key.frombytes(bytes(more * self._key.itemsize))
+        self._frequency.extend(bytes(more))
+        self._is_main.extend(bytes(more))
+        is_main = above != NOTHING and bool(self._is_main[above])
+        for row, key in zip(rows, keys, strict=True):
+            self._key[row] = key
+            self._frequency[row] = 0
+            self._is_main[row] = key in self._ghosts or is_main
+            self._ghosts.pop(key, None)
+
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self._lineage.link(row, above)
+
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
+        """Note a use."""
+        self._lineage.use(now_ms, row)
+        self._frequency[row] = min(_FREQUENCY_MAX, self._frequency[row] + 1)
+
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # alike
+        """Queue a candidate at the end of its queue."""
+        (self._main if self._is_main[row] else self._small)[row] = None
+
+    def remove(self, row: int) -> None:
+        """Take a candidate out."""
+        if row in self._small:
+            del self._small[row]
+        else:
+            del self._main[row]
+
+    def drop(self, row: int) -> None:
+        """Remember a row of the small queue as a ghost, and let the row before it inherit."""
+        if not self._is_main[row]:
+            self._ghosts[self._key[row]] = None
+            while len(self._ghosts) > max(_GHOSTS_MIN, len(self)):
+                self._ghosts.popitem(last=False)
+        above = self._lineage.above[row]
+        if above != NOTHING:
+            self._frequency[above] = max(self._frequency[above], self._frequency[row])
+        self._lineage.drop(row)
+
+    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+        """Yield who is at the front of its queue and was not used, again and again."""
+        while len(self):
+            row = self._next() if space is None else self._next_of(space)
+            if row is None:
+                return
+            yield row
+
+    def _next(self) -> int:
+        while True:
+            if self._small and len(self._small) * _SMALL_SHARE >= len(self):
+                row = next(iter(self._small))
+                if self._frequency[row] < 2:
+                    return row
+                del self._small[row]
+                self._is_main[row] = 1
+                self._frequency[row] = 0
+            elif self._main:
+                row = next(iter(self._main))
+                if not self._frequency[row]:
+                    return row
+                self._frequency[row] -= 1
+                del self._main[row]
+            else:
+                return next(iter(self._small))
+            self._main[row] = None
+
+    def _next_of(self, space: int) -> int | None:
+        for queue in (self._small, self._main):
+            for row in queue:
+                if self._lineage.space[row] == space:
+                    return row
+        return None

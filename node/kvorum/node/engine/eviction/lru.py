@@ -1,0 +1,204 @@
+"""Least recently used first, and of one chain the end before the beginning."""
+
+from __future__ import annotations
+
+import heapq
+from array import array
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from kvorum.node.engine.eviction.policy import NOTHING
+from kvorum.node.engine.timers import Schedule
+
+_ROW_BITS: Final = 32
+_ROW_MASK: Final = (1 << _ROW_BITS) - 1
+_SLACK: Final = 64
+_OUT: Final = 0
+_LISTED: Final = 1
+_LATE: Final = 2
+
+
+class _Queue:
+    """The candidates of one namespace: a list by use, and a heap for those that come late.
+
+    A row comes late if it was used before the last of the list: what continued it went. The heap
+    may hold rows that are no candidates any more, or came again; it is at most twice as long as
+    it needs to be.
+    """
+
+    __slots__ = ("count", "head", "heap", "late", "tail")
+
+    def __init__(self) -> None:
+        self.head = NOTHING
+        self.tail = NOTHING
+        self.heap: list[int] = []
+        self.late = 0
+        self.count = 0
+
+
+class RadixLru:
+    """The order of the prefix caches in inference engines: the leaf used longest ago goes.
+
+    See SGLang's RadixAttention (Zheng et al., NeurIPS 2024).
+
+    Using a block uses all before it in its segment, so a block is never older than one that
+    continues it; only the deepest is told of, and those before it hear of it when it is dropped.
+    """
+
+    numbers: Final = {"_above": "i", "_space": "i", "_stamp": "q", "_older": "i", "_newer": "i"}
+
+    def __init__(self) -> None:
+        self._above = array("i")
+        self._space = array("i")
+        self._stamp = array("q")
+        self._older = array("i")
+        self._newer = array("i")
+        self._where = bytearray()
+        self._queues: dict[int, _Queue] = {}
+        self._heads: Schedule[int] = Schedule()
+        self._now = 0
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __contains__(self, row: int) -> bool:
+        return row < len(self._where) and self._where[row] != _OUT
+
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
+        """Keep everything."""
+        return True
+
+    def store(
+        self,
+        now_ms: int,  # noqa: ARG002  # order alone counts here
+        space: int,
+        above: int,
+        rows: Sequence[int],
+        keys: Sequence[int],  # noqa: ARG002  # nothing is remembered of what went
+    ) -> None:
+        """Note new rows."""
+        self._now += 1
+        top = rows[0] if len(rows) == 1 else max(rows)
+        if top >= len(self._where):
+            self._grow(top + 1)
+        for row in rows:
+            self._above[row] = above
+            self._space[row] = space
+            self._stamp[row] = self._now
+            above = row
+
+    def link(self, row: int, above: int) -> None:
+        """Attach or detach a segment."""
+        self._above[row] = above
+
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # see `store`
+        """Note a use."""
+        self._now += 1
+        self._stamp[row] = self._now
+
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # see `store`
+        """Queue a candidate by its last use."""
+        space, stamp = self._space[row], self._stamp[row]
+        queue = self._queues.get(space)
+        if queue is None:
+            queue = self._queues[space] = _Queue()
+        tail = queue.tail
+        queue.count += 1
+        self._count += 1
+        if tail != NOTHING and self._stamp[tail] > stamp:
+            self._where[row] = _LATE
+            queue.late += 1
+            heapq.heappush(queue.heap, stamp << _ROW_BITS | row)
+            if len(queue.heap) > 2 * queue.late + _SLACK:
+                self._tidy(queue)
+            if self._first(queue) == row:
+                self._heads.set(space, stamp)
+        else:
+            self._where[row] = _LISTED
+            self._older[row], self._newer[row] = tail, NOTHING
+            queue.tail = row
+            if tail == NOTHING:
+                queue.head = row
+                self._heads.set(space, self._stamp[self._first(queue)])
+            else:
+                self._newer[tail] = row
+
+    def remove(self, row: int) -> None:
+        """Take a candidate out."""
+        space = self._space[row]
+        queue = self._queues[space]
+        queue.count -= 1
+        self._count -= 1
+        if self._where[row] == _LATE:
+            queue.late -= 1
+        else:
+            older, newer = self._older[row], self._newer[row]
+            if older == NOTHING:
+                queue.head = newer
+            else:
+                self._newer[older] = newer
+            if newer == NOTHING:
+                queue.tail = older
+            else:
+                self._older[newer] = older
+        self._where[row] = _OUT
+        if not queue.count:
+            del self._queues[space]
+            self._heads.discard(space)
+
+    def drop(self, row: int) -> None:
+        """Pass on when `row` was used."""
+        above = self._above[row]
+        if above != NOTHING and self._stamp[row] > self._stamp[above]:
+            self._stamp[above] = self._stamp[row]
+
+    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+        """Yield the least recently used candidate, again and again."""
+        while True:
+            if space is None and len(self._queues) == 1:
+                chosen: int | None = next(iter(self._queues))
+            else:
+                chosen = self._oldest() if space is None else space
+            queue = None if chosen is None else self._queues.get(chosen)
+            if queue is None:
+                return
+            yield self._first(queue)
+
+    def _oldest(self) -> int | None:
+        """Return the namespace with the oldest candidate."""
+        while (head := self._heads.first()) is not None:
+            space, recorded = head
+            stamp = self._stamp[self._first(self._queues[space])]
+            if stamp == recorded:
+                return space
+            self._heads.set(space, stamp)
+        return None
+
+    def _first(self, queue: _Queue) -> int:
+        """Return the oldest candidate of a queue that has one."""
+        heap, head = queue.heap, queue.head
+        while heap:
+            stamp, row = heap[0] >> _ROW_BITS, heap[0] & _ROW_MASK
+            if self._where[row] == _LATE and self._stamp[row] == stamp:
+                if head == NOTHING or stamp <= self._stamp[head]:
+                    return row
+                break
+            heapq.heappop(heap)
+        return head
+
+    def _tidy(self, queue: _Queue) -> None:
+        queue.heap = sorted(
+            {
+                one
+                for one in queue.heap
+                if self._where[one & _ROW_MASK] == _LATE
+                and self._stamp[one & _ROW_MASK] == one >> _ROW_BITS
+            }
+        )
+
+    def _grow(self, rows: int) -> None:
+        more = max(rows, len(self._where) + (len(self._where) >> 4), 256) - len(self._where)
+        for column in (self._above, self._space, self._stamp, self._older, self._newer):
+            column.frombytes(bytes(more * column.itemsize))
+        self._where.extend(bytes(more))

@@ -1,0 +1,192 @@
+"""Pins, deletes, tombstones and descriptions of blocks."""
+
+from __future__ import annotations
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.node.engine.events import (
+    ApplyTombstone,
+    BlockInfo,
+    Delete,
+    Miss,
+    Pin,
+    Prune,
+    ReplicateTombstone,
+    Stat,
+)
+from kvorum.node.engine.handlers.validation import check_keys, check_range
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import NOTHING
+from kvorum.node.engine.index.tombstones import RecallTombstones
+from kvorum.node.engine.state import State
+
+
+class Keeping:
+    """Handles `Pin`, `Delete`, `Prune`, `ApplyTombstone` and `Stat`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._store = state.store
+        self._rows = state.rows
+        self._parts = state.parts
+        self._retention = state.retention
+        self._history = state.history
+        self._tombstones = state.tombstones
+        self._clock = state.clock
+        self._effects = state.effects
+        self._counters = state.counters
+        self._evictions_max = state.settings.evictions_max
+
+    def pin(self, event: Pin) -> tuple[Miss | None, ...] | KvorumError:
+        """Pin or unpin blocks; each keeps all that it continues within its segment.
+
+        A block that is cut off from its segment's beginning is answered as that gap: no lookup
+        finds it, so keeping it would help nobody.
+        """
+        try:
+            namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
+            check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+            found = [self._reachable(namespace, key) for key in event.keys]
+            rows = [one for one in found if not isinstance(one, Miss)]
+            if event.pinned:
+                self._retention.pin(rows)
+        except KvorumError as error:
+            return error
+        if not event.pinned:
+            for row in rows:
+                self._retention.unpin(row)
+        return tuple(one if isinstance(one, Miss) else None for one in found)
+
+    def delete(self, event: Delete) -> tuple[int, ...]:
+        """Delete blocks and all that continue them in their segment.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            FingerprintError: its fingerprint is another one.
+            InvalidArgumentError: a key or a slot is not one.
+        """
+        namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        if len(event.slots) != len(event.keys):
+            raise InvalidArgumentError(
+                f"{len(event.slots)} slots for {len(event.keys)} keys", field="blocks.slot"
+            )
+        for slot in event.slots:
+            check_range("blocks.slot", slot, limits.SLOTS)
+        return tuple(
+            self._delete(namespace, key, slot)
+            for key, slot in zip(event.keys, event.slots, strict=True)
+        )
+
+    def prune(self, event: Prune) -> None:
+        """Evict segments that no lookup can reach, at most `evictions_max` blocks.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            InvalidArgumentError: a key is not 64 bytes, or there are too many.
+        """
+        namespace, rows = self._namespaces.get(event.namespace), self._rows
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        cutoff_ms = self._clock.now_ms - event.age_ms
+        pending = [row for row in map(namespace.rows.get, event.keys) if row is not None]
+        unreachable: set[int] = set()
+        while pending and len(unreachable) < self._evictions_max:
+            row = pending.pop()
+            if row not in unreachable and rows.used_ms[row] <= cutoff_ms:
+                unreachable.add(row)
+                pending += rows.children(row)
+                pending += self._retention.links.heads.get(row, ())
+        for row in sorted(unreachable, key=rows.index.__getitem__, reverse=True):
+            in_use = rows.child[row] != NOTHING or rows.holds[row] or rows.pins[row]
+            if not in_use and self._retention.leases.is_over(row):
+                self._store.drop(row, Miss.EVICTED)
+                self._counters.pruned_blocks += 1
+
+    def apply_tombstone(self, event: ApplyTombstone) -> None:
+        """Delete what a peer deleted, unless it was stored again later.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            InvalidArgumentError: the key or the slot is not one, or the clock is far ahead.
+        """
+        namespace = self._namespaces.get(event.namespace)
+        check_keys((event.key,), 1)
+        check_range("block.slot", event.slot, limits.SLOTS)
+        self._clock.observe(event.clock)
+        self._tombstones.learn(namespace, event.key, event.slot, event.clock)
+        row = namespace.rows.get(event.key)
+        doomed = self._store.waiting_for(namespace, event.key) if row is None else (row,)
+        for one in doomed:
+            # What was stored later than the delete but continues an earlier block goes with it:
+            # no lookup would find it, and its origin still has it.
+            if self._rows.clock[one] <= event.clock:
+                self._store.drop(one, Miss.INVALIDATED)
+
+    def recall_tombstones(self, event: RecallTombstones) -> None:
+        """Remember what was deleted before the start.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+        """
+        self._tombstones.recall(self._namespaces.get(event.namespace), event)
+
+    def stat(self, event: Stat) -> tuple[BlockInfo, ...]:
+        """Describe blocks.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            InvalidArgumentError: a key is not 64 bytes, or there are too many.
+        """
+        namespace = self._namespaces.get(event.namespace)
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        if namespace.digest != event.fingerprint_digest:
+            return (BlockInfo(Miss.FINGERPRINT),) * len(event.keys)
+        return tuple(self._describe(namespace, key) for key in event.keys)
+
+    def _reachable(self, namespace: Namespace, key: bytes) -> int | Miss:
+        row = self._store.find(namespace, key)
+        if row is None:
+            return self._history.reason(namespace, key)
+        if self._store.is_reachable(row):
+            return row
+        return self._history.reason(namespace, self._rows.parent[self._rows.top(row)])
+
+    def _delete(self, namespace: Namespace, key: bytes, slot: int) -> int:
+        hybrid = self._clock.tick()
+        row = self._store.find(namespace, key)
+        doomed = self._store.waiting_for(namespace, key) if row is None else (row,)
+        gone: list[tuple[bytes, int]] = []
+        for one in doomed:
+            gone += self._store.names(one)
+            self._store.drop(one, Miss.INVALIDATED)
+        # The block itself may be absent here and present at a peer.
+        self._bury(namespace, key, slot, hybrid)
+        for name, its_slot in gone:
+            if name != key:
+                self._bury(namespace, name, its_slot, hybrid)
+        return len(gone)
+
+    def _bury(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+        self._tombstones.record(namespace, key, slot, hybrid)
+        record = namespace.record
+        self._effects.append(
+            ReplicateTombstone(record.id, key, slot, record.policy.replicas, hybrid)
+        )
+
+    def _describe(self, namespace: Namespace, key: bytes) -> BlockInfo:
+        row = self._store.find(namespace, key)
+        if row is None:
+            return BlockInfo(self._history.reason(namespace, key))
+        rows, now_ms = self._rows, self._clock.now_ms
+        run = rows.run[row]
+        return BlockInfo(
+            None,
+            size_bytes=self._parts.size_bytes(run),
+            parts=namespace.parts,
+            group=rows.group[row],
+            age_ms=now_ms - rows.stored_ms[row],
+            idle_ms=now_ms - rows.used_ms[row],
+            lease_ms=max(0, self._retention.leases.end_ms(row) - now_ms),
+            pinned=rows.pins[row] > 0,
+            digest=self._parts.digest(run),
+        )

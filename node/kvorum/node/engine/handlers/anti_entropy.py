@@ -1,0 +1,246 @@
+"""Answers what two nodes ask to find out what only one of them has; see `comparison`, `audit`.
+
+Handles the events of `departure`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.set_sketch import Sketch
+from kvorum.node.engine.clock import COUNTER_BITS
+from kvorum.node.engine.events import (
+    CLAIMS_MAX,
+    COMPARED_MAX,
+    DROPPED_MAX,
+    SEARCHED_MAX,
+    AskDeletes,
+    AskDigest,
+    AskHeld,
+    AskMissing,
+    AskOutline,
+    AskPage,
+    CheckClaims,
+    Contents,
+    DropBlocks,
+    DropSlots,
+    Findings,
+    Miss,
+    Page,
+    Replicate,
+    ReplicateTombstone,
+)
+from kvorum.node.engine.handlers.validation import check_range
+from kvorum.node.engine.index.namespaces import Namespace, numbers_of
+from kvorum.node.engine.index.parts import rank
+from kvorum.node.engine.index.table import LIVE, NOTHING, OVERWRITE
+from kvorum.node.engine.state import State
+
+_ROOM_PERCENT: Final = 90
+"""Of the arena that may be taken by a node that others bring blocks which it lacks."""
+
+
+class Departing:
+    """What becomes of slots that another shard has by now."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._store = state.store
+        self._history = state.history
+        self._tombstones = state.tombstones
+        self._leases = state.retention.leases
+
+    def deletes(self, event: AskDeletes) -> tuple[ReplicateTombstone, ...]:
+        """Return the deletes of some slots."""
+        found = []
+        for number, key, slot, hybrid in self._tombstones.of_slots(frozenset(event.slots)):
+            namespace = self._namespaces.with_number(number)
+            if namespace is not None:
+                record = namespace.record
+                replicas = record.policy.replicas
+                found.append(ReplicateTombstone(record.id, key, slot, replicas, hybrid))
+        return tuple(found)
+
+    def drop_blocks(self, event: DropBlocks) -> int:
+        """Let blocks go that others hold."""
+        namespace, rows, gone = self._namespaces.get(event.namespace), self._rows, []
+        clocks = {one.key: one.clock for one in event.blocks}
+        found = [row for key in clocks if (row := namespace.rows.get(key)) is not None]
+        # What continues another block goes before it: a block that is left keeps those before it.
+        # One that a reader was promised goes the next time.
+        for row in sorted(found, key=rows.index.__getitem__, reverse=True):
+            key = rows.key[row]
+            is_free = rows.child[row] == NOTHING and self._leases.is_over(row)
+            if is_free and rows.clock[row] == clocks[key]:
+                self._store.drop(row, Miss.STALE_EPOCH)
+                gone.append(key)
+        self._history.forget(namespace, gone)
+        return len(gone)
+
+    def held(self, event: AskHeld) -> tuple[int, ...]:
+        """Return the slots that have blocks."""
+        return tuple(np.unique(self._rows.all_slot[self._find(event.slots)]).tolist())
+
+    def _find(self, slots: Sequence[int]) -> NDArray[np.int64]:
+        """Return the rows of all blocks of some slots."""
+        is_meant = marked(slots)[self._rows.all_slot]
+        is_meant &= (self._rows.all_flags & LIVE).astype(np.bool_)
+        return np.flatnonzero(is_meant)
+
+    def drop(self, event: DropSlots) -> int:
+        """Let blocks of some slots go."""
+        rows, count = self._rows, 0
+        for row in self._find(event.slots).tolist():
+            if count >= DROPPED_MAX:
+                break
+            if not rows.flags[row] & LIVE:
+                continue  # it went with the one that it continues
+            namespace = self._namespaces.numbered(rows.space[row])
+            names = [key for key, _ in self._store.names(row)]
+            count += len(self._store.drop(row, Miss.STALE_EPOCH))
+            self._history.forget(namespace, names)
+        return count
+
+
+def marked(slots: Sequence[int]) -> NDArray[np.bool_]:
+    """Return for each of all slots whether it is among `slots`.
+
+    Raises:
+        InvalidArgumentError: no such slot.
+    """
+    if slots and not 0 <= min(slots) <= max(slots) < limits.SLOTS:
+        raise InvalidArgumentError(
+            f"slots {min(slots)} to {max(slots)}", field="slots", limit=f"0 to {limits.SLOTS - 1}"
+        )
+    found = np.zeros(limits.SLOTS, np.bool_)
+    found[np.array(slots, np.int64)] = True
+    return found
+
+
+class Comparing:
+    """Handles the events of `comparison` and `audit`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._tombstones = state.tombstones
+        self._clock = state.clock
+        self._capacity_bytes = state.settings.capacity_bytes
+        self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
+
+    def digest(self, event: AskDigest) -> Contents:
+        """Return what a namespace amounts to."""
+        namespace = self._namespaces.get(event.namespace)
+        used = 100 * self._parts.allocator.used_bytes
+        return Contents(
+            tuple(namespace.sums.buckets),
+            len(namespace.rows),
+            used <= _ROOM_PERCENT * self._capacity_bytes,
+        )
+
+    def outline(self, event: AskOutline) -> bytes:
+        """Return a sketch of some slots."""
+        sketch = Sketch(event.width)
+        sketch.add(self._find(self._namespaces.get(event.namespace), event.slots)[1])
+        return sketch.encode()
+
+    def compare(self, event: AskMissing) -> tuple[Replicate, ...] | None:
+        """Return what another node lacks."""
+        theirs = Sketch.decode(event.sketch)
+        namespace = self._namespaces.get(event.namespace)
+        rows, numbers = self._find(namespace, event.slots)
+        if any(event.sketch):  # all zeros is a node that has just been started
+            ours = Sketch(theirs.width)
+            ours.add(numbers)
+            found = ours.difference(theirs)
+            if found is None:
+                return None
+            rows = rows[np.isin(numbers, np.array(found.here, np.uint64))]
+        # Nobody remembers whether an older one was deleted while this node did not hear of it.
+        oldest_ms = 0 if event.aged else self._clock.now_ms - self._tombstone_ttl_ms
+        clock = self._rows.clock
+        return tuple(
+            self._effect(namespace, row)
+            for row in rows.tolist()
+            if clock[row] >> COUNTER_BITS >= oldest_ms
+        )
+
+    def page(self, event: AskPage) -> Page:
+        """Return the next blocks of some slots, in the order of their rows."""
+        namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
+        rows = event.start + self._among(namespace, event.slots, slice(event.start, end))
+        if len(rows) > CLAIMS_MAX:
+            rows, end = rows[:CLAIMS_MAX], int(rows[CLAIMS_MAX])
+        return Page(
+            tuple(self._effect(namespace, row) for row in rows.tolist()),
+            tuple(self._rows.all_group[rows].tolist()),
+            end if end < len(self._rows.all_slot) else 0,
+        )
+
+    def check(self, event: CheckClaims) -> Findings:
+        """Return what is the matter with another node's blocks."""
+        namespace, found = self._namespaces.get(event.namespace), Findings({}, [], [])
+        for at, claim in enumerate(event.claims):
+            check_range("claims.slot", claim.slot, limits.SLOTS)
+            row = namespace.rows.get(claim.key)
+            if row is not None and self._rows.group[row] == claim.group:
+                continue
+            if (deleted := self._tombstones.latest(namespace, claim.key)) >= claim.clock:
+                found.deleted[at] = deleted
+            elif self._tombstones.may_cover(claim.slot, claim.clock):
+                found.doubtful.append(at)
+            elif row is not None:
+                group, clock, overwrite = self._store.rank(row)
+                ours = rank(group, clock, overwrite=overwrite)
+                if rank(claim.group, claim.clock, overwrite=claim.overwrite) > ours:
+                    found.better.append(at)
+        return found
+
+    def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
+        """Return the positions, among some rows, of the blocks of some slots."""
+        table = self._rows
+        is_meant = marked(slots)[table.all_slot[rows]]
+        is_meant &= table.all_space[rows] == namespace.number
+        is_meant &= (table.all_flags[rows] & LIVE).astype(np.bool_)
+        return np.flatnonzero(is_meant)
+
+    def _find(
+        self, namespace: Namespace, slots: Sequence[int]
+    ) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
+        """Return rows and numbers of all blocks of some slots.
+
+        Raises:
+            InvalidArgumentError: no such slot.
+            TooLargeError: they are too many.
+        """
+        table = self._rows
+        rows = self._among(namespace, slots, slice(None))
+        if len(rows) > COMPARED_MAX:
+            raise TooLargeError(
+                f"{len(slots)} slots have {len(rows)} blocks",
+                field="slots",
+                limit=f"{COMPARED_MAX} blocks",
+            )
+        keys = [table.key[row] for row in rows.tolist()]
+        return rows, numbers_of(keys, table.all_group[rows])
+
+    def _effect(self, namespace: Namespace, row: int) -> Replicate:
+        rows, record = self._rows, namespace.record
+        return Replicate(
+            record.id,
+            rows.key[row],
+            rows.slot[row],
+            record.policy.replicas,
+            rows.clock[row],
+            self._parts.size_bytes(rows.run[row]),
+            bool(rows.flags[row] & OVERWRITE),
+        )

@@ -1,0 +1,417 @@
+"""Batches of stores: one event and one grant for many parts; see `batches`.
+
+Blocks of one part that are absent need no group that waits for other parts: the batch itself keeps
+their runs (*direct* items). Whatever else there is goes the way of single stores.
+
+Ending: refuses what writers are about to finish, because the node ends.
+
+The pipes to the other zones end with it. A block that was kept now would be acknowledged, and gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import repeat
+from typing import Any, Final
+
+import numpy as np
+
+from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
+from kvorum.node.engine.events import (
+    AbortWrite,
+    AbortWriteBatch,
+    BeginWrite,
+    BeginWriteBatch,
+    CommitWrite,
+    CommitWriteBatch,
+    Condition,
+    MakeRoom,
+    Outcome,
+    Replicate,
+    WriteBatch,
+    WriteGrant,
+    WriteItem,
+    WriteReply,
+    WriteSpan,
+)
+from kvorum.node.engine.handlers.validation import Items, are_in_order, are_plain, check_item
+from kvorum.node.engine.handlers.writes import Writes
+from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
+from kvorum.node.engine.index.parts import groups_of, packed
+from kvorum.node.engine.index.store import Arrival, Arrivals
+from kvorum.node.engine.index.table import NOTHING
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES
+from kvorum.node.engine.state import State
+
+# From so many items on columns are faster than a loop.
+_MANY: Final = 8
+# Half the time of calling the class.
+_NEW_SPAN: Final = partial(tuple.__new__, WriteSpan)
+_NEW_EFFECT: Final = partial(tuple.__new__, Replicate)
+_NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
+
+
+@dataclass(slots=True)
+class _Batch:
+    """What is left of a grant: singles by position, and direct items by position."""
+
+    singles: dict[int, int]
+    namespace: Namespace | None = None
+    writer: str = ""
+    condition: Condition = Condition.IF_ABSENT
+    items: Sequence[WriteItem] = ()
+    runs: dict[int, int] = field(default_factory=dict)
+    held: list[int] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.singles or self.runs)
+
+
+class Batching:
+    """Handles the events of `batches` that write."""
+
+    def __init__(self, state: State, writes: Writes) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._retention = state.retention
+        self._room = state.room
+        self._staging = state.staging
+        self._clock = state.clock
+        self._counters = state.counters
+        self._effects = state.effects
+        self._grant_ids = state.grant_ids
+        self._arrivals = Arrivals(state.ground, state.retention, state.history, state.store)
+        self._writes = writes
+        self._batches: dict[int, _Batch] = {}
+
+    def __len__(self) -> int:
+        return sum(len(batch.runs) for batch in self._batches.values())
+
+    def begin(self, event: BeginWriteBatch) -> WriteBatch:
+        """Grant writes of parts, all under one grant."""
+        items = event.items
+        namespace = self._namespaces.find(event.namespace)
+        is_group = event.condition is Condition.IF_GROUP
+        if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
+            return self._begin_single(event)
+        if namespace.record.policy.tier != EVENTUAL:
+            return self._begin_single(event)  # to be refused
+        if len(items) == 1:
+            return self._begin_one(namespace, event) or self._begin_single(event)
+        if len(items) < _MANY:
+            return self._begin_few(namespace, event) or self._begin_single(event)
+        columns = tuple(zip(*items, strict=True))
+        checksums = tuple(map(packed, columns[7]))
+        columns = (*columns[:7], checksums, *columns[8:])
+        if are_plain(namespace, columns):
+            return self._begin_direct(namespace, event, columns)
+        return self._begin_single(event)
+
+    def make_room(self, event: MakeRoom) -> int | None:
+        """Evict some of what must go for a store."""
+        namespace = self._namespaces.find(event.namespace)
+        if namespace is None:
+            return None
+        sizes = [size for key, size in event.parts if key not in namespace.rows]
+        if not sizes:
+            return None
+        held = self._hold(namespace, event.parts[-1][0], ())
+        try:
+            return self._room.prepare(sizes, event.freed_bytes)
+        finally:
+            for row in held:
+                self._retention.release(row)
+
+    def commit(self, event: CommitWriteBatch) -> list[WriteReply | KvorumError]:
+        """Keep parts whose bytes arrived."""
+        batch = self._open(event.grant_id)
+        if event.checksums:
+            (run,) = batch.runs.values() or map(self._writes.run_of, batch.singles.values())
+            self._parts.set_checksums(run, event.checksums)
+        replies = self._commit_direct(batch, event.positions)
+        if replies is None:
+            is_alone = len(event.positions) == 1
+            replies = [
+                self._commit_one(batch, position, is_alone=is_alone) for position in event.positions
+            ]
+        self._close(event.grant_id)
+        return replies
+
+    def abort(self, event: AbortWriteBatch) -> None:
+        """Give the memory of parts back."""
+        positions = event.positions
+        if positions is None:
+            if event.grant_id not in self._batches:
+                return
+            left = self._batches[event.grant_id]
+            positions = (*left.singles, *left.runs)
+        batch = self._open(event.grant_id)
+        for position in positions:
+            self._abort_one(batch, position, is_corrupt=event.is_corrupt)
+        self._close(event.grant_id)
+
+    def held(self) -> list[int]:
+        """Return the rows that are kept for stores under way, one as often as it is kept."""
+        return [row for batch in self._batches.values() for row in batch.held]
+
+    def staged(self) -> list[int]:
+        """Return the runs of stores under way."""
+        return [run for batch in self._batches.values() for run in batch.runs.values()]
+
+    # ------------------------------------------------------------ beginning
+
+    def _begin_single(self, event: BeginWriteBatch) -> WriteBatch:
+        begin = BeginWrite(
+            event.namespace,
+            event.fingerprint_digest,
+            event.writer,
+            event.condition,
+            tuple(event.items),
+        )
+        singles: dict[int, int] = {}
+        answers: list[WriteSpan | WriteReply | KvorumError] = []
+        for position, answer in enumerate(self._writes.begin(begin)):
+            if isinstance(answer, WriteGrant):
+                singles[position] = answer.id
+                answers.append(WriteSpan(answer.extent.offset, answer.extent.size))
+            else:
+                answers.append(answer)
+        return WriteBatch(self._grant(_Batch(singles)), answers)
+
+    def _begin_one(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
+        """Grant one direct item; None as `_begin_few`, whose time it halves."""
+        item = event.items[0]
+        rows = namespace.rows
+        if item[0] in rows or namespace.parts != 1:
+            return None
+        try:
+            check_item(namespace, item)
+        except KvorumError:
+            return None  # again, to be answered
+        key, parent, index, _, _, _, sizes, checksums, _, codec = item
+        held = self._retention.prefix_of(namespace, key, parent) if index else []
+        for row in held:
+            self._retention.hold(row)
+        try:
+            run = self._room.stage(namespace, sizes, packed(checksums), codec)
+        except KvorumError as error:
+            for row in held:
+                self._retention.release(row)
+            return WriteBatch(0, [error])
+        grant_id = next(self._grant_ids)
+        self._batches[grant_id] = _Batch(
+            {}, namespace, event.writer, event.condition, event.items, {0: run}, held
+        )
+        table = self._parts.runs
+        return WriteBatch(
+            grant_id, [_NEW_SPAN((table.start[run] * GRANULE_BYTES, table.length[run]))]
+        )
+
+    def _begin_few(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
+        """Grant direct items one by one; None if a block is here, or something is wrong."""
+        items = event.items
+        keys = [item.key for item in items]
+        is_new = len(set(keys)) == len(keys) and namespace.rows.keys().isdisjoint(keys)
+        if not is_new or namespace.parts != 1:
+            return None
+        try:
+            for item in items:
+                check_item(namespace, item)
+        except KvorumError:
+            return None  # item by item it is said which, and why
+        held = self._hold(namespace, keys[-1], [one.parent for one in items])
+        answers: list[WriteSpan | WriteReply | KvorumError] = []
+        runs: dict[int, int] = {}
+        table, stage = self._parts.runs, self._room.stage
+        for position, item in enumerate(items):
+            checksums = packed(item.frame_crc32c)
+            try:
+                run = stage(namespace, item.frame_sizes, checksums, item.codec)
+            except KvorumError as error:
+                answers.append(error)
+                continue
+            runs[position] = run
+            answers.append(WriteSpan(table.start[run] * GRANULE_BYTES, table.length[run]))
+        batch = _Batch({}, namespace, event.writer, event.condition, items, runs, held)
+        if not runs:
+            self._release(batch)
+        return WriteBatch(self._grant(batch), answers)
+
+    def _begin_direct(
+        self, namespace: Namespace, event: BeginWriteBatch, columns: Items
+    ) -> WriteBatch:
+        keys = columns[0]
+        rows = list(map(namespace.rows.get, keys))
+        here = [position for position, row in enumerate(rows) if row is not None]
+        if here and (namespace.mortal or event.condition is Condition.OVERWRITE):
+            return self._begin_single(event)
+        answers: list[WriteSpan | WriteReply | KvorumError | None] = [None] * len(keys)
+        for position in here:
+            answers[position] = self._writes.already(namespace, rows[position] or 0)
+        wanted = [position for position, row in enumerate(rows) if row is None]
+        if not wanted:
+            return WriteBatch(0, [one for one in answers if one is not None])
+        held = self._hold(namespace, keys[-1], columns[1])
+        told: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
+        if here:
+            told = [[column[position] for position in wanted] for column in told]
+        staged = self._room.stage_many(namespace, *told)
+        runs = {
+            position: run
+            for position, run in zip(wanted, staged, strict=True)
+            if isinstance(run, int)
+        }
+        if len(runs) < len(wanted):
+            for position, refusal in zip(wanted, staged, strict=True):
+                if not isinstance(refusal, int):
+                    answers[position] = refusal
+        for position, span in zip(runs, self._spans(list(runs.values())), strict=True):
+            answers[position] = span
+        batch = _Batch({}, namespace, event.writer, event.condition, event.items, runs, held)
+        if not runs:
+            self._release(batch)
+        return WriteBatch(self._grant(batch), [one for one in answers if one is not None])
+
+    def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
+        """Keep the blocks that the batch continues until it ends."""
+        held = {row for row in map(namespace.rows.get, parents) if row is not None}
+        held.update(self._retention.links.ancestors(namespace, last_key))
+        for row in held:
+            self._retention.hold(row)
+        return list(held)
+
+    def _spans(self, runs: list[int]) -> list[WriteSpan]:
+        many = np.array(runs, np.int64)
+        offsets = self._parts.runs.all_start[many].astype(np.int64) * GRANULE_BYTES
+        lengths = self._parts.runs.all_length[many].tolist()
+        return list(map(_NEW_SPAN, zip(offsets.tolist(), lengths, strict=True)))
+
+    # ------------------------------------------------------------ ending
+
+    def _commit_direct(
+        self, batch: _Batch, positions: Sequence[int]
+    ) -> list[WriteReply | KvorumError] | None:
+        """Commit many direct items whose blocks are absent still; None if they are not that."""
+        namespace = batch.namespace
+        if namespace is None or namespace.gone or namespace.orphans or len(positions) < _MANY:
+            return None
+        if len(set(positions)) < len(positions) or not batch.runs.keys() >= set(positions):
+            return None
+        columns = tuple(zip(*map(batch.items.__getitem__, positions), strict=True))
+        keys, parents, indexes, slots, _, _, frames, checksums, *_ = columns
+        if not namespace.rows.keys().isdisjoint(keys) or not are_in_order(keys, parents):
+            return None
+        runs = list(map(batch.runs.pop, positions))
+        groups = groups_of(keys, batch.writer, frames, map(packed, checksums))
+        first_clock = self._clock.tick_many(len(keys))
+        overwrite = batch.condition is not Condition.IF_ABSENT
+        cost = self._room.unstage_many(namespace, runs)
+        arrival = Arrival(keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite)
+        self._arrivals.add(namespace, arrival)
+        self._counters.stored_blocks += len(keys)
+        if self._staging:
+            for key in keys:
+                self._staging.end_losers(namespace, key)
+        self._replicate(namespace, arrival)
+        replicas = namespace.record.policy.replicas
+        told = zip(repeat(Outcome.STORED), groups, repeat(replicas))
+        return list(map(_NEW_REPLY, told))
+
+    def _replicate(self, namespace: Namespace, arrival: Arrival) -> None:
+        record, count = namespace.record, len(arrival.keys)
+        lengths = self._parts.runs.all_length[np.array(arrival.runs)].tolist()
+        clocks = range(arrival.first_clock, arrival.first_clock + count)
+        self._effects += map(
+            _NEW_EFFECT,
+            zip(
+                (record.id,) * count,
+                arrival.keys,
+                arrival.slots,
+                (record.policy.replicas,) * count,
+                clocks,
+                lengths,
+                (arrival.overwrite,) * count,
+                strict=True,
+            ),
+        )
+
+    def _commit_one(
+        self, batch: _Batch, position: int, *, is_alone: bool
+    ) -> WriteReply | KvorumError:
+        part_id = batch.singles.pop(position, None)
+        if part_id is not None:
+            return self._writes.commit(CommitWrite(part_id))
+        run = batch.runs.pop(position, NOTHING)
+        if run == NOTHING or batch.namespace is None:
+            return InternalError(f"position {position} of the batch has no span")
+        namespace, item = batch.namespace, batch.items[position]
+        if namespace.gone:
+            self._room.give_back(namespace, (run,))
+            return NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+        try:
+            return self._writes.finish(
+                namespace, item, batch.writer, batch.condition, run, is_alone=is_alone
+            )
+        except KvorumError as error:
+            self._room.give_back(namespace, (run,))
+            return error
+
+    def _abort_one(self, batch: _Batch, position: int, *, is_corrupt: bool) -> None:
+        part_id = batch.singles.pop(position, None)
+        if part_id is not None:
+            self._writes.abort(AbortWrite(part_id, is_corrupt))
+            return
+        run = batch.runs.pop(position, NOTHING)
+        if run == NOTHING or batch.namespace is None:
+            raise InternalError(f"position {position} of the batch has no span")
+        self._counters.aborted_writes += 1
+        self._counters.corrupt_writes += is_corrupt
+        self._room.give_back(batch.namespace, (run,))
+
+    def _grant(self, batch: _Batch) -> int:
+        if not batch:
+            return 0
+        grant_id = next(self._grant_ids)
+        self._batches[grant_id] = batch
+        return grant_id
+
+    def _open(self, grant_id: int) -> _Batch:
+        batch = self._batches.get(grant_id)
+        if batch is None:
+            raise InternalError(f"no write batch {grant_id} is open")
+        return batch
+
+    def _close(self, grant_id: int) -> None:
+        batch = self._batches[grant_id]
+        if not batch:
+            del self._batches[grant_id]
+            self._release(batch)
+
+    def _release(self, batch: _Batch) -> None:
+        for row in batch.held:
+            self._retention.release(row)
+
+
+class Ending:
+    """Takes the place of what handles `CommitWrite` and `CommitWriteBatch`."""
+
+    def __init__(self, writes: Writes, batching: Batching) -> None:
+        self._writes = writes
+        self._batching = batching
+
+    def commit(self, event: CommitWrite) -> DrainingError:
+        """Give a part's memory back."""
+        self._writes.abort(AbortWrite(event.grant_id))
+        return _refusal()
+
+    def commit_batch(self, event: CommitWriteBatch) -> list[DrainingError]:
+        """Give the memory of parts back."""
+        self._batching.abort(AbortWriteBatch(event.grant_id, event.positions))
+        return [_refusal()] * len(event.positions)
+
+
+def _refusal() -> DrainingError:
+    return DrainingError("the node ends", field="node", limit="another replica takes stores")

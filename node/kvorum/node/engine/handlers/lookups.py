@@ -1,0 +1,361 @@
+"""Lookups and uses of blocks, and the leases that promise a read after them.
+
+Filters of present blocks, rebuilt in small steps for the namespaces that somebody asks about.
+
+One round looks at every row of the table once, some hundred at each tick, and collects the keys
+of the namespaces that were asked for. At its end each of them has a filter of a new version.
+Storing and dropping blocks costs nothing: a filter is as old as it says, and whoever holds one
+that is older than the block sees a miss. Without questions there is no round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import repeat
+from typing import Final
+
+import numpy as np
+
+from kvorum.core import limits
+from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.engine.clock import Clock
+from kvorum.node.engine.events import (
+    BlockView,
+    FilterView,
+    Lookup,
+    LookupReply,
+    Miss,
+    NamespaceId,
+    PartSpan,
+    Touch,
+)
+from kvorum.node.engine.eviction.segment_links import PromptPath
+from kvorum.node.engine.handlers.validation import check_keys
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import COLD, LIVE, REACHABLE, Rows
+from kvorum.node.engine.state import State
+
+_ABSENT: Final = {reason: BlockView(reason) for reason in Miss}
+_NOT_OWNED: Final = _ABSENT[Miss.STALE_EPOCH]
+_NEW_VIEW: Final = partial(tuple.__new__, BlockView)
+# From so many rows on numpy is faster than a loop.
+_MANY: Final = 12
+_PEEK: Final = LookupMode.PEEK
+FILTERS_MAX: Final = 64
+"""Namespaces that have a filter at one time; the one asked for longest ago goes."""
+WANTED_MS: Final = 60_000
+"""Milliseconds after the last question for which a namespace's filter is rebuilt."""
+REST_MS: Final = 1_000
+"""Milliseconds between the end of a round and the next."""
+_HEADROOM_PERCENT: Final = 125
+_VISIBLE: Final = LIVE | REACHABLE
+
+
+_NO_FILTER: Final = FilterView(0, HASHES, b"", 0)
+
+
+class Lookups:
+    """Handles `Lookup` and `Touch`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._retention = state.retention
+        self._afterwards = state.afterwards
+        self._history = state.history
+        self._clock = state.clock
+        self._counters = state.counters
+        self._slot_reads = state.slot_reads
+        self._demand = state.demand
+
+    def lookup(self, event: Lookup) -> LookupReply:
+        """Walk a prompt's blocks, segment by segment.
+
+        Raises:
+            NamespaceNotFoundError: there is no such namespace.
+            InvalidArgumentError: a key is not 64 bytes, or there are too many, or flags are
+                missing.
+        """
+        namespace = self._namespaces.get(event.namespace)
+        check_keys(event.keys, limits.LOOKUP_BLOCKS_MAX)
+        if len(event.owned) != len(event.keys):
+            raise InvalidArgumentError(
+                f"{len(event.owned)} flags for {len(event.keys)} keys", field="owned"
+            )
+        if event.mode > _PEEK:
+            return self._record_path(namespace, event)
+        if namespace.digest != event.fingerprint_digest:
+            views = self._other_fingerprint(event)
+            self._count(namespace, 0, views, event.owned)
+            return LookupReply(0, tuple(views), None)
+        found: list[int | None] = list(map(namespace.rows.get, event.keys))
+        if namespace.mortal or None in found or not all(event.owned):
+            return self._walk(namespace, event, found)
+        rows = [row for row in found if row is not None]
+        count = len(rows)
+        used = [] if event.mode == _PEEK else rows
+        if count < _MANY:
+            self._afterwards.use(used)
+        else:
+            self._use(used, is_end=True)
+        self._counters.lookup_hits += count
+        namespace.lookup_hits += count
+        views = self._views(namespace, rows) if event.describe else []
+        until_ms = self._lease(namespace, used, event.lease_ms) if event.lease_ms else None
+        spans = self._spans(namespace, rows) if event.locate else ()
+        if spans:
+            self._count_reads(rows)
+        return LookupReply(count, tuple(views), until_ms, spans)
+
+    def one(
+        self, name: NamespaceId, fingerprint_digest: bytes, key: bytes, lease_ms: int
+    ) -> tuple[PartSpan, int] | None:
+        """Look up one block that this node's shard owns: as `lookup`, with neither event nor reply.
+
+        Returns where the block lies and until when it is promised, 0 without a lease. None if it
+        isn't here, or anything else is unusual: then nothing happened, and `lookup` has to say it.
+        """
+        namespace = self._namespaces.find(name)
+        if namespace is None or not namespace.plain or namespace.digest != fingerprint_digest:
+            return None
+        row, table = namespace.rows.get(key), self._rows
+        if row is None or table.flags[row] & COLD:
+            return None
+        self._afterwards.use((row,))
+        self._counters.lookup_hits += 1
+        namespace.lookup_hits += 1
+        until_ms = 0
+        if lease_ms:
+            until_ms = self._clock.now_ms + lease_ms
+            self._retention.leases.extend(row, until_ms)
+        return self._parts.span(table.run[row], table.group[row]), until_ms
+
+    def touch(self, event: Touch) -> tuple[tuple[Miss | None, ...], int | None]:
+        """Count a use of blocks and lease them; raises as `lookup` does."""
+        namespace = self._namespaces.get(event.namespace)
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        is_other = namespace.digest != event.fingerprint_digest
+        misses: list[Miss | None] = []
+        found: list[int] = []
+        for key in event.keys:
+            row = None if is_other else self._store.find(namespace, key)
+            if row is not None:
+                misses.append(None)
+                found.append(row)
+            elif is_other:
+                misses.append(Miss.FINGERPRINT)
+            else:
+                misses.append(self._history.reason(namespace, key))
+        self._use(found, is_end=True)
+        return tuple(misses), self._lease(namespace, found, event.lease_ms)
+
+    def _record_path(self, namespace: Namespace, event: Lookup) -> LookupReply:
+        """Handle `ANNOUNCE` and `RETAIN`; the reply counts all blocks that were retained."""
+        check_keys(event.successors, len(event.keys))
+        if namespace.digest != event.fingerprint_digest:
+            return LookupReply(0, (), None)
+        keys, size = event.keys, namespace.blocks_per_segment
+        segments = [keys[begin : begin + size] for begin in range(0, len(keys), size)]
+        path = PromptPath(namespace, segments, event.successors)
+        if event.mode == LookupMode.ANNOUNCE:
+            self._retention.links.announce(path)
+            return LookupReply(0, (), None)
+        if namespace.mortal:
+            for key in keys:
+                self._store.find(namespace, key)  # drops it if it has expired
+        self._retention.links.connect(path)
+        rows = [row for row in map(namespace.rows.get, keys) if row is not None]
+        if rows:
+            self._retention.use_many(np.array(rows), is_end=False)
+        return LookupReply(len(rows), (), self._lease(namespace, rows, event.lease_ms))
+
+    def _walk(self, namespace: Namespace, event: Lookup, rows: Sequence[int | None]) -> LookupReply:
+        found: list[int] = []
+        views: list[BlockView] = []
+        broken: BlockView | None = None
+        for index, known in enumerate(rows):
+            if namespace.first_in_segment(index):
+                broken = None
+            if not event.owned[index]:
+                views.append(_NOT_OWNED)
+                continue
+            row = known
+            if row is not None and namespace.mortal:
+                row = self._store.find(namespace, event.keys[index])
+            if row is None:
+                view = _ABSENT[self._history.reason(namespace, event.keys[index])]
+                broken = broken or view
+            elif broken is not None:
+                view = broken
+            else:
+                view = self._store.view(namespace, row)
+                found.append(row)
+            views.append(view)
+        used = [] if event.mode == _PEEK else found
+        self._use(used, is_end=broken is None)
+        self._count(namespace, len(found), views, event.owned)
+        if self._demand.slots:
+            self._demand.hear(namespace, event.keys, event.owned, rows)
+        present = 0
+        while present < len(views) and views[present].miss is None:
+            present += 1
+        return LookupReply(present, tuple(views), self._lease(namespace, used, event.lease_ms))
+
+    def _views(self, namespace: Namespace, rows: list[int]) -> list[BlockView]:
+        if namespace.parts > 1:
+            return [self._store.view(namespace, row) for row in rows]
+        if len(rows) < _MANY:
+            lengths, run, group = self._parts.runs.length, self._rows.run, self._rows.group
+            return [_NEW_VIEW((None, lengths[run[row]], 1, group[row])) for row in rows]
+        many = np.array(rows)
+        lengths = self._parts.runs.all_length[self._rows.all_run[many]].tolist()
+        groups = self._rows.all_group[many].tolist()
+        return list(map(_NEW_VIEW, zip(repeat(None), lengths, repeat(1), groups)))
+
+    def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
+        """Return where blocks of one part lie; nothing if one of them is cold."""
+        table, parts = self._rows, self._parts
+        if namespace.parts > 1:
+            return ()
+        if len(rows) >= _MANY:
+            many = np.array(rows)
+            if (table.all_flags[many] & COLD).any():
+                return ()
+            return tuple(parts.spans(table.all_run[many], table.all_group[many].tolist()))
+        spans = []
+        for row in rows:
+            if table.flags[row] & COLD:
+                return ()
+            spans.append(parts.span(table.run[row], table.group[row]))
+        return tuple(spans)
+
+    def _count_reads(self, rows: list[int]) -> None:
+        """Count a read of each: whoever knows where blocks lie reads them without another word."""
+        if len(rows) >= _MANY:
+            self._slot_reads.add_many(self._rows.all_slot[np.array(rows)])
+            return
+        for row in rows:
+            self._slot_reads.add(self._rows.slot[row])
+
+    @staticmethod
+    def _other_fingerprint(event: Lookup) -> list[BlockView]:
+        other = _ABSENT[Miss.FINGERPRINT]
+        return [other if owned else _NOT_OWNED for owned in event.owned]
+
+    def _count(
+        self, namespace: Namespace, hits: int, views: Sequence[BlockView], owned: tuple[bool, ...]
+    ) -> None:
+        misses = sum(owned) - hits
+        self._counters.lookup_hits += hits
+        namespace.lookup_hits += hits
+        if not misses:
+            return
+        self._counters.lookup_misses += misses
+        namespace.lookup_misses += misses
+        for view, mine in zip(views, owned, strict=True):
+            if mine and view.miss is not None:
+                self._counters.misses[view.miss] += 1
+
+    def _use(self, rows: list[int], *, is_end: bool) -> None:
+        if len(rows) >= _MANY:
+            self._retention.use_many(np.array(rows), is_end=is_end)
+            return
+        for row in reversed(rows):
+            self._retention.use(row, is_end=is_end)
+
+    def _lease(self, namespace: Namespace, rows: list[int], lease_ms: int) -> int | None:
+        """Lease blocks; return until when all of them are promised."""
+        if not lease_ms or not rows:
+            return None
+        until_ms = self._clock.now_ms + lease_ms
+        if len(rows) >= _MANY:
+            self._retention.lease_many(np.array(rows), until_ms)
+        else:
+            self._retention.lease(rows, until_ms)
+        # A promise does not outlast the namespace's policy: expired blocks go, leased or not.
+        if namespace.mortal:
+            ends = (self._store.expires_ms(namespace, row) for row in rows)
+            until_ms = min([until_ms, *(end for end in ends if end)])
+        return until_ms
+
+
+@dataclass(slots=True)
+class _Wanted:
+    asked_ms: int
+    view: FilterView = _NO_FILTER
+
+
+class Filters:
+    """Builds filters; `step` with every tick."""
+
+    def __init__(self, rows: Rows, clock: Clock) -> None:
+        self._rows = rows
+        self._clock = clock
+        self._wanted: dict[int, _Wanted] = {}
+        self._building: dict[int, Bloom] = {}
+        self._next_row = 0
+        self._began_ms = 0
+        self._rests_until_ms = 0
+
+    def ask(self, namespace: Namespace, version: int) -> FilterView:
+        """Return the filter of a namespace, and have it kept current from now on."""
+        wanted = self._wanted.pop(namespace.number, None) or _Wanted(0)
+        wanted.asked_ms = self._clock.now_ms
+        self._wanted[namespace.number] = wanted
+        while len(self._wanted) > FILTERS_MAX:
+            del self._wanted[next(iter(self._wanted))]
+        view = wanted.view
+        if view.version and view.version == version:
+            return FilterView(view.version, view.hashes, b"", view.built_ms)
+        return view
+
+    def step(self, rows_max: int) -> int:
+        """Look at no more than `rows_max` rows; return how many were looked at."""
+        if not self._building and not self._begin():
+            return 0
+        rows = self._rows
+        start, stop = self._next_row, min(self._next_row + rows_max, len(rows.flags))
+        found: dict[int, list[bytes]] = {space: [] for space in self._building}
+        for row in range(start, stop):
+            if rows.flags[row] & _VISIBLE == _VISIBLE:
+                keys = found.get(rows.space[row])
+                if keys is not None:
+                    keys.append(rows.key[row])
+        for space, keys in found.items():
+            self._building[space].add(keys)
+        self._next_row = stop
+        if stop == len(rows.flags):
+            self._finish()
+        return stop - start
+
+    def _begin(self) -> bool:
+        now_ms = self._clock.now_ms
+        if now_ms < self._rests_until_ms:
+            return False
+        for space, one in tuple(self._wanted.items()):
+            if one.asked_ms + WANTED_MS <= now_ms:
+                del self._wanted[space]
+        if not self._wanted:
+            return False
+        # The size follows from the whole table: what comes meanwhile must not overfill a filter.
+        keys = (len(self._rows) + 1) * _HEADROOM_PERCENT // 100
+        keys = min(keys, FILTER_BYTES_MAX * 8 // BITS_PER_KEY)
+        self._building = {space: Bloom.for_keys(keys) for space in self._wanted}
+        self._next_row = 0
+        self._began_ms = now_ms
+        return True
+
+    def _finish(self) -> None:
+        for space, bloom in self._building.items():
+            wanted = self._wanted.get(space)
+            if wanted is not None:
+                version = wanted.view.version + 1
+                wanted.view = FilterView(version, bloom.hashes, bytes(bloom.bits), self._began_ms)
+        self._building = {}
+        self._rests_until_ms = self._clock.now_ms + REST_MS

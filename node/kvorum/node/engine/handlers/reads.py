@@ -1,0 +1,435 @@
+"""Reads, one by one and in batches, and what a peer or the cold tier copies.
+
+The events of scrubbing: bytes that nobody reads are looked at, too, one block after the other.
+
+BeginScrub ──▶ Scrub: some blocks, held ──EndScrub(wrong)──▶ what is wrong is out of use
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvorum.core.errors import InternalError, OverloadedError
+from kvorum.node.engine.events import (
+    BeginRead,
+    BeginReadBatch,
+    Cold,
+    Corrupt,
+    CorruptPart,
+    EndRead,
+    Event,
+    Extent,
+    Miss,
+    NamespaceId,
+    PartSpan,
+    ReadBatch,
+    ReadGrant,
+    ReplicaBlock,
+    Snapshot,
+)
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import CANDIDATE, COLD, COPIED, LIVE, OVERWRITE, PARKED
+from kvorum.node.engine.state import State
+
+# From so many rows on numpy is faster than a loop.
+_MANY: Final = 12
+_LOOKED_AT_MAX: Final = 4_096
+_HELD_MAX: Final = 64
+
+
+@dataclass(slots=True)
+class _Ticket:
+    rows: list[int]
+    runs: list[int]  # the first of each block, as it was when the read began
+    hits: int  # what it counts as when it ends; a peer's snapshot counts as nothing
+
+
+class Reads:
+    """Handles the events of reading but for lookups, and takes snapshots."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._damage = state.damage
+        self._retention = state.retention
+        self._afterwards = state.afterwards
+        self._history = state.history
+        self._clock = state.clock
+        self._counters = state.counters
+        self._slot_reads = state.slot_reads
+        self._grant_ids = state.grant_ids
+        self._open_max = state.settings.open_reads_max
+        self._tickets: dict[int, _Ticket] = {}
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def begin(self, event: BeginRead) -> tuple[ReadGrant | Miss, ...]:
+        """Grant reads of parts.
+
+        Raises:
+            OverloadedError: too many reads are open.
+        """
+        namespace = self._namespaces.get(event.namespace)
+        self._check_open(len(event.items))
+        answers: list[ReadGrant | Miss] = []
+        found = []
+        for item in event.items:
+            row = self._find_part(
+                namespace, event.fingerprint_digest, (item.key, item.part, item.group)
+            )
+            if not isinstance(row, Miss) and self._rows.flags[row] & COLD:
+                row = Miss.OFFLOADED
+            if isinstance(row, Miss):
+                answers.append(row)
+                self._counters.misses[row] += 1
+                continue
+            found.append(row)
+            grant_id = self._open([row], hits=1)
+            part = self._parts.part(self._rows.run[row], item.part)
+            answers.append(ReadGrant(grant_id, self._parts.extent(part), self._rows.group[row]))
+        self._counters.read_misses += len(event.items) - len(found)
+        for row in reversed(found):
+            self._retention.read(row)
+        return tuple(answers)
+
+    def begin_batch(self, event: BeginReadBatch) -> ReadBatch:
+        """Grant reads of parts, all under one grant; raises as `begin` does."""
+        namespace = self._namespaces.get(event.namespace)
+        self._check_open(1)
+        items = event.items
+        if len(items) == 1:
+            one = self.one(event.namespace, event.fingerprint_digest, items[0])
+            return ReadBatch(one[0], [one[1]]) if one else self._begin_mixed(namespace, event)
+        is_plain = namespace.parts == 1 and not namespace.mortal and len(items) >= _MANY
+        if not is_plain or namespace.digest != event.fingerprint_digest:
+            return self._begin_mixed(namespace, event)
+        keys, numbers, groups = zip(*items, strict=True)
+        rows = list(map(namespace.rows.get, keys))
+        if None in rows or any(numbers):
+            return self._begin_mixed(namespace, event)
+        many = np.array(rows)
+        stored: list[int] = self._rows.all_group[many].tolist()
+        is_wrong = any(groups) and any(map(_differ, groups, stored))
+        if is_wrong or (self._rows.all_flags[many] & COLD).any():
+            return self._begin_mixed(namespace, event)
+        runs = self._rows.all_run[many]
+        answers: list[PartSpan | Miss | Cold] = [*self._parts.spans(runs, stored)]
+        self._read_many(many)
+        grant_id = next(self._grant_ids)
+        self._tickets[grant_id] = _Ticket(many.tolist(), runs.tolist(), len(items))
+        return ReadBatch(grant_id, answers)
+
+    def one(
+        self, name: NamespaceId, fingerprint_digest: bytes, item: tuple[bytes, int, int]
+    ) -> tuple[int, PartSpan] | None:
+        """Grant the usual read: one block of one part, hot; None for any other.
+
+        A third of the time of `_begin_mixed`, which is most of what the node adds to a small read.
+        """
+        (key, part, group), namespace = item, self._namespaces.find(name)
+        if namespace is None or part or not namespace.plain:
+            return None
+        row, rows = namespace.rows.get(key), self._rows
+        if row is None or namespace.digest != fingerprint_digest or rows.flags[row] & COLD:
+            return None
+        stored = rows.group[row]
+        if group not in (0, stored) or len(self._tickets) >= self._open_max:
+            return None
+        run = rows.run[row]
+        rows.readers[row] += 1
+        grant_id = next(self._grant_ids)
+        self._tickets[grant_id] = _Ticket([row], [run], 1)
+        self._afterwards.read((row,))
+        return grant_id, self._parts.span(run, stored)
+
+    def end(self, event: EndRead) -> None:
+        """End a read, a batch of reads, or a snapshot.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        ticket = self._tickets.pop(event.grant_id, None)
+        if ticket is None:
+            raise InternalError(f"no read grant {event.grant_id} is open")
+        self._counters.read_hits += ticket.hits
+        if len(ticket.rows) >= _MANY:
+            self._end_many(ticket)
+        else:
+            for row, run in zip(ticket.rows, ticket.runs, strict=True):
+                if ticket.hits:
+                    self._slot_reads.add(self._rows.slot[row])
+                self._store.end_read(row, run)
+
+    def corrupt(self, event: Corrupt) -> None:
+        """Take a block's wrong bytes out of use, see `damage`; raises as `end` does.
+
+        The grant stays open until its `EndRead`, and its read counts as a miss. A block that has
+        another payload by now stays.
+        """
+        ticket = self._tickets.get(event.grant_id)
+        if ticket is None or len(ticket.rows) != 1:
+            raise InternalError(f"no read grant {event.grant_id} of one part is open")
+        if ticket.hits:
+            ticket.hits = 0
+            self._counters.read_misses += 1
+            self._counters.misses[Miss.CHECKSUM] += 1
+        row, run = ticket.rows[0], ticket.runs[0]
+        if self._rows.run[row] == run:
+            self._damage.spoil(row)
+
+    def corrupt_part(self, event: CorruptPart) -> bool:
+        """Take a block's wrong bytes out of use, if it still is the one that was read."""
+        namespace = self._namespaces.find(event.namespace)
+        row = None if namespace is None else namespace.rows.get(event.key)
+        if namespace is None or row is None or self._rows.group[row] != event.group:
+            return False
+        if not 0 <= event.part < namespace.parts or self._rows.flags[row] & COLD:
+            return False
+        part = self._parts.part(self._rows.run[row], event.part)
+        if self._parts.allocator.offset(part) != event.offset:
+            return False
+        self._counters.read_misses += 1
+        self._counters.misses[Miss.CHECKSUM] += 1
+        self._damage.spoil(row)
+        return True
+
+    def snapshot(self, name: NamespaceId, key: bytes) -> Snapshot | Miss:
+        """Open a read of a whole block for a peer; counts as no use. Else say why it is not hot."""
+        namespace = self._namespaces.find(name)
+        if namespace is None:
+            return Miss.NEVER_STORED
+        row = self._store.find(namespace, key)
+        if row is None:
+            return self._history.reason(namespace, key)
+        if self._rows.flags[row] & COLD:
+            return Miss.OFFLOADED
+        self._check_open(1)
+        runs = tuple(self._parts.of(self._rows.run[row]))
+        extents = tuple(map(self._parts.extent, runs))
+        return Snapshot(self._open([row], hits=0), self.block(namespace, row), extents)
+
+    def block(self, namespace: Namespace, row: int) -> ReplicaBlock:
+        """Return a block as a peer, or the cold tier, is told of it."""
+        rows = self._rows
+        extents = tuple(map(self._parts.extent, self._parts.of(rows.run[row])))
+        return ReplicaBlock(
+            namespace=namespace.record.id,
+            fingerprint_digest=namespace.digest,
+            key=rows.key[row],
+            parent=rows.parent[row],
+            index=rows.index[row],
+            slot=rows.slot[row],
+            group=rows.group[row],
+            clock=rows.clock[row],
+            stored_ms=rows.stored_ms[row],
+            overwrite=bool(rows.flags[row] & OVERWRITE),
+            frame_sizes=tuple(extent.frame_sizes for extent in extents),
+            frame_crc32c=tuple(extent.frame_crc32c for extent in extents),
+            codecs=tuple(extent.codec for extent in extents),
+            created=namespace.record.created,
+        )
+
+    def open_held(self, rows: list[int]) -> int:
+        """Open a read of whole blocks that counts as nothing; return its grant.
+
+        Raises:
+            OverloadedError: too many reads are open.
+        """
+        self._check_open(1)
+        return self._open(rows, hits=0)
+
+    def end_held(self, grant_id: int, wrong: Sequence[int]) -> None:
+        """End such a read; the blocks at the positions `wrong` have damaged bytes in the arena.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        ticket = self._tickets.get(grant_id)
+        if ticket is not None:
+            for at in wrong:
+                row = ticket.rows[at]
+                if self._rows.run[row] == ticket.runs[at]:
+                    self._damage.spoil(row)
+        self.end(EndRead(grant_id))
+
+    def _begin_mixed(self, namespace: Namespace, event: BeginReadBatch) -> ReadBatch:
+        answers: list[PartSpan | Miss | Cold] = []
+        found: list[int] = []
+        for item in event.items:
+            row = self._find_part(namespace, event.fingerprint_digest, item)
+            if isinstance(row, Miss):
+                answers.append(row)
+                self._counters.misses[row] += 1
+                self._counters.read_misses += 1
+            elif self._rows.flags[row] & COLD:
+                answers.append(Cold(item[0], item[1]))
+                self._retention.touch(row)
+            else:
+                part = self._parts.part(self._rows.run[row], item[1])
+                answers.append(self._parts.span(part, self._rows.group[row]))
+                found.append(row)
+        if not found:
+            return ReadBatch(0, answers)
+        grant_id = self._open(found, hits=len(found))
+        for row in reversed(found):
+            self._retention.read(row)
+        return ReadBatch(grant_id, answers)
+
+    def _read_many(self, rows: NDArray[np.int64]) -> None:
+        readers = self._rows.all_readers
+        np.add.at(readers, rows, 1)
+        self._retention.use_many(rows, is_end=True, is_read=True)
+
+    def _end_many(self, ticket: _Ticket) -> None:
+        table = self._rows
+        rows, runs = np.array(ticket.rows), np.array(ticket.runs)
+        if ticket.hits:
+            self._slot_reads.add_many(table.all_slot[rows])
+        if (table.all_run[rows] != runs).any():  # something was dropped or replaced meanwhile
+            for row, run in zip(ticket.rows, ticket.runs, strict=True):
+                self._store.end_read(row, run)
+            return
+        np.subtract.at(table.all_readers, rows, 1)
+        idle = (table.all_readers[rows] == 0) & (table.all_hot[rows] == 0)
+        idle &= table.all_flags[rows] & (CANDIDATE | PARKED) == 0
+        for row in rows[idle].tolist():
+            self._retention.settle(row)
+
+    def _find(self, namespace: Namespace, fingerprint_digest: bytes, key: bytes) -> int | Miss:
+        if namespace.digest != fingerprint_digest:
+            return Miss.FINGERPRINT
+        row = self._store.find(namespace, key)
+        return self._history.reason(namespace, key) if row is None else row
+
+    def _find_part(
+        self, namespace: Namespace, fingerprint_digest: bytes, item: tuple[bytes, int, int]
+    ) -> int | Miss:
+        key, part, group = item
+        row = self._find(namespace, fingerprint_digest, key)
+        if isinstance(row, Miss):
+            return row
+        if not 0 <= part < namespace.parts:
+            return Miss.FINGERPRINT
+        if group not in (0, self._rows.group[row]):
+            return Miss.INVALIDATED  # the group that the reader means was replaced
+        return row
+
+    def _check_open(self, more: int) -> None:
+        if len(self._tickets) + more > self._open_max:
+            self._counters.refused_overloaded += 1
+            raise OverloadedError(
+                f"{len(self._tickets)} reads are open",
+                field="engine.open_reads_max",
+                limit=f"{self._open_max} reads",
+            )
+
+    def _open(self, rows: list[int], *, hits: int) -> int:
+        grant_id = next(self._grant_ids)
+        runs = list(map(self._store.begin_read, rows))
+        self._tickets[grant_id] = _Ticket(rows, runs, hits)
+        return grant_id
+
+
+def _differ(wanted: int, stored: int) -> bool:
+    return wanted not in (0, stored)
+
+
+class Copy(NamedTuple):
+    """A copy in the cold tier: its handle, and the block that it is of."""
+
+    handle: int
+    block: ReplicaBlock
+
+
+class Scrub(NamedTuple):
+    """Blocks to look at.
+
+    Attributes:
+        grant_id: of the read that holds those in the arena until `EndScrub`; 0 if there are none.
+        position: where to go on; 0 if these were the last.
+        hot: of each block in the arena, where its parts lie.
+        copies: those that any of the blocks have.
+    """
+
+    grant_id: int
+    position: int
+    hot: tuple[tuple[Extent, ...], ...]
+    copies: tuple[Copy, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class BeginScrub(Event[Scrub]):
+    """Which blocks come next, of `bytes_max` bytes at most but at least one? It is no use of them.
+
+    Raises:
+        OverloadedError: too many reads are open.
+    """
+
+    position: int
+    bytes_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class EndScrub(Event[None]):
+    """Blocks were looked at. `wrong` are the positions in `hot` of those that are damaged.
+
+    Raises:
+        InternalError: no such grant is open.
+    """
+
+    grant_id: int
+    wrong: Sequence[int] = ()
+
+
+class Scrubbing:
+    """Handles these events."""
+
+    def __init__(self, state: State, reads: Reads) -> None:
+        self._rows = state.rows
+        self._parts = state.parts
+        self._namespaces = state.namespaces
+        self._copies = state.store.copies
+        self._counters = state.counters
+        self._reads = reads
+
+    def begin(self, event: BeginScrub) -> Scrub:
+        """Hold the next blocks."""
+        rows, position = self._next(event)
+        self._counters.scrubbed_blocks += len(rows)
+        flags = self._rows.flags
+        hot = [row for row in rows if not flags[row] & COLD]
+        extents = tuple(
+            tuple(map(self._parts.extent, self._parts.of(self._rows.run[row]))) for row in hot
+        )
+        copies = tuple(self._copy(row) for row in rows if flags[row] & COPIED)
+        return Scrub(self._reads.open_held(hot) if hot else 0, position, extents, copies)
+
+    def end(self, event: EndScrub) -> None:
+        """Take damaged bytes out of use, and let the blocks go."""
+        self._reads.end_held(event.grant_id, event.wrong)
+
+    def _next(self, event: BeginScrub) -> tuple[list[int], int]:
+        flags, left = self._rows.flags, event.bytes_max
+        end = min(event.position + _LOOKED_AT_MAX, len(flags))
+        chosen: list[int] = []
+        for row in range(event.position, end):
+            if not flags[row] & LIVE or self._namespaces.numbered(self._rows.space[row]).gone:
+                continue
+            size = self._parts.size_bytes(self._rows.run[row])
+            if len(chosen) == _HELD_MAX or (chosen and size > left):
+                return chosen, row
+            chosen.append(row)
+            left -= size
+        return chosen, end if end < len(flags) else 0
+
+    def _copy(self, row: int) -> Copy:
+        namespace = self._namespaces.numbered(self._rows.space[row])
+        return Copy(self._copies.handle(row), self._reads.block(namespace, row))

@@ -1,0 +1,285 @@
+"""Blocks and deletes that peers carry here, and how two replicas come to hold the same group.
+
+Restamping: what was stored and deleted while this node's clock was ahead, put right.
+
+Peers refuse times that lie far ahead. Once this node has the right time again, its blocks and
+deletes from the future get the present time, and are offered to the peers anew.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError
+from kvorum.node.engine.events import (
+    AbortReplica,
+    BeginReplica,
+    CommitReplica,
+    Outcome,
+    ReplicaBlock,
+    ReplicaGrant,
+    Replicate,
+    ReplicateTombstone,
+    SetSkew,
+)
+from kvorum.node.engine.handlers.validation import check_replica
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.parts import packed, rank
+from kvorum.node.engine.index.store import Payload
+from kvorum.node.engine.index.table import LIVE, OVERWRITE
+from kvorum.node.engine.state import State
+
+
+@dataclass(frozen=True, slots=True)
+class _Ticket:
+    namespace: Namespace
+    block: ReplicaBlock
+    runs: tuple[int, ...]
+    held: tuple[int, ...]
+
+
+class Replicas:
+    """Handles `BeginReplica`, `CommitReplica` and `AbortReplica`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._retention = state.retention
+        self._room = state.room
+        self._staging = state.staging
+        self._tombstones = state.tombstones
+        self._clock = state.clock
+        self._counters = state.counters
+        self._effects = state.effects
+        self._grant_ids = state.grant_ids
+        self._tickets: dict[int, _Ticket] = {}
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def begin(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
+        """Grant memory for a peer's block if it is to be stored here."""
+        block = event.block
+        try:
+            namespace = self._namespaces.for_writing(block.namespace, block.fingerprint_digest)
+            check_replica(namespace, block)
+            self._clock.observe(block.clock)
+            if self.is_settled(namespace, block) or self._is_doubtful(block):
+                self._counters.replica_kept += 1
+                self._tell_of_delete(namespace, block)
+                return Outcome.ALREADY_STORED
+            return self._grant(namespace, block)
+        except KvorumError as error:
+            self._counters.replica_refused += 1
+            return error
+
+    def commit(self, event: CommitReplica) -> Outcome | KvorumError:
+        """Make a peer's block visible, unless something better came meanwhile."""
+        ticket = self._tickets.pop(event.grant_id, None)
+        if ticket is None:
+            return InternalError(f"no replica grant {event.grant_id} is open")
+        namespace, block = ticket.namespace, ticket.block
+        try:
+            if namespace.gone:
+                raise NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+            if self.is_settled(namespace, block) or self._is_doubtful(block):
+                self._counters.replica_kept += 1
+                self._give_back(ticket)
+                return Outcome.ALREADY_STORED
+            self._place(ticket)
+        except KvorumError as error:
+            self._counters.replica_refused += 1
+            self._give_back(ticket)
+            return error
+        return Outcome.STORED
+
+    def abort(self, event: AbortReplica) -> None:
+        """Give a peer's block's memory back.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        ticket = self._tickets.pop(event.grant_id, None)
+        if ticket is None:
+            raise InternalError(f"no replica grant {event.grant_id} is open")
+        self._counters.aborted_writes += 1
+        self._counters.corrupt_writes += event.is_corrupt
+        self._give_back(ticket)
+
+    def is_settled(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+        """Whether there is nothing to store: ours stays, or the block was deleted or is too old.
+
+        If both are the same group, the times of the better of the two stores stand from now on.
+        """
+        if block.created not in (0, namespace.record.created):
+            return True  # of a namespace of that name that was deleted since
+        if self.is_deleted(namespace, block) or self._is_too_old(namespace, block):
+            return True
+        row = self._store.find(namespace, block.key)
+        if row is None:
+            return False
+        group, clock, overwrite = self._store.rank(row)
+        ours = rank(group, clock, overwrite=overwrite)
+        better = rank(block.group, block.clock, overwrite=block.overwrite) > ours
+        if group != block.group:
+            return not better
+        if better:
+            self._rows.clock[row] = block.clock
+            flags = self._rows.flags[row] & ~OVERWRITE
+            self._rows.flags[row] = flags | (OVERWRITE if block.overwrite else 0)
+        return True
+
+    def is_deleted(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+        """Whether a delete of the block, or of the one before it, is later than its store.
+
+        A delete reaches all that continues the block, also what was not here to be deleted.
+        """
+        if self._tombstones.latest(namespace, block.key) >= block.clock:
+            return True
+        if namespace.first_in_segment(block.index):
+            return False
+        before = self._tombstones.latest(namespace, block.parent)
+        if before < block.clock:
+            return False
+        self._tombstones.learn(namespace, block.key, block.slot, before)
+        return True
+
+    def _tell_of_delete(self, namespace: Namespace, block: ReplicaBlock) -> None:
+        """Carry a delete to the peer again that still has the block: it may never have heard."""
+        deleted = self._tombstones.latest(namespace, block.key)
+        if deleted >= block.clock:
+            record = namespace.record
+            self._effects.append(
+                ReplicateTombstone(
+                    record.id, block.key, block.slot, record.policy.replicas, deleted
+                )
+            )
+
+    def _is_doubtful(self, block: ReplicaBlock) -> bool:
+        """Whether the block may have been deleted, and nobody here would know any more."""
+        is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
+        self._counters.replica_doubtful += is_doubtful
+        return is_doubtful
+
+    def _is_too_old(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+        ttl_ms = namespace.record.policy.ttl_ms
+        return ttl_ms > 0 and block.stored_ms + ttl_ms <= self._clock.now_ms
+
+    def _grant(self, namespace: Namespace, block: ReplicaBlock) -> ReplicaGrant:
+        prefix = self._retention.prefix_of(namespace, block.key, block.parent)
+        held = tuple(one for one in (namespace.rows.get(block.key), *prefix) if one is not None)
+        for row in held:
+            self._retention.hold(row)
+        runs: list[int] = []
+        try:
+            codecs = block.codecs or (0,) * len(block.frame_sizes)
+            for sizes, checksums, codec in zip(
+                block.frame_sizes, block.frame_crc32c, codecs, strict=True
+            ):
+                runs.append(self._room.stage(namespace, sizes, packed(checksums), codec))
+        except KvorumError:
+            self._give_back(_Ticket(namespace, block, tuple(runs), held))
+            raise
+        grant_id = next(self._grant_ids)
+        self._tickets[grant_id] = _Ticket(namespace, block, tuple(runs), held)
+        return ReplicaGrant(grant_id, tuple(map(self._parts.extent, runs)))
+
+    def _place(self, ticket: _Ticket) -> None:
+        namespace, block = ticket.namespace, ticket.block
+        payload = Payload(
+            block.group,
+            block.clock,
+            overwrite=block.overwrite,
+            stored_ms=min(block.stored_ms, self._clock.now_ms),
+            runs=ticket.runs,
+        )
+        row = self._store.find(namespace, block.key)
+        if row is not None:
+            growth = sum(map(self._parts.arena_bytes, ticket.runs)) - self._store.arena_bytes(row)
+            self._retention.check_growth(row, growth)
+        self._room.unstage(namespace, ticket.runs)
+        if row is None:
+            self._counters.replica_blocks += 1
+            place = (block.parent, block.index, block.slot)
+            self._store.add(namespace, block.key, place, payload)
+        else:
+            self._counters.overwritten_blocks += 1
+            self._store.replace(row, payload)
+        self._release(ticket)
+        self._staging.end_losers(namespace, block.key)
+
+    def _give_back(self, ticket: _Ticket) -> None:
+        self._room.give_back(ticket.namespace, ticket.runs)
+        self._release(ticket)
+
+    def _release(self, ticket: _Ticket) -> None:
+        for row in ticket.held:
+            self._retention.release(row)
+
+
+class Restamping:
+    """Handles `SetSkew`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._tombstones = state.tombstones
+        self._clock = state.clock
+        self._counters = state.counters
+        self._effects = state.effects
+        self._is_due = False
+
+    def set_skew(self, event: SetSkew) -> None:
+        """Follow the right time; see whether this node was ahead of it."""
+        if self._clock.adjust(event.skew_ms, is_sure=event.is_sure):
+            self._is_due = True
+
+    def step(self, count_max: int) -> int:
+        """Put at most `count_max` deletes or blocks right, deletes first; return how many."""
+        if not self._is_due:
+            return 0
+        count = self._restamp_deletes(count_max) or self._restamp_blocks(count_max)
+        self._is_due = count > 0
+        self._counters.restamped += count
+        return count
+
+    def _restamp_deletes(self, count_max: int) -> int:
+        found = self._tombstones.beyond(self._clock.limit, count_max)
+        for number, key, slot in found:
+            hybrid = self._clock.tick()
+            namespace = self._namespaces.with_number(number)
+            self._tombstones.restamp(number, key, hybrid)
+            if namespace is not None:
+                record = namespace.record
+                self._effects.append(
+                    ReplicateTombstone(record.id, key, slot, record.policy.replicas, hybrid)
+                )
+        return len(found)
+
+    def _restamp_blocks(self, count_max: int) -> int:
+        rows = self._rows
+        is_ahead = (rows.all_clock > self._clock.limit) & (rows.all_flags & LIVE > 0)
+        found: list[int] = np.nonzero(is_ahead)[0][:count_max].tolist()
+        for row in found:
+            namespace = self._namespaces.numbered(rows.space[row])
+            rows.clock[row] = hybrid = self._clock.tick()
+            if not namespace.gone:
+                record, size = namespace.record, self._parts.size_bytes(rows.run[row])
+                overwrite = bool(rows.flags[row] & OVERWRITE)
+                self._effects.append(
+                    Replicate(
+                        record.id,
+                        rows.key[row],
+                        rows.slot[row],
+                        record.policy.replicas,
+                        hybrid,
+                        size,
+                        overwrite,
+                    )
+                )
+        return len(found)

@@ -1,0 +1,603 @@
+"""Blocks that leave the arena for the cold tier, and come back; see `cold` for the states.
+
+The cold tier's blocks at a start: what `Tiering.restore` does for one, column by column.
+
+Blocks that are encoded in place while they wait in the arena; see `warm`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError, OverloadedError
+from kvorum.node.engine.events import (
+    AbortPromote,
+    AbortRecode,
+    BeginPromote,
+    BeginRecode,
+    ColdRows,
+    CommitPromote,
+    CommitRecode,
+    Demotable,
+    Demotion,
+    DemotionBatch,
+    EndRead,
+    Extent,
+    ForgetCold,
+    Miss,
+    PromoteGrant,
+    Recodable,
+    RestoreCold,
+    RestoreColdBatch,
+    SetCold,
+    StageRecode,
+)
+from kvorum.node.engine.handlers.reads import Reads
+from kvorum.node.engine.handlers.replicas import Replicas
+from kvorum.node.engine.handlers.validation import are_plain, check_replica
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.parts import packed
+from kvorum.node.engine.index.store import Payload
+from kvorum.node.engine.index.table import COLD, COPIED, FUTILE, LIVE, NOTHING, OVERWRITE, REACHABLE
+from kvorum.node.engine.state import State
+
+HANDLE_END: Final = 1 << 63
+"""First number that is no handle; they begin at 1."""
+
+# How many of the policy's candidates one event looks at: when all of them have a copy, enough is
+# ready to go, and an event must not take long.
+_LOOKED_AT_MAX: Final = 1_024
+_ZEROS: Final = ("hot", "pins", "holds", "readers", "leased")
+_NOTHINGS: Final = ("above", "child", "next", "before")
+_STAMP_MASK: Final = 0xFFFF_FFFF
+_GROUP_END: Final = 1 << 64
+
+
+@dataclass(frozen=True, slots=True)
+class _Ticket:
+    namespace: Namespace
+    row: int
+    handle: int
+    runs: tuple[int, ...]
+
+
+class Tiering:
+    """Handles the events of `cold`."""
+
+    def __init__(self, state: State, reads: Reads, replicas: Replicas) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._damage = state.damage
+        self._copies = state.store.copies
+        self._retention = state.retention
+        self._room = state.room
+        self._clock = state.clock
+        self._counters = state.counters
+        self._grant_ids = state.grant_ids
+        self._reads = reads
+        self._replicas = replicas
+        self._tickets: dict[int, _Ticket] = {}
+        self._promoting: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def demotable(self, event: Demotable) -> DemotionBatch:
+        """Hold the blocks that should get a copy next, those before them in the segment first."""
+        rows = self._rows
+        chosen: dict[int, None] = {}
+        left = event.bytes_max
+        for leaf in self._retention.coldest(_LOOKED_AT_MAX):
+            # A block whose predecessor goes without a copy is lost with it: copy that one first.
+            for row in reversed(tuple(rows.line(leaf))):
+                if rows.flags[row] & (COLD | COPIED) or row in chosen:
+                    continue
+                arena_bytes = self._store.arena_bytes(row)
+                if len(chosen) >= event.blocks_max or (chosen and arena_bytes > left):
+                    return self._hold(chosen)
+                chosen[row] = None
+                left -= arena_bytes
+        return self._hold(chosen)
+
+    def set_cold(self, event: SetCold) -> bool:
+        """Note that a block has a copy.
+
+        Raises:
+            InvalidArgumentError: the handle is none, or names another copy already.
+        """
+        self._check_handle(event.handle)
+        namespace = self._namespaces.find(event.namespace)
+        row = None if namespace is None else self._store.find(namespace, event.key)
+        if row is None or self._rows.group[row] != event.group:
+            return False
+        if self._copies.handle(row) != event.replaces:
+            return False
+        if event.replaces:
+            self._copies.lose(row)
+        self._copies.set(row, event.handle)
+        return True
+
+    def begin_promote(self, event: BeginPromote) -> PromoteGrant | None:
+        """Grant memory for a cold block's bytes; raises as `Room.stage` does."""
+        namespace = self._namespaces.get(event.namespace)
+        row = self._store.find(namespace, event.key)
+        if row is None or not self._rows.flags[row] & COLD or row in self._promoting:
+            return None
+        block, handle = self._reads.block(namespace, row), self._copies.handle(row)
+        runs: list[int] = []
+        self._retention.hold(row)
+        try:
+            for part in tuple(self._parts.of(self._rows.run[row])):
+                sizes, checksums = self._parts.frame_sizes(part), self._parts.checksums(part)
+                codec = self._parts.runs.codec[part]
+                runs.append(self._room.stage(namespace, sizes, checksums, codec))
+            ticket = _Ticket(namespace, row, handle, tuple(runs))
+            needed = sum(map(self._parts.arena_bytes, runs))
+            self._retention.check_growth(row, needed)
+        except KvorumError:
+            self._give_back(_Ticket(namespace, row, handle, tuple(runs)))
+            raise
+        if not self._is_same(ticket):  # making room took the block itself
+            self._give_back(ticket)
+            return None
+        grant_id = next(self._grant_ids)
+        self._tickets[grant_id] = ticket
+        self._promoting.add(row)
+        return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, runs)))
+
+    def commit_promote(self, event: CommitPromote) -> bool:
+        """Make a cold block hot, unless it went or was replaced meanwhile.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        ticket = self._close(event.grant_id)
+        if not self._is_same(ticket):
+            self._give_back(ticket)
+            return False
+        self._room.unstage(ticket.namespace, ticket.runs)
+        self._store.warm(ticket.row, ticket.runs)
+        self._counters.promoted_blocks += 1
+        self._retention.release(ticket.row)
+        return True
+
+    def abort_promote(self, event: AbortPromote) -> None:
+        """Leave a block cold.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        self._give_back(self._close(event.grant_id))
+
+    def restore(self, event: RestoreCold) -> bool:
+        """Take in a block that the tier found at its start.
+
+        Raises:
+            InvalidArgumentError: the block is none of its namespace, or the handle is none.
+            OverloadedError: what describes the blocks has no more room.
+        """
+        block = event.block
+        self._check_handle(event.handle)
+        namespace = self._namespaces.find(block.namespace)
+        if namespace is None or namespace.digest != block.fingerprint_digest:
+            return False
+        check_replica(namespace, block)
+        self._clock.trust(block.clock)
+        if self._replicas.is_settled(namespace, block) or block.key in namespace.rows:
+            return False
+        self._room.check_index(sum(map(self._parts.cost, block.frame_sizes)))
+        codecs = block.codecs or (0,) * len(block.frame_sizes)
+        payload = Payload(
+            block.group,
+            block.clock,
+            overwrite=block.overwrite,
+            stored_ms=min(block.stored_ms, self._clock.now_ms),
+            runs=self._parts.away(block.frame_sizes, list(map(packed, block.frame_crc32c)), codecs),
+        )
+        place = (block.parent, block.index, block.slot)
+        self._store.add(namespace, block.key, place, payload, handle=event.handle)
+        self._counters.restored_blocks += 1
+        return True
+
+    def forget(self, event: ForgetCold) -> int:
+        """Note that copies are gone; blocks that have nothing else go. Return how many."""
+        gone = 0
+        for handle in event.handles:
+            row = self._copies.row(handle)
+            if row is None:
+                continue
+            self._copies.lose(row)
+            if not self._rows.flags[row] & COLD:
+                continue
+            if event.is_corrupt:
+                self._damage.lose(row)
+                gone += 1
+            else:
+                gone += len(self._store.drop(row, Miss.EVICTED))
+        return gone
+
+    def _hold(self, chosen: dict[int, None]) -> DemotionBatch:
+        if not chosen:
+            return DemotionBatch(0, ())
+        grant_id = self._reads.open_held(list(chosen))
+        return DemotionBatch(grant_id, tuple(map(self._demotion, chosen)))
+
+    def _demotion(self, row: int) -> Demotion:
+        namespace = self._namespaces.numbered(self._rows.space[row])
+        extents = tuple(map(self._parts.extent, self._parts.of(self._rows.run[row])))
+        return Demotion(self._reads.block(namespace, row), extents)
+
+    def _check_handle(self, handle: int) -> None:
+        if not 0 < handle < HANDLE_END or self._copies.row(handle) is not None:
+            raise InvalidArgumentError(
+                f"the handle is {handle}",
+                field="handle",
+                limit=f"1 to {HANDLE_END - 1}, and of no other copy",
+            )
+
+    def _is_same(self, ticket: _Ticket) -> bool:
+        """Whether the block is still the one that is being promoted, and cold."""
+        is_cold = self._rows.flags[ticket.row] & COLD
+        return bool(is_cold) and self._copies.handle(ticket.row) == ticket.handle
+
+    def _close(self, grant_id: int) -> _Ticket:
+        ticket = self._tickets.pop(grant_id, None)
+        if ticket is None:
+            raise InternalError(f"no promotion {grant_id} is open")
+        self._promoting.discard(ticket.row)
+        return ticket
+
+    def _give_back(self, ticket: _Ticket) -> None:
+        self._room.give_back(ticket.namespace, ticket.runs)
+        self._retention.release(ticket.row)
+
+
+class Restoring:
+    """Handles `RestoreColdBatch`."""
+
+    def __init__(self, state: State, replicas: Replicas, tiering: Tiering) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._copies = state.store.copies
+        self._retention = state.retention
+        self._history = state.history
+        self._tombstones = state.tombstones
+        self._room = state.room
+        self._clock = state.clock
+        self._counters = state.counters
+        self._replicas = replicas
+        self._tiering = tiering
+
+    def restore(self, event: RestoreColdBatch) -> list[bool]:
+        """Take in blocks that the tier found at its start."""
+        rows = event.rows
+        count = len(rows.keys)
+        namespace = self._namespaces.find(rows.namespace)
+        if (
+            not count
+            or namespace is None
+            or namespace.digest != rows.fingerprint_digest
+            or rows.created not in (0, namespace.record.created)
+        ):
+            return [False] * count
+        if not self._are_plain(namespace, rows):
+            return self._restore_singly(rows)
+        answers = self._wanted(namespace, rows)
+        wanted = rows if all(answers) else rows.selected(answers)
+        if not wanted.keys:
+            return answers
+        frames = [one[0] for one in wanted.frame_sizes]
+        costs = {one: self._parts.cost(one) for one in set(frames)}
+        described = sum(map(costs.__getitem__, frames))
+        try:
+            self._room.check_index(described)
+        except KvorumError:  # one by one it is seen which of them is in the way
+            return self._restore_singly(rows)
+        self._clock.trust(max(wanted.clocks))
+        self._add(namespace, wanted, frames)
+        self._store.index_bytes += described
+        self._counters.restored_blocks += len(wanted.keys)
+        return answers
+
+    def _restore_singly(self, rows: ColdRows) -> list[bool]:
+        answers = [False] * len(rows.keys)
+        for position in reversed(range(len(rows.keys))):  # of two with one key the later one
+            event = RestoreCold(rows.block(position), rows.handles[position])
+            try:
+                answers[position] = self._tiering.restore(event)
+            except KvorumError:  # the tier counts it with the other refusals
+                continue
+        return answers
+
+    def _are_plain(self, namespace: Namespace, rows: ColdRows) -> bool:
+        """Whether all blocks are right, of one part each, and differ."""
+        if {*map(len, rows.frame_sizes), *map(len, rows.frame_crc32c)} != {1}:
+            return False
+        if min(rows.groups) <= 0 or max(rows.groups) >= _GROUP_END:
+            return False
+        if min(rows.handles) <= 0 or max(rows.handles) >= HANDLE_END:
+            return False
+        if len(set(rows.handles)) < len(rows.handles) or not self._copies.are_new(rows.handles):
+            return False
+        ones = (1,) * len(rows.keys)
+        columns = (
+            tuple(rows.keys),
+            tuple(rows.parents),
+            tuple(rows.indexes),
+            tuple(rows.slots),
+            (0,) * len(ones),
+            ones,
+            tuple(one[0] for one in rows.frame_sizes),
+            tuple(one[0] for one in rows.frame_crc32c),
+            ones,
+            tuple(one[0] for one in rows.codecs),
+        )
+        return are_plain(namespace, columns)
+
+    def _wanted(self, namespace: Namespace, rows: ColdRows) -> list[bool]:
+        """Return which blocks are neither here, nor deleted, nor too old."""
+        known = namespace.rows
+        wanted = [key not in known for key in rows.keys]
+        ttl_ms = namespace.record.policy.ttl_ms
+        if ttl_ms:
+            oldest_ms = self._clock.now_ms - ttl_ms
+            wanted = [
+                one and at > oldest_ms for one, at in zip(wanted, rows.stored_ms, strict=True)
+            ]
+        if len(self._tombstones):
+            for position in compress(range(len(wanted)), wanted):
+                block = rows.block(position)
+                wanted[position] = not self._replicas.is_deleted(namespace, block)
+        return wanted
+
+    def _add(
+        self, namespace: Namespace, wanted: ColdRows, frames: Sequence[tuple[int, ...]]
+    ) -> None:
+        table, now_ms = self._rows, self._clock.now_ms
+        rows = table.take_many(len(wanted.keys))
+        for name in _ZEROS:
+            getattr(table, "all_" + name)[rows] = 0
+        for name in _NOTHINGS:
+            getattr(table, "all_" + name)[rows] = NOTHING
+        table.all_space[rows] = namespace.number
+        table.all_index[rows] = wanted.indexes
+        table.all_slot[rows] = wanted.slots
+        table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
+        table.all_used_ms[rows] = now_ms
+        table.all_stored_ms[rows] = np.minimum(np.array(wanted.stored_ms, np.int64), now_ms)
+        table.all_group[rows] = np.array(wanted.groups, np.uint64)
+        table.all_clock[rows] = np.array(wanted.clocks, np.uint64)
+        replaced = np.array(wanted.overwrites, np.bool_)
+        table.all_flags[rows] = np.where(replaced, OVERWRITE, 0) | (LIVE | COLD | COPIED)
+        table.all_run[rows] = self._parts.away_many(
+            frames,
+            [one[0] for one in wanted.frame_crc32c],
+            [one[0] for one in wanted.codecs],
+            rows,
+        )
+        chosen: list[int] = rows.tolist()
+        self._store.blocks += len(chosen)
+        namespace.sums.add_many(wanted.keys, wanted.slots, wanted.groups)
+        self._copies.set_chilled(chosen, wanted.handles)
+        self._history.forget(namespace, wanted.keys)
+        self._link(namespace, wanted, rows, chosen)
+        if namespace.mortal:
+            for row in chosen:
+                self._store.watch(namespace, row)
+
+    def _link(
+        self, namespace: Namespace, wanted: ColdRows, rows: NDArray[np.int64], chosen: list[int]
+    ) -> None:
+        """Cut the blocks into chains; link each to what it continues in its segment, if known."""
+        keys, parents, indexes = wanted.keys, wanted.parents, wanted.indexes
+        per_segment = namespace.blocks_per_segment
+        heads = [
+            not index % per_segment or parent != before or index != last + 1
+            for index, parent, before, last in zip(
+                indexes, parents, (b"", *keys[:-1]), (-2, *indexes[:-1]), strict=True
+            )
+        ]
+        starts = [at for at, is_head in enumerate(heads) if is_head]
+        self._name(wanted, chosen, heads)
+        later = ~np.array(heads[1:], np.bool_)
+        self._rows.all_above[rows[1:][later]] = rows[:-1][later]
+        self._rows.all_child[rows[:-1][later]] = rows[1:][later]
+        known, flags = namespace.rows, self._rows.all_flags
+        for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
+            # One chain after the other: what comes later is not linked yet.
+            known.update(zip(keys[start:end], chosen[start:end], strict=True))
+            if self._begin(namespace, chosen[start], parents[start], indexes[start]):
+                flags[rows[start:end]] |= REACHABLE
+            if namespace.orphans:
+                for at in range(start, end):
+                    if keys[at] in namespace.orphans:
+                        self._store.adopt(namespace, chosen[at])
+
+    def _name(self, wanted: ColdRows, chosen: Sequence[int], heads: Sequence[bool]) -> None:
+        """Note keys; the key before a block that another one has is the same object."""
+        key_of, parent_of, before = self._rows.key, self._rows.parent, b""
+        for row, key, parent, is_head in zip(
+            chosen, wanted.keys, wanted.parents, heads, strict=True
+        ):
+            key_of[row] = key
+            parent_of[row] = parent if is_head else before
+            before = key
+
+    def _begin(self, namespace: Namespace, row: int, parent: bytes, index: int) -> bool:
+        """Link the head of a chain to what it continues; return whether lookups find it."""
+        table = self._rows
+        is_first = not index % namespace.blocks_per_segment
+        above = None if is_first else namespace.rows.get(parent)
+        if not is_first and (above is None or table.index[above] != index - 1):
+            namespace.orphans.setdefault(parent, {})[row] = None
+            return False
+        if above is None:
+            table.parent[row] = self._store.shared(namespace, parent, index)
+            return True
+        table.link(row, above)
+        self._retention.touch(above)
+        return bool(table.flags[above] & REACHABLE)
+
+
+# How many of the policy's candidates one event looks at; what is behind them is used too soon.
+
+
+@dataclass(slots=True)
+class _RecodeTicket:
+    namespace: Namespace
+    row: int
+    run: int
+    runs: list[int] = field(default_factory=list)
+
+
+class Recoding:
+    """Handles the events of `warm`. The grant of the read that holds a block is its ticket's id."""
+
+    def __init__(self, state: State, reads: Reads) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._retention = state.retention
+        self._room = state.room
+        self._counters = state.counters
+        self._reads = reads
+        self._tickets: dict[int, _RecodeTicket] = {}
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def staged(self) -> list[int]:
+        """Return the runs of encodings under way."""
+        return [run for ticket in self._tickets.values() for run in ticket.runs]
+
+    def begin(self, event: BeginRecode) -> tuple[Recodable, ...]:
+        """Hold the blocks that should be encoded next."""
+        spaces = {
+            namespace.number
+            for name in event.namespaces
+            if (namespace := self._namespaces.find(name)) is not None
+        }
+        chosen: list[int] = []
+        left = event.bytes_max
+        for row in self._candidates(spaces):
+            arena_bytes = self._store.arena_bytes(row)
+            if len(chosen) >= event.blocks_max or (chosen and arena_bytes > left):
+                break
+            chosen.append(row)
+            left -= arena_bytes
+        held: list[Recodable] = []
+        try:
+            held.extend(map(self._hold, chosen))
+        except OverloadedError:  # too many reads are open; what is held is enough
+            if not held:
+                raise
+        return tuple(held)
+
+    def stage(self, event: StageRecode) -> tuple[Extent, ...] | None:
+        """Grant memory for an encoded block."""
+        ticket = self._ticket(event.id)
+        if ticket.runs:
+            raise InternalError(f"the encoding {event.id} has memory already")
+        if not self._is_same(ticket):
+            return None
+        try:
+            for sizes, checksums in event.parts:
+                run = self._room.stage(ticket.namespace, sizes, checksums, event.codec)
+                ticket.runs.append(run)
+        except KvorumError:  # no room now: the block stays as it is
+            self._give_back(ticket)
+            return None
+        return tuple(map(self._parts.extent, ticket.runs))
+
+    def commit(self, event: CommitRecode) -> bool:
+        """Give a block its encoded parts, unless it went or changed, or somebody reads it."""
+        ticket = self._ticket(event.id)
+        if not ticket.runs or not self._is_same(ticket):
+            self.abort(AbortRecode(event.id))
+            return False
+        row, namespace, parts = ticket.row, ticket.namespace, self._parts
+        old, runs = ticket.run, tuple(ticket.runs)
+        ticket.runs.clear()
+        self._room.unstage(namespace, runs)
+        # What a block is compared by is what its writer stored.
+        parts.origins[runs[0]] = parts.digest(old)
+        new = parts.join(runs, row)
+        before, after = parts.arena_bytes(old), parts.arena_bytes(new)
+        self._store.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
+        namespace.used_bytes += after - before
+        self._retention.grow(row, after - before)
+        self._close(event.id)
+        self._rows.run[row] = new
+        self._rows.flags[row] |= FUTILE  # once is enough, also after an overwrite
+        parts.free(old)
+        self._counters.recoded_blocks += 1
+        return True
+
+    def abort(self, event: AbortRecode) -> None:
+        """Let a block stay as it is."""
+        ticket = self._ticket(event.id)
+        self._give_back(ticket)
+        if event.is_futile and self._is_current(ticket):
+            self._rows.flags[ticket.row] |= FUTILE
+        self._close(event.id)
+
+    def _candidates(self, spaces: set[int]) -> list[int]:
+        rows, runs = self._rows, self._parts.runs
+        found: dict[int, None] = {}
+        for leaf in self._retention.coldest(_LOOKED_AT_MAX):
+            if rows.space[leaf] not in spaces:
+                continue
+            for row in rows.line(leaf):
+                is_out = rows.flags[row] & (COLD | COPIED | FUTILE) or rows.readers[row]
+                if not is_out and not any(
+                    runs.codec[part] for part in self._parts.of(rows.run[row])
+                ):
+                    found[row] = None
+        return list(found)
+
+    def _hold(self, row: int) -> Recodable:
+        namespace = self._namespaces.numbered(self._rows.space[row])
+        run = self._rows.run[row]
+        extents = tuple(map(self._parts.extent, self._parts.of(run)))
+        grant_id = self._reads.open_held([row])
+        self._tickets[grant_id] = _RecodeTicket(namespace, row, run)
+        key, group = self._rows.key[row], self._rows.group[row]
+        return Recodable(grant_id, namespace.record.id, key, group, extents)
+
+    def _is_current(self, ticket: _RecodeTicket) -> bool:
+        """Whether the block is visible and has what it had."""
+        rows, row = self._rows, ticket.row
+        return bool(rows.flags[row] & LIVE) and rows.run[row] == ticket.run
+
+    def _is_same(self, ticket: _RecodeTicket) -> bool:
+        """Whether nothing stands against the block's encoded parts."""
+        if ticket.namespace.gone or not self._is_current(ticket):
+            return False
+        is_copied = self._rows.flags[ticket.row] & COPIED
+        return not is_copied and self._rows.readers[ticket.row] == 1
+
+    def _ticket(self, identity: int) -> _RecodeTicket:
+        ticket = self._tickets.get(identity)
+        if ticket is None:
+            raise InternalError(f"no encoding {identity} is open")
+        return ticket
+
+    def _give_back(self, ticket: _RecodeTicket) -> None:
+        runs = tuple(ticket.runs)
+        ticket.runs.clear()
+        self._room.give_back(ticket.namespace, runs)
+
+    def _close(self, identity: int) -> None:
+        del self._tickets[identity]
+        self._reads.end(EndRead(identity))

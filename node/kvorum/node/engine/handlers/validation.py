@@ -1,0 +1,212 @@
+"""Is what a writer announces a block of this namespace? Checked before anything is allocated."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from typing import Any, Final, TypeAlias
+
+from kvorum.core import limits
+from kvorum.core.codec_policy import LOSSY_CLASSES
+from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
+from kvorum.core.keys import slot_of
+from kvorum.node.engine.events import ReplicaBlock, WriteItem
+from kvorum.node.engine.index.namespaces import Namespace
+
+CODECS_END: Final = 256
+"""First number that is no codec: a part's codec takes one byte."""
+ENCODED_REST_BYTES_MAX: Final = 64
+"""Bytes by which a codec may make a frame larger than the layout's, at most."""
+Items: TypeAlias = "tuple[tuple[Any, ...], ...]"
+"""Columns of `WriteItem`s, the checksums packed."""
+
+_KEY_LENGTH: Final = {limits.KEY_BYTES}
+_INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX
+
+
+def check_item(namespace: Namespace, item: WriteItem) -> None:
+    """Check one part of a block.
+
+    Raises:
+        InvalidArgumentError: names the field and its limit.
+        TooLargeError: the part has too many frames or bytes.
+        FingerprintError: the part is not of the shape that the namespace's fingerprint has.
+    """
+    _check_place(namespace, item)
+    if item.parts != namespace.parts:
+        raise FingerprintError(
+            f"the block has {item.parts} parts", field="items.parts", limit=str(namespace.parts)
+        )
+    check_range("items.part", item.part, item.parts)
+    _check_frames(namespace, item.frame_sizes, item.frame_crc32c, item.codec)
+
+
+def are_plain(namespace: Namespace, items: Items) -> bool:
+    """Return whether all items are right, one part each, and of blocks that differ.
+
+    It checks what `check_item` checks, for hundreds at once; what it finds wrong, `check_item`
+    names.
+    """
+    keys, parents, indexes, slots, numbers, parts, frames, checksums, _, codecs = items
+    wrong_keys = len(set(keys)) < len(keys) or {*map(len, keys), *map(len, parents)} != _KEY_LENGTH
+    if wrong_keys or any(map(operator.eq, keys, parents)):
+        return False
+    if set(parts) != {1} or any(numbers) or namespace.parts != 1:
+        return False
+    if not _are_within(indexes, _INDEX_MAX) or not _are_within(slots, limits.SLOTS):
+        return False
+    if not _are_within(codecs, CODECS_END):
+        return False
+    per_segment = namespace.blocks_per_segment
+    for key, index, slot in zip(keys, indexes, slots, strict=True):
+        if not index % per_segment and slot != slot_of(key):
+            return False
+    shapes = set(zip(frames, map(len, checksums), codecs, strict=True))
+    return all(_are_frames(namespace, *shape) for shape in shapes)
+
+
+def are_in_order(keys: tuple[bytes, ...], parents: tuple[bytes, ...]) -> bool:
+    """Return whether none of some blocks that differ comes before the one that it continues."""
+    if keys[:-1] == parents[1:]:  # one chain
+        return parents[0] not in keys
+    places = {key: place for place, key in enumerate(keys)}
+    return all(places.get(parent, -1) < place for place, parent in enumerate(parents))
+
+
+def _are_within(numbers: Sequence[int], end: int) -> bool:
+    return min(numbers) >= 0 and max(numbers) < end
+
+
+def _are_frames(namespace: Namespace, sizes: tuple[int, ...], crc_bytes: int, codec: int) -> bool:
+    want = namespace.frame_sizes
+    if not 0 < len(sizes) <= limits.PART_FRAMES_MAX or crc_bytes != 4 * len(sizes):
+        return False
+    if min(sizes) <= 0 or sum(sizes) > limits.PART_BYTES_MAX:
+        return False
+    return _is_allowed(namespace, codec) and (want is None or _is_shape(sizes, want, codec))
+
+
+def _is_allowed(namespace: Namespace, codec: int) -> bool:
+    """Return whether readers expect the error of a codec; lossless ones have none."""
+    wanted = LOSSY_CLASSES.get(codec)
+    return wanted is None or namespace.record.fingerprint.codec_class == wanted
+
+
+def check_replica(namespace: Namespace, block: ReplicaBlock) -> None:
+    """Check a whole block that a peer offers; raises as `check_item` does."""
+    _check_place(namespace, block)
+    if len(block.frame_sizes) != namespace.parts or len(block.frame_crc32c) != namespace.parts:
+        raise FingerprintError(
+            f"the block has {len(block.frame_sizes)} parts",
+            field="entries.parts",
+            limit=str(namespace.parts),
+        )
+    if not 0 < block.group < 1 << 64:
+        raise InvalidArgumentError(
+            f"the group is {block.group}", field="entries.group", limit="1 to 2**64 - 1"
+        )
+    if block.codecs and len(block.codecs) != namespace.parts:
+        raise InvalidArgumentError(
+            f"the block has {len(block.codecs)} codecs",
+            field="entries.codecs",
+            limit=f"none, or {namespace.parts}",
+        )
+    codecs = block.codecs or (0,) * namespace.parts
+    for sizes, checksums, codec in zip(block.frame_sizes, block.frame_crc32c, codecs, strict=True):
+        _check_frames(namespace, sizes, checksums, codec)
+
+
+def check_keys(keys: Sequence[bytes], count_max: int) -> None:
+    """Check the keys of a request.
+
+    Raises:
+        TooLargeError: there are too many.
+        InvalidArgumentError: one is not 64 bytes long.
+    """
+    if len(keys) <= count_max and _KEY_LENGTH.issuperset(map(len, keys)):
+        return
+    for count, key in enumerate(keys):
+        if count >= count_max:
+            raise TooLargeError("too many blocks", field="keys", limit=f"{count_max} blocks")
+        _check_key("keys", key)
+
+
+def check_range(field: str, value: int, end: int) -> None:
+    """Check that 0 <= value < end.
+
+    Raises:
+        InvalidArgumentError: it is not.
+    """
+    if not 0 <= value < end:
+        raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"0 to {end - 1}")
+
+
+def _check_place(namespace: Namespace, block: WriteItem | ReplicaBlock) -> None:
+    _check_key("block.key", block.key)
+    _check_key("parent", block.parent)
+    check_range("index", block.index, _INDEX_MAX)
+    check_range("block.slot", block.slot, limits.SLOTS)
+    if namespace.first_in_segment(block.index) and block.slot != slot_of(block.key):
+        raise InvalidArgumentError(
+            f"the slot is {block.slot}", field="block.slot", limit=f"{slot_of(block.key)}"
+        )
+    if block.parent == block.key:
+        raise InvalidArgumentError("the block is its own parent", field="parent")
+
+
+def _check_key(field: str, key: bytes) -> None:
+    if len(key) != limits.KEY_BYTES:
+        raise InvalidArgumentError(
+            f"a key has {len(key)} bytes", field=field, limit=f"{limits.KEY_BYTES} bytes"
+        )
+
+
+def _check_frames(
+    namespace: Namespace,
+    sizes: tuple[int, ...],
+    checksums: tuple[int, ...] | bytes,
+    codec: int,
+) -> None:
+    field = "items.frame_sizes"
+    count = len(checksums) / 4 if isinstance(checksums, bytes) else len(checksums)
+    check_range("items.codec", codec, CODECS_END)
+    if not _is_allowed(namespace, codec):
+        raise FingerprintError(
+            f"the codec {LOSSY_CLASSES[codec]} is lossy, and the fingerprint does not name it",
+            field="fingerprint.codec_class",
+            limit=LOSSY_CLASSES[codec],
+        )
+    if not sizes or len(sizes) != count:
+        raise InvalidArgumentError(
+            f"{len(sizes)} frames and {count:g} checksums",
+            field=field,
+            limit="at least 1, and one checksum for each",
+        )
+    if len(sizes) > limits.PART_FRAMES_MAX:
+        raise TooLargeError(
+            f"the part has {len(sizes)} frames",
+            field=field,
+            limit=f"{limits.PART_FRAMES_MAX} frames",
+        )
+    if min(sizes) <= 0:
+        raise InvalidArgumentError("a frame has no bytes", field=field, limit="at least 1 byte")
+    if sum(sizes) > limits.PART_BYTES_MAX:
+        raise TooLargeError(
+            f"the part has {sum(sizes)} bytes",
+            field=field,
+            limit=f"{limits.PART_BYTES_MAX} bytes",
+        )
+    want = namespace.frame_sizes
+    if want is not None and not _is_shape(sizes, want, codec):
+        raise FingerprintError(
+            f"the part has {len(sizes)} frames, {sum(sizes)} bytes",
+            field=field,
+            limit=f"{len(want)} frames, {sum(want)} bytes, as the fingerprint says",
+        )
+
+
+def _is_shape(sizes: tuple[int, ...], want: tuple[int, ...], codec: int) -> bool:
+    """Whether frames are of the layout's sizes, or encoded and not much larger than these."""
+    if not codec:
+        return sizes == want
+    return len(sizes) == len(want) and max(sizes) <= want[0] + ENCODED_REST_BYTES_MAX

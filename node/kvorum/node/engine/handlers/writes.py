@@ -1,0 +1,315 @@
+"""Stores by writers: begin, commit and abort of parts, and the moment a block becomes visible."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+
+from kvorum.core.errors import (
+    InternalError,
+    InvalidArgumentError,
+    KvorumError,
+    NamespaceNotFoundError,
+)
+from kvorum.node.engine.events import (
+    AbortWrite,
+    BeginWrite,
+    CommitWrite,
+    Condition,
+    Outcome,
+    Replicate,
+    WriteGrant,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.handlers.validation import check_item
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.parts import group_of, packed, shape_name, writer_name
+from kvorum.node.engine.index.store import Payload
+from kvorum.node.engine.memory.staging import StagedGroup
+from kvorum.node.engine.state import State
+
+
+@dataclass(frozen=True, slots=True)
+class _Ticket:
+    group: StagedGroup
+    part: int
+    run: int
+
+
+class Writes:
+    """Handles `BeginWrite`, `CommitWrite` and `AbortWrite`."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._retention = state.retention
+        self._afterwards = state.afterwards
+        self._room = state.room
+        self._staging = state.staging
+        self._clock = state.clock
+        self._counters = state.counters
+        self._grant_ids = state.grant_ids
+        self._effects = state.effects
+        self._tickets: dict[int, _Ticket] = {}
+
+    def __len__(self) -> int:
+        return len(self._tickets)
+
+    def begin(self, event: BeginWrite) -> tuple[WriteGrant | WriteReply | KvorumError, ...]:
+        """Answer each item with a grant, with what is stored already, or with a refusal."""
+        try:
+            namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
+        except KvorumError as error:
+            return (error,) * len(event.items)
+        answers: list[WriteGrant | WriteReply | KvorumError] = []
+        for item in event.items:
+            try:
+                answers.append(self._begin_part(namespace, event, item))
+            except KvorumError as error:
+                answers.append(error)
+        return tuple(answers)
+
+    def commit(self, event: CommitWrite) -> WriteReply | KvorumError:
+        """Keep a part, and make the block visible if it was the last of its group."""
+        ticket = self._tickets.pop(event.grant_id, None)
+        if ticket is None:
+            return InternalError(f"no write grant {event.grant_id} is open")
+        group = ticket.group
+        self._staging.close_part(group)
+        try:
+            return self._commit_part(group, ticket)
+        except KvorumError as error:
+            self._staging.end(group)
+            return error
+
+    def run_of(self, grant_id: int) -> int:
+        """Return the run of a grant that is open."""
+        return self._tickets[grant_id].run
+
+    def abort(self, event: AbortWrite) -> None:
+        """Give a part's memory back.
+
+        Raises:
+            InternalError: no such grant is open.
+        """
+        ticket = self._tickets.pop(event.grant_id, None)
+        if ticket is None:
+            raise InternalError(f"no write grant {event.grant_id} is open")
+        self._counters.aborted_writes += 1
+        self._counters.corrupt_writes += event.is_corrupt
+        self._room.give_back(ticket.group.namespace, (ticket.run,))
+        self._staging.close_part(ticket.group)
+        self._staging.end_if_idle(ticket.group)
+
+    def _begin_part(
+        self, namespace: Namespace, event: BeginWrite, item: WriteItem
+    ) -> WriteGrant | WriteReply:
+        check_item(namespace, item)
+        checksums = packed(item.frame_crc32c)
+        row = self._store.find(namespace, item.key)
+        stored = self._stored_already(namespace, row, event.condition, item.if_group)
+        if stored is not None:
+            return stored
+        group = self._group(namespace, event, item, row)
+        waiting = group.parts.get(item.part)
+        if waiting is not None and self._parts.is_same(
+            waiting, item.frame_sizes, checksums, item.codec
+        ):
+            self._counters.staged_parts += 1
+            return WriteReply(Outcome.STAGED, 0, namespace.record.policy.replicas)
+        try:
+            if item.parts > 1 and not group.parts and not group.open:
+                self._room.check_new_group()
+            run = self._room.stage(namespace, item.frame_sizes, checksums, item.codec)
+        except KvorumError:
+            self._staging.end_if_idle(group)
+            raise
+        self._staging.open_part(group)
+        grant_id = next(self._grant_ids)
+        self._tickets[grant_id] = _Ticket(group, item.part, run)
+        return WriteGrant(grant_id, self._parts.extent(run))
+
+    def _group(
+        self, namespace: Namespace, event: BeginWrite, item: WriteItem, row: int | None
+    ) -> StagedGroup:
+        name = (event.writer, event.condition, item.if_group)
+        group = self._staging.find(namespace, item.key, name)
+        places = [] if row is None else [(self._rows.index[row], self._rows.parent[row])]
+        if group is not None:
+            places.append((group.item.index, group.item.parent))
+        for index, parent in places:
+            if (index, parent) != (item.index, item.parent):
+                raise InvalidArgumentError(
+                    "another part of the block names another place in the chain",
+                    field="items.index",
+                    limit=f"index {index} after the same parent",
+                )
+        if group is None:
+            prefix = self._retention.prefix_of(namespace, item.key, item.parent)
+            held = tuple(one for one in (row, *prefix) if one is not None)
+            group = StagedGroup(namespace, item, event.writer, event.condition, held=held)
+            self._staging.add(group)
+        return group
+
+    def _commit_part(self, group: StagedGroup, ticket: _Ticket) -> WriteReply:
+        namespace = group.namespace
+        if namespace.gone:
+            self._room.give_back(namespace, (ticket.run,))
+            raise NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+        if self._staging.keep(group, ticket.part, ticket.run):
+            self._counters.staged_restarts += 1
+        row = self._store.find(namespace, group.item.key)
+        stored = self._stored_already(namespace, row, group.condition, group.item.if_group)
+        if stored is not None:
+            self._staging.end(group)
+            return stored
+        if not group.complete:
+            self._counters.staged_parts += 1
+            return WriteReply(Outcome.STAGED, 0, namespace.record.policy.replicas)
+        return self._complete(group, row)
+
+    def _stored_already(
+        self, namespace: Namespace, row: int | None, condition: Condition, if_group: int
+    ) -> WriteReply | None:
+        """Return the answer to a store that its condition makes needless.
+
+        Raises:
+            InvalidArgumentError: the condition forbids the store.
+        """
+        if condition is Condition.IF_ABSENT and row is not None:
+            return self.already(namespace, row)
+        if condition is Condition.IF_GROUP:
+            group = 0 if row is None else self._rows.group[row]
+            if group != if_group or row is None:
+                raise InvalidArgumentError(
+                    f"the group {group} is stored", field="items.if_group", limit=f"{if_group}"
+                )
+        return None
+
+    def already(self, namespace: Namespace, row: int) -> WriteReply:
+        """Count a store of a block that is here, as a use of it; return the answer to it."""
+        self._counters.already_stored += 1
+        self._retention.use(row, is_end=True)
+        return WriteReply(
+            Outcome.ALREADY_STORED, self._rows.group[row], namespace.record.policy.replicas
+        )
+
+    def _complete(self, group: StagedGroup, row: int | None) -> WriteReply:
+        """Make a complete group visible. If it is not to be, its memory comes back."""
+        namespace, item, parts = group.namespace, group.item, self._parts
+        runs = group.runs()
+        number = self._number(item, group.writer, runs)
+        if row is not None and self._rows.group[row] == number:
+            self._staging.end(group)
+            return self.already(namespace, row)
+        payload = self._payload(number, group.condition, runs)
+        if row is not None:
+            growth = sum(map(parts.arena_bytes, runs)) - self._store.arena_bytes(row)
+            self._retention.check_growth(row, growth)
+        self._staging.hand_over(group)
+        self._place(namespace, item, row, payload)
+        self._staging.end(group)
+        self._staging.end_losers(namespace, item.key)
+        return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
+
+    def finish(
+        self,
+        namespace: Namespace,
+        item: WriteItem,
+        writer: str,
+        condition: Condition,
+        run: int,
+        *,
+        is_alone: bool,
+    ) -> WriteReply:
+        """Make a block of one part visible that was in no group.
+
+        `is_alone` says that the event does nothing else: then the policy hears of it afterwards.
+
+        Raises:
+            KvorumError: it may not be stored; its memory is still staged.
+        """
+        row = self._store.find(namespace, item.key)
+        checksums = self._parts.checksums(run)
+        head = _group_head(writer, item.frame_sizes)
+        digest = hashlib.sha3_256(item.key + head + checksums).digest()
+        number = int.from_bytes(digest[:8], "little") or 1  # `group_of`, in a third of the time
+        stored = None
+        if row is not None and (
+            condition is Condition.IF_ABSENT or self._rows.group[row] == number
+        ):
+            stored = self.already(namespace, row)
+        if stored is not None:
+            self._room.give_back(namespace, (run,))
+            return stored
+        payload = self._payload(number, condition, [run])
+        if row is not None:
+            growth = self._parts.arena_bytes(run) - self._store.arena_bytes(row)
+            self._retention.check_growth(row, growth)
+        self._room.unstage(namespace, (run,))
+        self._place(namespace, item, row, payload, self._afterwards.settle if is_alone else None)
+        if self._staging:
+            self._staging.end_losers(namespace, item.key)
+        return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
+
+    def _number(self, item: WriteItem, writer: str, runs: list[int]) -> int:
+        parts = self._parts
+        told = ((parts.frame_sizes(run), parts.checksums(run)) for run in runs)
+        return group_of(item.key, writer, told)
+
+    def _payload(self, number: int, condition: Condition, runs: list[int]) -> Payload:
+        return Payload(
+            number,
+            self._clock.tick(),
+            overwrite=condition is not Condition.IF_ABSENT,
+            stored_ms=self._clock.now_ms,
+            runs=runs,
+        )
+
+    def _place(
+        self,
+        namespace: Namespace,
+        item: WriteItem,
+        row: int | None,
+        payload: Payload,
+        settle: Callable[[int], None] | None = None,
+    ) -> None:
+        if row is None:
+            self._counters.stored_blocks += 1
+            place = (item.parent, item.index, item.slot)
+            row = self._store.add(namespace, item.key, place, payload, settle=settle)
+        else:
+            self._counters.overwritten_blocks += 1
+            self._store.replace(row, payload)
+        size_bytes = self._parts.size_bytes(self._rows.run[row])
+        self._replicate(namespace, item, payload, size_bytes)
+
+    def _replicate(
+        self, namespace: Namespace, item: WriteItem, payload: Payload, size_bytes: int
+    ) -> None:
+        """Ask for the block to be carried, to whoever is to hold it besides this node.
+
+        That may be somebody even with one replica: this node may stand in for another.
+        """
+        self._effects.append(
+            Replicate(
+                namespace.record.id,
+                item.key,
+                item.slot,
+                namespace.record.policy.replicas,
+                payload.clock,
+                size_bytes,
+                payload.overwrite,
+            )
+        )
+
+
+@lru_cache(maxsize=256)
+def _group_head(writer: str, frame_sizes: tuple[int, ...]) -> bytes:
+    """Return what stands between key and checksums in what `group_of` hashes."""
+    return writer_name(writer) + shape_name(frame_sizes)

@@ -1,0 +1,729 @@
+"""The visible blocks: their places in the segments' trees, and the memory of what is stored.
+
+A block may be stored whose predecessor in the segment is absent. It is an *orphan*: no lookup
+finds it, it is the first to be evicted, and it joins its predecessor when that arrives. Refusing
+it would be worse: ranks, streams and the pipe deliver the blocks of a prompt in any order, and a
+block that was refused for coming a moment too early would be computed again.
+
+Which blocks have a copy in the cold tier, and which have nothing else.
+
+What the engine remembers of blocks that are gone: why each went.
+
+What a block is to hold, on its way into the store.
+
+Many blocks that become visible at once: what `Store.add` does for one, column by column.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvorum.core import limits
+from kvorum.node.engine.context import Ground
+from kvorum.node.engine.events import BlockView, DropCold, Effect, Miss, SegmentEvicted
+from kvorum.node.engine.eviction.retention import Retention
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import (
+    CANDIDATE,
+    COLD,
+    COPIED,
+    KNOWN,
+    LINKED,
+    LIVE,
+    NOTHING,
+    OVERWRITE,
+    REACHABLE,
+    Rows,
+)
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES
+from kvorum.node.engine.timers import Deadlines
+
+_SLACK: Final = 64
+_REASON_BITS: Final = 8
+_REASON_MASK: Final = (1 << _REASON_BITS) - 1
+_REASONS: Final = {int(reason): reason for reason in Miss}
+_ZEROS: Final = ("hot", "pins", "holds", "readers", "leased")
+_NOTHINGS: Final = ("above", "child", "next", "before")
+_STAMP_MASK: Final = 0xFFFF_FFFF
+
+
+class Copies:
+    """Handles of cold copies by row, and the cold rows in the order in which they became it.
+
+    Attributes:
+        cold_blocks: blocks whose bytes are only in the cold tier.
+    """
+
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._by_handle: dict[int, int] = {}
+        self._by_row: dict[int, int] = {}
+        self._chilled: deque[int] = deque()
+        self.cold_blocks = 0
+
+    def __len__(self) -> int:
+        return len(self._by_row)
+
+    def handle(self, row: int) -> int:
+        """Return the handle of a block's copy; 0 if it has none."""
+        return self._by_row.get(row, 0)
+
+    def row(self, handle: int) -> int | None:
+        """Return the block that a copy is of."""
+        return self._by_handle.get(handle)
+
+    def are_new(self, handles: Iterable[int]) -> bool:
+        """Return whether no block has a copy of these handles."""
+        return self._by_handle.keys().isdisjoint(handles)
+
+    def set(self, row: int, handle: int) -> None:
+        """Note that a block has a copy."""
+        self._by_row[row] = handle
+        self._by_handle[handle] = row
+        self._rows.flags[row] |= COPIED
+
+    def set_chilled(self, rows: Sequence[int], handles: Sequence[int]) -> None:
+        """Note that new blocks have a copy and nothing else; their flags say so already."""
+        self._by_row.update(zip(rows, handles, strict=True))
+        self._by_handle.update(zip(handles, rows, strict=True))
+        self._chilled.extend(rows)
+        self.cold_blocks += len(rows)
+
+    def lose(self, row: int) -> int:
+        """Note that a block has no copy any more; return its handle."""
+        self._rows.flags[row] &= ~COPIED
+        handle = self._by_row.pop(row)
+        del self._by_handle[handle]
+        return handle
+
+    def chill(self, row: int) -> None:
+        """Note that a block's bytes left the arena."""
+        flags = self._rows.flags
+        flags[row] |= COLD
+        self.cold_blocks += 1
+        self._chilled.append(row)
+        if len(self._chilled) > 2 * self.cold_blocks + _SLACK:
+            self._chilled = deque(dict.fromkeys(one for one in self._chilled if flags[one] & COLD))
+
+    def warm(self, row: int) -> None:
+        """Note that a block is not cold any more: its bytes are back, or it goes."""
+        if self._rows.flags[row] & COLD:
+            self._rows.flags[row] &= ~COLD
+            self.cold_blocks -= 1
+
+    def coldest(self) -> int | None:
+        """Return a block that has been cold for long and that nothing continues; None if none."""
+        rows, queue = self._rows, self._chilled
+        while queue:
+            row = leaf = queue[0]
+            if not rows.flags[row] & COLD:
+                queue.popleft()
+                continue
+            while rows.child[leaf] != NOTHING:  # what continues a cold block goes before it
+                leaf = rows.child[leaf]
+            return leaf if rows.flags[leaf] & COLD else None
+        return None
+
+
+class History:
+    """Why blocks went; the latest `blocks_max` times that one did.
+
+    A name is in the queue once for each time its block went, and only the last of them counts; so
+    the dictionary never holds more than the queue, and the queue is bounded.
+
+    Time and reason are one number: of tuples the garbage collector would look at every one, again
+    and again.
+    """
+
+    def __init__(self, blocks_max: int) -> None:
+        self._blocks_max = blocks_max
+        self._reasons: dict[bytes, int] = {}
+        self._queue: deque[tuple[int, bytes]] = deque()
+        self._serial = 0
+
+    def __len__(self) -> int:
+        return len(self._reasons)
+
+    def record(self, namespace: Namespace, key: bytes, reason: Miss) -> None:
+        """Remember that a block went."""
+        if not self._blocks_max:
+            return
+        name = namespace.tag + key
+        self._serial += 1
+        self._reasons[name] = self._serial << _REASON_BITS | reason
+        self._queue.append((self._serial, name))
+        if len(self._queue) > self._blocks_max:
+            serial, oldest = self._queue.popleft()
+            known = self._reasons.get(oldest)
+            if known is not None and known >> _REASON_BITS == serial:
+                del self._reasons[oldest]
+
+    def forget(self, namespace: Namespace, keys: Iterable[bytes]) -> None:
+        """Blocks are back."""
+        if self._reasons:
+            tag, reasons = namespace.tag, self._reasons
+            for key in keys:
+                reasons.pop(tag + key, None)
+
+    def reason(self, namespace: Namespace, key: bytes) -> Miss:
+        """Return why the block is absent, as far as is remembered."""
+        known = self._reasons.get(namespace.tag + key)
+        return Miss.NEVER_STORED if known is None else _REASONS[known & _REASON_MASK]
+
+
+@dataclass(slots=True)
+class Payload:
+    """What a block is to hold: a group, its times, and its parts as runs."""
+
+    group: int
+    clock: int
+    overwrite: bool
+    stored_ms: int
+    runs: Sequence[int]
+
+
+@dataclass(slots=True)
+class _Drain:
+    readers: int
+    arena_bytes: int
+
+
+class Store:
+    """Adds, finds, replaces and drops blocks.
+
+    Attributes:
+        blocks: blocks that are visible.
+        copies: which of them have a copy in the cold tier, and which only that.
+        expiry: when to look whether a block has outlived its policy.
+        draining_bytes: arena bytes of what no block has and readers still read.
+        index_bytes: memory that describes what is stored.
+    """
+
+    def __init__(
+        self, ground: Ground, retention: Retention, history: History, effects: list[Effect]
+    ) -> None:
+        self.rows = ground.rows
+        self.parts = ground.parts
+        self._namespaces = ground.namespaces
+        self._clock = ground.clock
+        self._lifespans = ground.lifespans
+        self._counters = ground.counters
+        self._retention = retention
+        self._history = history
+        self._effects = effects
+        self.expiry = Deadlines()
+        self._drains: dict[int, _Drain] = {}
+        self.copies = Copies(ground.rows)
+        self.blocks = 0
+        self.draining_bytes = 0
+        self.index_bytes = 0
+
+    # ------------------------------------------------------------ finding
+
+    def find(self, namespace: Namespace, key: bytes) -> int | None:
+        """Return a visible block; one that has outlived its policy is dropped instead."""
+        row = namespace.rows.get(key)
+        if row is not None and namespace.mortal and self.is_expired(namespace, row):
+            self.drop(row, Miss.EXPIRED)
+            return None
+        return row
+
+    def is_expired(self, namespace: Namespace, row: int) -> bool:
+        """Whether the namespace's policy ends the block now."""
+        return 0 < self.expires_ms(namespace, row) <= self._clock.now_ms
+
+    def expires_ms(self, namespace: Namespace, row: int) -> int:
+        """Return when the namespace's policy ends the block; 0 for never."""
+        if namespace.adaptive:
+            return self._lifespans.ends_ms(namespace, row)
+        return namespace.expires_ms(self.rows.stored_ms[row], self.rows.used_ms[row])
+
+    def is_reachable(self, row: int) -> bool:
+        """Whether all blocks before it in the segment are present; lookups find no other."""
+        return bool(self.rows.flags[row] & REACHABLE)
+
+    def view(self, namespace: Namespace, row: int) -> BlockView:
+        """Return a block as a lookup sees it."""
+        size = self.parts.size_bytes(self.rows.run[row])
+        return BlockView(None, size, namespace.parts, self.rows.group[row])
+
+    def waiting_for(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
+        """Return the blocks that continue the absent block `key`."""
+        return tuple(namespace.orphans.get(key, ()))
+
+    def arena_bytes(self, row: int) -> int:
+        """Return what a block occupies in the arena."""
+        return self.parts.arena_bytes(self.rows.run[row])
+
+    def rank(self, row: int) -> tuple[int, int, bool]:
+        """Return (group, clock, whether it was an overwrite) of what is stored."""
+        rows = self.rows
+        return rows.group[row], rows.clock[row], bool(rows.flags[row] & OVERWRITE)
+
+    # ------------------------------------------------------------ coming
+
+    def add(
+        self,
+        namespace: Namespace,
+        key: bytes,
+        place: tuple[bytes, int, int],
+        payload: Payload,
+        *,
+        handle: int = 0,
+        settle: Callable[[int], None] | None = None,
+    ) -> int:
+        """Make a block visible at `place`: parent, index and slot. Return its row.
+
+        With a `handle` it is cold, and its runs have no place in the arena. `settle` is called in
+        place of the method of that name, which it must call before anything else happens.
+        """
+        parent, index, slot = place
+        rows = self.rows
+        row = rows.open(namespace.number, key, self.shared(namespace, parent, index), index, slot)
+        namespace.rows[key] = row
+        rows.flags[row] = LIVE
+        rows.used_ms[row] = self._clock.now_ms
+        self.blocks += 1
+        if handle:
+            self.copies.set(row, handle)
+            self.copies.chill(row)
+        self._attach(namespace, row, payload)
+        self._history.forget(namespace, (key,))
+        self._link(namespace, row)
+        if namespace.mortal:
+            self.settle(row)
+            self.watch(namespace, row)
+        else:
+            (settle or self.settle)(row)
+        return row
+
+    def settle(self, row: int) -> None:
+        """Let the eviction policy know of a new block, if lookups can find it."""
+        if self.rows.flags[row] & REACHABLE:
+            self._reach(row)
+        self._retention.touch(row)
+        self._retention.settle(row)
+
+    def adopt(self, namespace: Namespace, row: int) -> None:
+        """Link a new block to those that wait for it; lookups find them if they find it."""
+        self._adopt(namespace, row)
+        if self.rows.flags[row] & REACHABLE:
+            self._reach(row)
+
+    def shared(self, namespace: Namespace, parent: bytes, index: int) -> bytes:
+        """Return the key before a block, the same object for all that have it, if that is cheap."""
+        known = namespace.rows.get(parent)
+        if known is not None:
+            return self.rows.key[known]
+        if index == 0:
+            if namespace.root != parent:
+                namespace.root = parent
+            return namespace.root
+        return parent
+
+    def replace(self, row: int, payload: Payload) -> None:
+        """Give a visible block another payload; readers of the old one keep it."""
+        rows = self.rows
+        namespace = self._namespaces.numbered(rows.space[row])
+        before = self.arena_bytes(row)
+        was_cold = rows.flags[row] & COLD
+        self._detach(namespace, row)
+        self.drop_copy(row)
+        self._attach(namespace, row, payload)
+        self._retention.grow(row, self.arena_bytes(row) - before)
+        if was_cold:
+            self._warm(row)
+        self._retention.use(row, is_end=True)
+        self._retention.settle(row)
+        if namespace.mortal:
+            self.watch(namespace, row)
+
+    # ------------------------------------------------------------ going
+
+    def drop(self, row: int, reason: Miss) -> list[int]:
+        """Drop a block with all that continue it; return how many went."""
+        gone = [row]
+        for one in gone:  # grows while it is walked: the tree, level by level
+            gone.extend(self.rows.children(one))
+        for one in reversed(gone):
+            self._drop_leaf(one, reason)
+        return gone
+
+    def names(self, row: int) -> list[tuple[bytes, int]]:
+        """Return (key, slot) of a block and of all that continue it."""
+        found = [row]
+        for one in found:
+            found.extend(self.rows.children(one))
+        return [(self.rows.key[one], self.rows.slot[one]) for one in found]
+
+    def evict(self, row: int) -> None:
+        """Take a block's memory: it becomes cold if it has a copy, and goes otherwise."""
+        if not self.rows.flags[row] & COPIED:
+            self.drop(row, Miss.EVICTED)
+            return
+        self._counters.chilled_blocks += 1
+        self.chill(row)
+
+    def chill(self, row: int) -> None:
+        """Let go of a block's arena bytes, and keep its copy; readers keep what they read."""
+        rows, arena_bytes = self.rows, self.arena_bytes(row)
+        self._namespaces.numbered(rows.space[row]).used_bytes -= arena_bytes
+        self._retention.chill(row)
+        self._retention.grow(row, -arena_bytes)
+        old, rows.run[row] = rows.run[row], self.parts.send_away(rows.run[row])
+        self.index_bytes += self.parts.index_bytes(old)
+        self._let_go(row, old, arena_bytes)
+        self.copies.chill(row)
+        above = rows.above[row]
+        if above != NOTHING:
+            rows.hot[above] -= 1
+            self._retention.settle(above)
+
+    def forget_coldest(self) -> bool:
+        """Drop a block that has been cold for long; return whether there was any."""
+        row = self.copies.coldest()
+        return row is not None and bool(self.drop(row, Miss.EVICTED))
+
+    def warm(self, row: int, runs: Sequence[int]) -> None:
+        """Give a cold block its bytes in the arena again; it keeps its copy."""
+        rows = self.rows
+        rows.run[row] = self.parts.bring_back(rows.run[row], runs)
+        arena_bytes = self.arena_bytes(row)
+        self._namespaces.numbered(rows.space[row]).used_bytes += arena_bytes
+        self._retention.grow(row, arena_bytes)
+        self._warm(row)
+        self._retention.settle(row)
+
+    def drop_copy(self, row: int) -> None:
+        """Ask for the end of a block's cold copy, if it has one."""
+        if self.rows.flags[row] & COPIED:
+            self._effects.append(DropCold(self.copies.lose(row)))
+
+    # ------------------------------------------------------------ reading
+
+    def begin_read(self, row: int) -> int:
+        """Keep what is stored until `end_read`; return its first run, which names it there."""
+        self.rows.readers[row] += 1
+        return self.rows.run[row]
+
+    def end_read(self, row: int, run: int) -> None:
+        """End one read; the last read of what was dropped or replaced frees its memory."""
+        rows = self.rows
+        if rows.run[row] == run:
+            rows.readers[row] -= 1
+            if not rows.readers[row]:
+                self._retention.settle(row)
+            return
+        drain = self._drains[run]
+        drain.readers -= 1
+        if not drain.readers:
+            del self._drains[run]
+            self.draining_bytes -= drain.arena_bytes
+            self._free(run)
+
+    # ------------------------------------------------------------ inside
+
+    def _drop_leaf(self, row: int, reason: Miss) -> None:
+        rows = self.rows
+        namespace = self._namespaces.numbered(rows.space[row])
+        key, above, is_cold = rows.key[row], rows.above[row], rows.flags[row] & COLD
+        del namespace.rows[key]
+        self.blocks -= 1
+        self._retention.forget(row)
+        if rows.flags[row] & LINKED:
+            successors = self._retention.links.pop_successors(row)
+            if successors and reason is Miss.EVICTED and not namespace.gone:
+                self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
+        self._unlink(namespace, row)
+        self.expiry.discard(row)
+        self._lifespans.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)
+        self._counters.drop(reason, self.arena_bytes(row), is_named=not namespace.gone)
+        self.drop_copy(row)
+        self._detach(namespace, row)
+        if not namespace.gone:
+            self._history.record(namespace, key, reason)
+        self.copies.warm(row)
+        if not rows.holds[row]:
+            rows.close(row)
+        if above != NOTHING and not is_cold:
+            rows.hot[above] -= 1
+            self._retention.settle(above)
+
+    def _warm(self, row: int) -> None:
+        """Note that a block that was cold has bytes in the arena."""
+        rows = self.rows
+        self.copies.warm(row)
+        above = rows.above[row]
+        if above != NOTHING:
+            rows.hot[above] += 1
+            self._retention.settle(above)
+        if rows.flags[row] & REACHABLE:
+            self._retention.meet(row)
+
+    def _link(self, namespace: Namespace, row: int) -> None:
+        rows = self.rows
+        index = rows.index[row]
+        if namespace.first_in_segment(index):
+            rows.flags[row] |= REACHABLE
+        else:
+            above = namespace.rows.get(rows.parent[row])
+            if above is not None and rows.index[above] == index - 1:
+                self.join(row, above)
+                rows.flags[row] |= rows.flags[above] & REACHABLE
+            else:
+                namespace.orphans.setdefault(rows.parent[row], {})[row] = None
+        if namespace.orphans:
+            self._adopt(namespace, row)
+
+    def join(self, row: int, above: int) -> None:
+        """Link a block to the one that it continues."""
+        rows = self.rows
+        rows.link(row, above)
+        if not rows.flags[row] & COLD:
+            rows.hot[above] += 1
+            self._retention.settle(above)
+
+    def _adopt(self, namespace: Namespace, row: int) -> None:
+        rows = self.rows
+        waiting = namespace.orphans.pop(rows.key[row], None)
+        if waiting is None:
+            return
+        strangers: dict[int, None] = {}
+        for child in waiting:
+            if rows.index[child] == rows.index[row] + 1:
+                self.join(child, row)
+            else:
+                strangers[child] = None
+        if strangers:
+            namespace.orphans[rows.key[row]] = strangers
+
+    def _reach(self, row: int) -> None:
+        """Note that lookups can find a block from now on, and so all that continue it."""
+        rows = self.rows
+        reached = [row]
+        for one in reached:
+            rows.flags[one] |= REACHABLE
+            if not rows.flags[one] & COLD:
+                self._retention.adopt(one)
+            reached.extend(rows.children(one))
+
+    def _unlink(self, namespace: Namespace, row: int) -> None:
+        rows = self.rows
+        if rows.above[row] != NOTHING:
+            rows.unlink(row)
+            return
+        parent = rows.parent[row]
+        siblings = namespace.orphans.get(parent)
+        if siblings is not None:
+            siblings.pop(row, None)
+            if not siblings:
+                del namespace.orphans[parent]
+
+    def watch(self, namespace: Namespace, row: int) -> None:
+        """Note when to look whether the block has outlived its policy."""
+        expires_ms = self.expires_ms(namespace, row)
+        if expires_ms:
+            self.expiry.set(row, expires_ms)
+        else:
+            self.expiry.discard(row)
+
+    def _attach(self, namespace: Namespace, row: int, payload: Payload) -> None:
+        rows = self.rows
+        rows.group[row], rows.clock[row] = payload.group, payload.clock
+        rows.stored_ms[row] = payload.stored_ms
+        rows.flags[row] = rows.flags[row] & ~OVERWRITE | (OVERWRITE if payload.overwrite else 0)
+        namespace.sums.add(rows.key[row], rows.slot[row], payload.group)
+        first = rows.run[row] = self.parts.join(payload.runs, row)
+        namespace.used_bytes += self.parts.arena_bytes(first)
+        self.index_bytes += self.parts.index_bytes(first)
+
+    def _detach(self, namespace: Namespace, row: int) -> None:
+        rows = self.rows
+        run, arena_bytes = rows.run[row], self.arena_bytes(row)
+        rows.run[row] = NOTHING
+        namespace.used_bytes -= arena_bytes
+        namespace.sums.take(rows.key[row], rows.slot[row], rows.group[row])
+        self._let_go(row, run, arena_bytes)
+
+    def _let_go(self, row: int, run: int, arena_bytes: int) -> None:
+        """Free what a block had, now or after its last reader."""
+        readers = self.rows.readers[row]
+        if readers:
+            self.rows.readers[row] = 0
+            for part in self.parts.of(run):
+                self.parts.runs.owner[part] = NOTHING
+            self._drains[run] = _Drain(readers, arena_bytes)
+            self.draining_bytes += arena_bytes
+        else:
+            self._free(run)
+
+    def _free(self, run: int) -> None:
+        self.index_bytes -= self.parts.index_bytes(run)
+        self.parts.free(run)
+
+
+class Arrival(NamedTuple):
+    """Blocks of one part that are absent, in columns; no key comes twice."""
+
+    keys: Sequence[bytes]
+    parents: Sequence[bytes]
+    indexes: Sequence[int]
+    slots: Sequence[int]
+    groups: Sequence[int]
+    runs: Sequence[int]
+    index_bytes: int
+    first_clock: int
+    overwrite: bool
+
+
+class Arrivals:
+    """Makes many blocks visible."""
+
+    def __init__(
+        self, ground: Ground, retention: Retention, history: History, store: Store
+    ) -> None:
+        self._rows = ground.rows
+        self._parts = ground.parts
+        self._clock = ground.clock
+        self._counters = ground.counters
+        self._retention = retention
+        self._history = history
+        self._store = store
+
+    def add(self, namespace: Namespace, arrival: Arrival) -> None:
+        """Make the blocks visible, and link those that continue one another or one that is here.
+
+        No block of the namespace may wait for one of them: orphans join one at a time.
+        """
+        rows = self._rows.take_many(len(arrival.keys))
+        chosen: list[int] = rows.tolist()
+        self._fill(namespace, arrival, rows)
+        key_of, parent_of, root = self._rows.key, self._rows.parent, namespace.root
+        for row, key, parent in zip(chosen, arrival.keys, arrival.parents, strict=True):
+            key_of[row] = key
+            # One object for the key before the first block of all chains; see `Store.shared`.
+            parent_of[row] = root if parent == root else parent
+        namespace.rows.update(zip(arrival.keys, chosen, strict=True))
+        namespace.sums.add_many(arrival.keys, arrival.slots, arrival.groups)
+        self._weigh(namespace, arrival)
+        self._history.forget(namespace, arrival.keys)
+        self._link(namespace, arrival, rows, chosen)
+        self._retention.links.arrived(namespace, chosen)
+        if namespace.mortal:
+            for row in chosen:
+                self._store.watch(namespace, row)
+
+    def _fill(self, namespace: Namespace, arrival: Arrival, rows: NDArray[np.int64]) -> None:
+        table, now_ms = self._rows, self._clock.now_ms
+        for name in _ZEROS:
+            getattr(table, "all_" + name)[rows] = 0
+        for name in _NOTHINGS:
+            getattr(table, "all_" + name)[rows] = NOTHING
+        table.all_space[rows] = namespace.number
+        table.all_index[rows] = arrival.indexes
+        table.all_slot[rows] = arrival.slots
+        table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
+        table.all_used_ms[rows] = table.all_stored_ms[rows] = now_ms
+        table.all_flags[rows] = LIVE | OVERWRITE if arrival.overwrite else LIVE
+        table.all_group[rows] = np.array(arrival.groups, np.uint64)
+        table.all_clock[rows] = np.arange(
+            arrival.first_clock, arrival.first_clock + len(rows), dtype=np.uint64
+        )
+        runs = np.array(arrival.runs)
+        table.all_run[rows] = runs
+        self._parts.runs.all_newer[runs] = rows  # their owner
+        self._parts.runs.all_older[runs] = NOTHING  # no next part
+
+    def _weigh(self, namespace: Namespace, arrival: Arrival) -> None:
+        sizes = self._parts.runs.all_size[np.array(arrival.runs)]
+        namespace.used_bytes += int(sizes.sum()) * GRANULE_BYTES
+        self._store.index_bytes += arrival.index_bytes
+        self._store.blocks += len(arrival.keys)
+
+    def _link(
+        self, namespace: Namespace, arrival: Arrival, rows: NDArray[np.int64], chosen: list[int]
+    ) -> None:
+        """Cut the blocks into chains, each the continuation of one block or of none."""
+        keys, parents, indexes = arrival.keys, arrival.parents, arrival.indexes
+        per_segment = namespace.blocks_per_segment
+        heads = [
+            not index % per_segment or parent != before or index != last + 1
+            for index, parent, before, last in zip(
+                indexes, parents, (b"", *keys[:-1]), (-2, *indexes[:-1]), strict=True
+            )
+        ]
+        starts = [at for at, is_head in enumerate(heads) if is_head]
+        if len(starts) < len(keys):
+            self._chain(rows, np.array(heads), keys, chosen)
+        names = np.frombuffer(b"".join(keys), "<u8")[:: limits.KEY_BYTES // 8].tolist()
+        if len(starts) == len(keys) and not any(index % per_segment for index in indexes):
+            self._meet_singles(namespace, rows, chosen, names)
+            return
+        for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
+            begins = not indexes[start] % per_segment
+            if not begins:
+                self._begin(namespace, chosen[start])
+            self._meet(namespace, chosen[start:end], names[start:end], begins=begins)
+
+    def _chain(
+        self,
+        rows: NDArray[np.int64],
+        heads: NDArray[np.bool_],
+        keys: Sequence[bytes],
+        chosen: list[int],
+    ) -> None:
+        """Link every block that is no head of a chain to the one before it in the batch."""
+        table = self._rows
+        later = ~heads[1:]
+        below, above = rows[1:][later], rows[:-1][later]
+        table.all_above[below] = above
+        table.all_child[above] = below
+        table.all_hot[above] = 1
+        parent_of = table.parent
+        for at in np.flatnonzero(later).tolist():
+            parent_of[chosen[at + 1]] = keys[at]
+
+    def _begin(self, namespace: Namespace, row: int) -> None:
+        """Link the head of a chain to what it continues in its segment, if that is here."""
+        table = self._rows
+        above = namespace.rows.get(table.parent[row])
+        if above is not None and table.index[above] == table.index[row] - 1:
+            self._store.join(row, above)
+            self._retention.touch(above)
+        else:
+            namespace.orphans.setdefault(table.parent[row], {})[row] = None
+
+    def _meet_singles(
+        self, namespace: Namespace, rows: NDArray[np.int64], chosen: list[int], names: list[int]
+    ) -> None:
+        """Tell the policy of blocks that begin a segment each and that nothing continues yet."""
+        self._rows.all_flags[rows] |= KNOWN | REACHABLE | CANDIDATE
+        store, insert = self._retention.policy.store, self._retention.policy.insert
+        index = self._rows.index
+        now_ms, number = self._clock.now_ms, namespace.number
+        for row, name in zip(chosen, names, strict=True):
+            store(now_ms, number, NOTHING, (row,), (name,))
+            insert(row, index[row] + 1)
+
+    def _meet(
+        self, namespace: Namespace, chain: list[int], names: list[int], *, begins: bool
+    ) -> None:
+        """Tell the policy of a chain if lookups can find it; its last block may be evicted."""
+        flags, above = self._rows.flags, self._rows.above[chain[0]]
+        if begins or (above != NOTHING and flags[above] & REACHABLE):
+            known = above if above != NOTHING and flags[above] & KNOWN else NOTHING
+            for row in chain:
+                flags[row] |= KNOWN | REACHABLE
+            policy = self._retention.policy
+            policy.store(self._clock.now_ms, namespace.number, known, chain, names)
+            if not self._rows.hot[chain[-1]]:
+                flags[chain[-1]] |= CANDIDATE
+                policy.insert(chain[-1], self._rows.index[chain[-1]] + 1)
+        else:
+            self._retention.settle(chain[-1])

@@ -1,0 +1,151 @@
+"""Tombstones: which blocks were deleted, and when, so that no copy from before a delete comes back.
+
+They are bounded in number and in age. What is forgotten leaves its time with its slot: a peer's
+block of that slot that was stored no later might be the deleted one, and is not taken. So a block
+that was deleted stays away however late a copy arrives; at the bound the price is a miss.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvorum.core import limits
+from kvorum.node.engine.clock import Clock
+from kvorum.node.engine.events import Effect, Event, KeepTombstone, NamespaceId
+from kvorum.node.engine.index.namespaces import Namespace
+
+_TAG_BYTES: Final = 8
+
+
+class Tombstone(NamedTuple):
+    """One delete: `clock` is its hybrid time, `noted_ms` when this node heard of it."""
+
+    key: bytes
+    slot: int
+    clock: int
+    noted_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class RecallTombstones(Event[None]):
+    """The driver remembers these deletes of a namespace from before its start.
+
+    `forgotten` has (slot, hybrid time) of deletes that it remembers no more than that of.
+    """
+
+    namespace: NamespaceId
+    tombstones: Sequence[Tombstone]
+    forgotten: Sequence[tuple[int, int]] = ()
+
+
+class Tombstones:
+    """The deletes of all namespaces.
+
+    Attributes:
+        overflowed: tombstones that were forgotten before their time, for others.
+
+    Args:
+        tombstones_max: how many are kept.
+        ttl_ms: how long each is kept.
+        clock: time.
+        effects: where the driver is asked to write down what peers tell.
+    """
+
+    def __init__(
+        self, tombstones_max: int, ttl_ms: int, clock: Clock, effects: list[Effect]
+    ) -> None:
+        self._tombstones_max = tombstones_max
+        self._ttl_ms = ttl_ms
+        self._clock = clock
+        self._effects = effects
+        self._known: OrderedDict[bytes, tuple[int, int, int]] = OrderedDict()
+        self._forgotten = array("Q", bytes(8 * limits.SLOTS))
+        self.overflowed = 0
+
+    def __len__(self) -> int:
+        return len(self._known)
+
+    def record(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+        """Remember that the block was deleted at `hybrid`; the latest delete counts."""
+        self._note(namespace.tag + key, slot, hybrid, self._clock.now_ms)
+
+    def learn(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+        """Remember a delete that this node did not begin, and have it written down."""
+        if hybrid > self.latest(namespace, key):
+            self._effects.append(KeepTombstone(namespace.record.id, key, slot, hybrid))
+        self.record(namespace, key, slot, hybrid)
+
+    def recall(self, namespace: Namespace, event: RecallTombstones) -> None:
+        """Remember what the driver remembers."""
+        for slot, hybrid in event.forgotten:
+            self._forget(slot, hybrid)
+        for one in event.tombstones:
+            self._clock.trust(one.clock)
+            self._note(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)
+
+    def beyond(self, limit: int, count_max: int) -> list[tuple[int, bytes, int]]:
+        """Return (namespace's number, key, slot) of deletes later than `limit`."""
+        for slot, hybrid in enumerate(self._forgotten):
+            if hybrid > limit:
+                self._forgotten[slot] = limit
+        found = (
+            (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot)
+            for name, (hybrid, _, slot) in self._known.items()
+            if hybrid > limit
+        )
+        return list(islice(found, count_max))
+
+    def of_slots(self, slots: Collection[int]) -> list[tuple[int, bytes, int, int]]:
+        """Return (namespace's number, key, slot, hybrid time) of deletes in some slots."""
+        return [
+            (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot, hybrid)
+            for name, (hybrid, _, slot) in self._known.items()
+            if slot in slots
+        ]
+
+    def restamp(self, number: int, key: bytes, hybrid: int) -> None:
+        """Give a delete another time."""
+        name = number.to_bytes(_TAG_BYTES, "little") + key
+        _, noted_ms, slot = self._known[name]
+        self._known[name] = hybrid, noted_ms, slot
+
+    def latest(self, namespace: Namespace, key: bytes) -> int:
+        """Return the hybrid time of the block's latest delete; 0 if none is remembered."""
+        known = self._known.get(namespace.tag + key)
+        return 0 if known is None else known[0]
+
+    def may_cover(self, slot: int, hybrid: int) -> bool:
+        """Whether a delete that is forgotten may be later than a store of the slot at `hybrid`."""
+        return hybrid <= self._forgotten[slot]
+
+    def expire(self, count_max: int) -> int:
+        """Forget at most `count_max` tombstones that are too old; return how many."""
+        horizon = self._clock.now_ms - self._ttl_ms
+        count = 0
+        while count < count_max and self._known:
+            if next(iter(self._known.values()))[1] > horizon:
+                break
+            self._forget_oldest()
+            count += 1
+        return count
+
+    def _note(self, name: bytes, slot: int, hybrid: int, noted_ms: int) -> None:
+        known = self._known.get(name)
+        latest = hybrid if known is None else max(hybrid, known[0])
+        self._known[name] = (latest, noted_ms, slot)
+        self._known.move_to_end(name)
+        if len(self._known) > self._tombstones_max:
+            self._forget_oldest()
+            self.overflowed += 1
+
+    def _forget_oldest(self) -> None:
+        _, (hybrid, _, slot) = self._known.popitem(last=False)
+        self._forget(slot, hybrid)
+
+    def _forget(self, slot: int, hybrid: int) -> None:
+        self._forgotten[slot] = max(self._forgotten[slot], hybrid)

@@ -1,0 +1,181 @@
+"""Groups of parts on their way to becoming visible: one for each block and writer.
+
+Parts of two writers never meet: a group belongs to one writer and one condition. A group's
+committed parts wait a bounded time for the others. While a writer still fills a part its extent
+stays, whatever happens to the group, because bytes may yet be written there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from kvorum.node.engine.context import Ground
+from kvorum.node.engine.events import Condition, WriteItem
+from kvorum.node.engine.eviction.retention import Retention
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.memory.reservations import Room
+from kvorum.node.engine.timers import Schedule
+
+BlockName: TypeAlias = "tuple[Namespace, bytes]"
+GroupName: TypeAlias = "tuple[str, Condition, int]"
+
+
+@dataclass(slots=True, eq=False)
+class StagedGroup:
+    """One writer's parts of one block.
+
+    Attributes:
+        namespace: where it belongs.
+        item: the announcement of its first part; the others agree on the block's place.
+        writer: who writes it.
+        condition: when it may be stored.
+        parts: runs of the committed parts.
+        open: parts that are being filled.
+        held: rows of the visible blocks that it replaces or continues, kept meanwhile.
+    """
+
+    namespace: Namespace
+    item: WriteItem
+    writer: str
+    condition: Condition
+    parts: dict[int, int] = field(default_factory=dict)
+    open: int = 0
+    held: tuple[int, ...] = ()
+
+    @property
+    def name(self) -> GroupName:
+        """What sets it apart among the groups of its block."""
+        return self.writer, self.condition, self.item.if_group
+
+    @property
+    def complete(self) -> bool:
+        """Whether all parts are committed."""
+        return len(self.parts) == self.item.parts
+
+    def runs(self) -> list[int]:
+        """Return the runs of the committed parts in order."""
+        return [self.parts[part] for part in sorted(self.parts)]
+
+
+class Staging:
+    """All groups that are not complete."""
+
+    def __init__(self, ground: Ground, room: Room, retention: Retention, ttl_ms: int) -> None:
+        self._parts = ground.parts
+        self._clock = ground.clock
+        self._counters = ground.counters
+        self._room = room
+        self._retention = retention
+        self._ttl_ms = ttl_ms
+        self._blocks: dict[BlockName, dict[GroupName, StagedGroup]] = {}
+        self._waiting: Schedule[StagedGroup] = Schedule()
+
+    def __iter__(self) -> Iterator[StagedGroup]:
+        for groups in self._blocks.values():
+            yield from groups.values()
+
+    def __bool__(self) -> bool:
+        return bool(self._blocks)
+
+    def find(self, namespace: Namespace, key: bytes, name: GroupName) -> StagedGroup | None:
+        """Return a writer's group of a block, or None."""
+        return self._blocks.get((namespace, key), {}).get(name)
+
+    def add(self, group: StagedGroup) -> None:
+        """Begin a group, and keep what it continues or replaces from eviction meanwhile."""
+        groups = self._blocks.setdefault((group.namespace, group.item.key), {})
+        groups[group.name] = group
+        for row in group.held:
+            self._retention.hold(row)
+        self._put_off(group)
+
+    def open_part(self, group: StagedGroup) -> None:
+        """Note that a writer begins to fill a part."""
+        group.open += 1
+        self._put_off(group)
+
+    def close_part(self, group: StagedGroup) -> None:
+        """Note that a writer is done with a part, one way or the other."""
+        group.open -= 1
+        self._put_off(group)
+
+    def keep(self, group: StagedGroup, part: int, run: int) -> bool:
+        """Add a committed part; return whether the group had to begin anew for it.
+
+        A part that comes again with the same checksums is spare. One with other checksums belongs
+        to another computation than the parts that are here: they go.
+        """
+        old = group.parts.get(part)
+        if old is not None and self.is_same(old, run):
+            self._room.give_back(group.namespace, (run,))
+            return False
+        if old is not None:
+            self._empty(group)
+        group.parts[part] = run
+        return old is not None
+
+    def is_same(self, run: int, other: int) -> bool:
+        """Return whether two runs are to hold the same."""
+        parts = self._parts
+        codec = parts.runs.codec[other]
+        return parts.is_same(run, parts.frame_sizes(other), parts.checksums(other), codec)
+
+    def hand_over(self, group: StagedGroup) -> None:
+        """Let go of a group's parts: they belong to a visible block from now on."""
+        self._room.unstage(group.namespace, group.parts.values())
+        group.parts.clear()
+
+    def end(self, group: StagedGroup) -> None:
+        """Give the memory of a group's committed parts back, and forget it if nobody fills one."""
+        self._empty(group)
+        if group.open:
+            return
+        groups = self._blocks[group.namespace, group.item.key]
+        del groups[group.name]
+        if not groups:
+            del self._blocks[group.namespace, group.item.key]
+        self._waiting.discard(group)
+        held, group.held = group.held, ()
+        for row in held:
+            self._retention.release(row)
+
+    def end_if_idle(self, group: StagedGroup) -> None:
+        """Forget a group that has no part, neither committed nor being filled."""
+        if not group.parts and not group.open:
+            self.end(group)
+
+    def end_losers(self, namespace: Namespace, key: bytes) -> None:
+        """End the groups that wanted to store a block only if it was absent: it is there now."""
+        for group in tuple(self._blocks.get((namespace, key), {}).values()):
+            if group.condition is Condition.IF_ABSENT:
+                self.end(group)
+
+    def end_namespace(self, namespace: Namespace) -> None:
+        """End all groups of a namespace that was deleted."""
+        for group in tuple(self):
+            if group.namespace is namespace:
+                self.end(group)
+
+    def expire(self, count_max: int) -> int:
+        """End at most `count_max` groups that waited too long for a part; return how many."""
+        count = 0
+        while count < count_max:
+            group = self._waiting.pop_due(self._clock.now_ms)
+            if group is None:
+                break
+            count += 1
+            if group.open:
+                self._put_off(group)
+            else:
+                self._counters.staged_expired += 1
+                self.end(group)
+        return count
+
+    def _empty(self, group: StagedGroup) -> None:
+        self._room.give_back(group.namespace, group.parts.values())
+        group.parts.clear()
+
+    def _put_off(self, group: StagedGroup) -> None:
+        self._waiting.set(group, self._clock.now_ms + self._ttl_ms)

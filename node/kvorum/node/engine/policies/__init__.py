@@ -1,1 +1,0 @@
-"""Eviction policies: one file each, chosen by name in `registry`."""

@@ -1,0 +1,78 @@
+"""Lifespans stay within a policy's two times, and nothing is inherited from a row's last block."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.eviction.adaptive_ttl import Lifespans
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import Rows
+from tests.unit.node.engine.prompts import fingerprint, key_of
+
+IDLE_MS, TTL_MS = 10_000, 60_000
+POLICY = Policy(1, ttl_ms=TTL_MS, idle_ttl_ms=IDLE_MS, adaptive_ttl=True)
+RECORD = NamespaceRecord(NamespaceId("t", "n"), fingerprint(), POLICY, 1)
+
+
+def stand() -> tuple[Rows, Lifespans, Namespace, int]:
+    """Return a table with one block, stored at 0 ms."""
+    rows = Rows()
+    namespace = Namespace(RECORD, 1)
+    row = rows.open(1, key_of("a"), key_of(""), 0, 0)
+    rows.stored_ms[row] = 0
+    return rows, Lifespans(rows), namespace, row
+
+
+def use(rows: Rows, spans: Lifespans, row: int, now_ms: int) -> None:
+    spans.use(row, now_ms)
+    rows.used_ms[row] = now_ms
+
+
+def test_a_span_lies_between_the_clocks_and_stands_until_the_next_use() -> None:
+    rows, spans, namespace, row = stand()
+    first = spans.ends_ms(namespace, row)
+    assert IDLE_MS < first < TTL_MS
+    other = rows.open(1, key_of("b"), key_of(""), 0, 0)
+    rows.stored_ms[other] = 0
+    for pause_ms in range(5_000, 45_000, 5_000):
+        spans.ends_ms(namespace, other)
+        use(rows, spans, other, pause_ms)
+    assert spans.ends_ms(namespace, row) == first
+    use(rows, spans, row, first - 1)
+    assert spans.ends_ms(namespace, row) == TTL_MS  # what it has left is less than its span
+
+
+def test_what_a_policy_says_now_bounds_what_was_chosen_before() -> None:
+    _, spans, namespace, row = stand()
+    spans.ends_ms(namespace, row)
+    namespace.define(replace(RECORD, policy=replace(POLICY, ttl_ms=12_000)))
+    assert spans.ends_ms(namespace, row) == 12_000
+    namespace.define(replace(RECORD, policy=replace(POLICY, idle_ttl_ms=TTL_MS)))
+    assert spans.ends_ms(namespace, row) == TTL_MS
+
+
+def test_blocks_that_end_unused_shorten_the_spans_of_others() -> None:
+    rows, spans, namespace, row = stand()
+    first = spans.ends_ms(namespace, row)
+    for _ in range(50):
+        spans.end(row, spans.ends_ms(namespace, row), is_over=True)
+    last = spans.ends_ms(namespace, row)
+    assert IDLE_MS <= last < first
+    # An eviction says nothing about whether the block would have been used.
+    for _ in range(50):
+        spans.end(row, TTL_MS, is_over=False)
+    assert spans.ends_ms(namespace, row) == last
+    assert rows.used_ms[row] == 0
+
+
+def test_a_row_that_is_taken_again_starts_anew() -> None:
+    rows, spans, namespace, row = stand()
+    fresh = spans.ends_ms(namespace, row)
+    for now_ms in (1_000, 2_000, 3_000):
+        use(rows, spans, row, now_ms)
+    spans.end(row, 3_000, is_over=False)
+    rows.used_ms[row] = 0
+    # Learning from the uses was for their states; the new block is in the first one.
+    assert abs(spans.ends_ms(namespace, row) - fresh) < TTL_MS // 4
+    assert spans.spaces.keys() == {1}

@@ -1,0 +1,55 @@
+"""Lifetimes stay between the clocks, and grow with everything that speaks for another use."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvorum.node.engine.eviction.adaptive_ttl import STATES, Bounds, Habit, Lifetimes
+
+HOUR = 3_600_000
+BOUNDS = Bounds(idle_ms=600_000, absolute_ms=HOUR)
+
+
+@given(st.integers(0, STATES - 1), st.integers(0, 10**6), st.floats(0, 1), st.integers(0, 2 * HOUR))
+def test_no_life_outlasts_either_clock(state: int, uses: int, related: float, used_ms: int) -> None:
+    habit = Habit(state, uses, related)
+    lifetimes = Lifetimes()
+    assert BOUNDS.idle_ms <= lifetimes.idle_ms(habit, BOUNDS) <= HOUR
+    ends_ms = lifetimes.ends_ms(habit, BOUNDS, 0, used_ms)
+    assert min(HOUR, used_ms + BOUNDS.idle_ms) <= ends_ms <= HOUR
+
+
+def test_what_comes_back_is_kept_longer_than_what_does_not() -> None:
+    lifetimes = Lifetimes()
+    for _ in range(100):
+        lifetimes.ended(Habit())
+        lifetimes.used(Habit(state=3), 10_000, BOUNDS)
+    assert lifetimes.idle_ms(Habit(), BOUNDS) < BOUNDS.idle_ms + HOUR // 10
+    assert lifetimes.idle_ms(Habit(state=3), BOUNDS) > HOUR * 9 // 10
+
+
+def test_frequency_and_used_neighbours_speak_for_a_block() -> None:
+    lifetimes = Lifetimes()
+    plain = lifetimes.idle_ms(Habit(), BOUNDS)
+    assert lifetimes.idle_ms(Habit(uses=8), BOUNDS) > plain
+    assert lifetimes.idle_ms(Habit(related=0.5), BOUNDS) > plain
+
+
+def test_a_use_moves_the_chain_by_how_long_the_pause_was() -> None:
+    lifetimes = Lifetimes()
+    pauses = (10_000, 500_000, 900_000)
+    assert [lifetimes.used(Habit(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
+
+
+def test_a_lookup_and_its_read_are_one_use() -> None:
+    lifetimes = Lifetimes()
+    before = lifetimes.idle_ms(Habit(state=2), BOUNDS)
+    assert lifetimes.used(Habit(state=2, uses=3), 1_000, BOUNDS) == Habit(state=2, uses=3)
+    assert lifetimes.idle_ms(Habit(state=2), BOUNDS) == before
+
+
+def test_a_clock_that_does_not_run_ends_nothing() -> None:
+    lifetimes = Lifetimes()
+    assert lifetimes.ends_ms(Habit(), Bounds(0, 0), 5, 9) == 0
+    assert lifetimes.ends_ms(Habit(), Bounds(0, HOUR), 5, 9) == HOUR + 5

@@ -1,0 +1,184 @@
+"""What every eviction policy must do, whatever order it prefers."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from kvorum.node.engine.eviction.policy import NOTHING, EvictionPolicy
+from kvorum.node.engine.eviction.registry import FORMER, POLICIES
+from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS
+
+
+class Tree:
+    """A model of the engine: a tree of rows, of which only leaves are candidates."""
+
+    def __init__(self, policy: EvictionPolicy) -> None:
+        self.policy = policy
+        self.above: dict[int, int] = {}
+        self.space: dict[int, int] = {}
+        self.candidates: set[int] = set()
+        self.free = list(range(40))
+        self.now_ms = 0
+
+    def settle(self, row: int) -> None:
+        wanted = row in self.above and row not in self.above.values()
+        if wanted and row not in self.candidates:
+            self.candidates.add(row)
+            self.policy.insert(row, 1)
+        elif not wanted and row in self.candidates:
+            self.candidates.discard(row)
+            self.policy.remove(row)
+
+    def use(self, row: int, *, is_end: bool) -> None:
+        if row in self.candidates:
+            self.policy.remove(row)
+        self.policy.use(self.now_ms, row, is_end=is_end)
+        if row in self.candidates:
+            self.policy.insert(row, 1)
+
+    def store(self, above: int, space: int, rows: list[int], keys: list[int]) -> None:
+        self.policy.store(self.now_ms, space, above, rows, keys)
+        for row in rows:
+            self.above[row], self.space[row] = above, space
+            above = row
+        for row in {*rows, self.above[rows[0]]} - {NOTHING}:
+            self.settle(row)
+
+    def evict(self, row: int) -> None:
+        assert row in self.candidates
+        self.candidates.discard(row)
+        self.policy.remove(row)
+        self.policy.drop(row)
+        above = self.above.pop(row)
+        self.free.append(row)
+        if above != NOTHING:
+            self.settle(above)
+
+
+def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
+    """Random requests over two namespaces; return the victims in their order."""
+    dice = random.Random(seed)
+    tree = Tree(policy)
+    went = []
+    for _ in range(steps):
+        tree.now_ms += dice.randrange(60_000)
+        kind = dice.randrange(4)
+        if kind < 2 and len(tree.free) > 3:
+            above = dice.choice([NOTHING, *tree.above])
+            if above != NOTHING:
+                tree.use(above, is_end=False)
+            space = dice.randrange(2) if above == NOTHING else tree.space[above]
+            rows = [tree.free.pop() for _ in range(dice.randrange(1, 4))]
+            tree.store(above, space, rows, [dice.randrange(60) for _ in rows])
+        elif kind == 2 and tree.above:
+            tree.use(dice.choice(list(tree.above)), is_end=dice.random() < 0.5)
+        else:
+            scope = dice.choice([None, 0, 1])
+            victim = next(policy.victims(tree.now_ms, scope), None)
+            mine = [row for row in tree.candidates if scope in (None, tree.space[row])]
+            assert (victim is None) == (not mine)
+            if victim is not None:
+                assert victim in mine
+                went.append(victim)
+                tree.evict(victim)
+        assert len(policy) == len(tree.candidates)
+        assert all((row in policy) == (row in tree.candidates) for row in range(40))
+    return went
+
+
+def test_settings_know_every_policy_without_loading_one() -> None:
+    assert set(EVICTIONS) == set(POLICIES)
+    assert set(POLICIES) > FORMER
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_a_policy_names_every_candidate_and_nothing_else(name: str) -> None:
+    for seed in range(8):
+        play(POLICIES[name](), seed)
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_the_same_events_give_the_same_victims(name: str) -> None:
+    assert play(POLICIES[name](), 5) == play(POLICIES[name](), 5)
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(name: str) -> None:
+    tree = Tree(POLICIES[name]())
+    tree.store(NOTHING, 0, [1, 2, 3], [11, 12, 13])
+    order = []
+    for victim in tree.policy.victims(1_000):
+        order.append(victim)
+        tree.evict(victim)
+    assert order == [3, 2, 1]
+    assert len(tree.policy) == 0
+
+
+def test_the_default_goes_on_to_what_the_rows_used_last_continued() -> None:
+    """Method: a deep candidate of another namespace lets row 2 count among those used last."""
+    tree = Tree(POLICIES[DEFAULT_EVICTION]())
+    tree.policy.store(0, 1, NOTHING, [0], [10])
+    tree.policy.insert(0, 1_000)
+    tree.store(NOTHING, 0, [1, 2], [11, 12])
+    tree.store(NOTHING, 1, [3], [13])
+    for victim in tree.policy.victims(0, 0):
+        tree.evict(victim)
+    assert tree.candidates == {3}
+
+
+def test_the_default_keeps_no_block_that_is_not_full() -> None:
+    policy = POLICIES[DEFAULT_EVICTION]()
+    assert policy.admits(3, is_partial=False)
+    assert not policy.admits(1, is_partial=True)
+
+
+def test_the_default_is_lru_until_it_learned_something() -> None:
+    tree = Tree(POLICIES[DEFAULT_EVICTION]())
+    for row in range(5):
+        tree.now_ms = 100_000 * row
+        tree.store(NOTHING, 0, [row], [row])
+    tree.now_ms = 600_000
+    order = []
+    for victim in tree.policy.victims(tree.now_ms):
+        order.append(victim)
+        tree.evict(victim)
+    assert order == [0, 1, 2, 3, 4]
+
+
+def test_the_default_lets_go_first_what_was_always_passed_over_before() -> None:
+    """Method: two hundred conversations fork once and go on along the new branch only."""
+    tree = Tree(POLICIES[DEFAULT_EVICTION]())
+    for turn in range(200):
+        base = 3 * (turn % 8)
+        tree.store(NOTHING, 0, [base, base + 1], [2 * turn + 1_000, 2 * turn + 1_001])
+        tree.now_ms += 5_000
+        tree.use(base, is_end=False)
+        tree.store(base, 0, [base + 2], [turn + 9_000])
+        for _ in range(3):
+            tree.now_ms += 5_000
+            tree.use(base + 2, is_end=True)
+        if turn < 199:
+            for row in (base + 2, base + 1, base):
+                tree.evict(row)
+    assert next(tree.policy.victims(tree.now_ms)) == 3 * (199 % 8) + 1
+
+
+def test_the_default_keeps_what_was_just_stored_though_all_else_returned_before() -> None:
+    """Method: a hundred rows return again and again, others come once and never return."""
+    tree = Tree(POLICIES[DEFAULT_EVICTION]())
+    tree.free = list(range(200))
+    for row in range(100):
+        tree.store(NOTHING, 0, [row], [row])
+    for turn in range(2_000):
+        tree.now_ms += 50
+        tree.use(turn % 100, is_end=True)
+        if not turn % 4:
+            tree.store(NOTHING, 0, [100 + turn // 4 % 60], [1_000 + turn])
+            victim = next(tree.policy.victims(tree.now_ms))
+            assert victim != 100 + turn // 4 % 60
+            if turn >= 200:
+                tree.evict(victim)
+                if victim < 100:
+                    tree.store(NOTHING, 0, [victim], [victim])

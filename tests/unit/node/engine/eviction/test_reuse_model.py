@@ -1,0 +1,58 @@
+"""Worths are learned in steps, each of a bounded amount of work however many states there are."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import numpy as np
+import pytest
+
+from kvorum.node.engine.eviction import reuse_model
+from kvorum.node.engine.eviction.reuse_model import (
+    AGES,
+    BINS,
+    Floats,
+    Levels,
+    Returns,
+    Worths,
+    gittins_of,
+)
+
+CELLS_MAX = 8_000
+STATES = [Levels(*levels) for levels in product(range(2), range(6), range(9), range(10))]
+
+
+def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: no request waits long. Method: all states that can be, some of them seen to return."""
+    cells = [0]
+
+    def counted(ahead: Floats, start: int) -> Floats:
+        cells[-1] += ahead[0, start + 1 :].size
+        return gittins_of(ahead, start)
+
+    monkeypatch.setattr(reuse_model, "gittins_of", counted)
+    returns = Returns(0, 64)
+    made = Worths(returns)
+    for levels in STATES:
+        made.add(levels)
+    for key in range(40):
+        returns.enter(key, key * 25, 0, 0)
+        returns.use(key, 1_000 * key)
+    before = np.array(made.values)
+    for _ in made.learn(100_000):
+        assert made.values.tolist() == before.tolist()  # all at once, in the end
+        cells.append(0)
+    assert max(cells) <= CELLS_MAX
+    assert sum(cells) == len(STATES) * BINS * (BINS + 1) // 2
+    assert len(made.values) == len(STATES) * AGES
+    assert (np.array(made.values) != before).mean() > 0.9
+
+
+def test_a_new_state_is_worth_what_the_nearest_of_its_kind_is() -> None:
+    """Goal: what was passed over does not pass for common until the next learning."""
+    made = Worths(Returns(0, 64))
+    common, passed = made.add(Levels(0, 5, 8, 9)), made.add(Levels(1, 0, 0, 0))
+    list(made.learn(0))
+    new = made.add(Levels(1, 5, 8, 9))
+    values = np.array(made.values).reshape(-1, AGES).tolist()
+    assert values[new] == values[passed] != values[common]

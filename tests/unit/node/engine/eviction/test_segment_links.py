@@ -1,0 +1,188 @@
+"""Tail-first eviction on a node that holds only some segments of each prompt."""
+
+import random
+
+import pytest
+
+from kvorum.core import limits
+from kvorum.core.errors import ArenaFullError
+from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.engine import Engine, EngineSettings, events
+from kvorum.node.engine.eviction.registry import POLICIES
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import (
+    PAGE,
+    SEGMENT,
+    fingerprint,
+    item,
+    key_of,
+    record,
+    slot,
+    words,
+)
+
+SPACE, DIGEST = events.NamespaceId("t", "n"), fingerprint().digest()
+PROMPT = "abcdefghijklmnopqrstuvwx"
+LOCAL = (0, 2, 4)
+
+
+class Node:
+    def __init__(self, blocks, policy="learned"):
+        self.engine = Engine(EngineSettings(capacity_bytes=blocks * PAGE, eviction=policy))
+        self.now_ms, self.evicted = 0, []
+        self.send(events.ApplyNamespace(record("n")))
+
+    def send(self, event):
+        self.now_ms += 1
+        reply, effects = self.engine.handle(event, self.now_ms)
+        self.evicted += [one for one in effects if isinstance(one, events.SegmentEvicted)]
+        return reply
+
+    def lookup(self, mode, prompt=PROMPT, segments=LOCAL, lease_ms=0):
+        keys = keys_of(prompt, segments)
+        successors = tuple(key for at in segments for key in keys_of(prompt, [at + 1])[:1])
+        owned = (True,) * len(keys)
+        return self.send(
+            events.Lookup(SPACE, DIGEST, keys, owned, lease_ms, mode=mode, successors=successors)
+        )
+
+    def store(self, prompt=PROMPT, segments=LOCAL):
+        items = [item(word) for word in names_of(prompt, segments)]
+        grant, answers = self.send(
+            events.BeginWriteBatch(SPACE, DIGEST, "w", events.Condition.IF_ABSENT, items)
+        )
+        if grant:
+            granted = [at for at, one in enumerate(answers) if isinstance(one, events.WriteSpan)]
+            self.send(events.CommitWriteBatch(grant, granted))
+        return answers
+
+    def announce_and_store(self, order=LOCAL):
+        self.lookup(LookupMode.ANNOUNCE)
+        return [answer for segment in order for answer in self.store(segments=[segment])]
+
+    def stat(self):
+        return self.send(events.Stat(SPACE, DIGEST, keys_of(PROMPT, LOCAL)))
+
+    def held(self):
+        return "".join("." if info.miss else "#" for info in self.stat())
+
+
+def names_of(prompt, segments):
+    return [word for at in segments for word in words(prompt)[at * SEGMENT : (at + 1) * SEGMENT]]
+
+
+def keys_of(prompt, segments):
+    return tuple(map(key_of, names_of(prompt, segments)))
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("order", [(0, 2, 4), (4, 2, 0), (4, 0, 2)])
+def test_the_tail_is_evicted_first_in_any_order_of_arrival(policy, order):
+    node = Node(12, policy)
+    node.announce_and_store(order)
+    for count in range(1, 13):
+        node.store(chr(64 + count), [0])
+        node.lookup(LookupMode.USE, chr(64 + count), [0], lease_ms=10_000)
+        assert node.held() == "#" * (12 - count) + "." * count
+    assert [one.successors for one in node.evicted] == [
+        keys_of(PROMPT, [at])[:1] for at in (5, 3, 1)
+    ]
+
+
+@pytest.mark.parametrize("order", [(0, 2, 4), (4, 2, 0), (0, 4, 2)])
+def test_a_prompt_larger_than_the_arena_keeps_its_beginning(order):
+    node = Node(8)
+    node.announce_and_store(order)
+    assert node.held() == "########...."
+
+
+def test_adjacent_segments_are_linked_without_an_announcement():
+    node = Node(8)
+    answers = [node.store(segments=[segment]) for segment in range(3)]
+    assert all(isinstance(answer, ArenaFullError) for answer in answers[2])
+    assert node.lookup(LookupMode.USE, segments=(0, 1, 2)).present == 8
+
+
+def test_peek_changes_nothing_and_retain_only_what_it_names():
+    node = Node(12)
+    node.announce_and_store()
+    node.now_ms += 1_000
+    assert node.lookup(LookupMode.PEEK, lease_ms=500).present == 12
+    assert node.lookup(LookupMode.RETAIN, segments=[0], lease_ms=500).present == 4
+    touched = [(info.idle_ms < 1_000, info.lease_ms > 0) for info in node.stat()]
+    assert touched == [(True, True)] * 4 + [(False, False)] * 8
+    assert node.engine.status().lookup_hits == 12
+
+
+@pytest.mark.parametrize(
+    ("lease_ms", "age_ms", "held"),
+    [(0, 0, "####........"), (500, 0, "########...."), (0, 1_000, "#" * 12)],
+    ids=["unused", "leased", "used after the eviction"],
+)
+def test_prune_evicts_later_segments_unless_they_are_in_use(lease_ms, age_ms, held):
+    node = Node(12)
+    node.announce_and_store()
+    node.lookup(LookupMode.RETAIN, segments=(0, 2), lease_ms=lease_ms)
+    node.send(events.Prune(SPACE, keys_of(PROMPT, [2])[:1], age_ms))
+    assert node.held() == held
+    assert node.engine.status().counters["pruned_blocks"] == held.count(".")
+
+
+def test_a_pinned_tail_does_not_keep_earlier_segments():
+    node = Node(12, "radix-lru")
+    node.announce_and_store()
+    node.send(events.Pin(SPACE, DIGEST, keys_of(PROMPT, [4]), pinned=True))
+    node.store("ABCD", [0])
+    node.store("EFGH", [0])
+    assert node.held() == "........####"
+
+
+def test_announcements_are_bounded(monkeypatch):
+    monkeypatch.setattr(limits, "ANNOUNCED_BLOCKS_MAX", 24)
+    node = Node(12)
+    for letter in "ABCDE":
+        node.lookup(LookupMode.ANNOUNCE, letter + PROMPT)
+    assert len(node.engine._state.retention.links._expected) == 24
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_random_events_keep_the_invariants_and_leak_no_link(policy):
+    """Prompts share prefixes, and hints name segments in any order, as a faulty client might."""
+    rng, node = random.Random(policy), Node(32, policy)
+    for _ in range(400):
+        prompt = "".join(rng.choice(["aaaa", "aaaa", "aabb"]) for _ in range(5))
+        segments = rng.sample(range(5), rng.randint(1, 4))
+        word = rng.choice(words(prompt))
+        keys = (key_of(word),)
+        node.lookup(rng.choice(list(LookupMode)), prompt, segments, rng.choice([0, 5]))
+        node.store(prompt, sorted(segments))
+        node.send(
+            rng.choice(
+                [
+                    events.Delete(SPACE, DIGEST, keys, (slot(word),)),
+                    events.Prune(SPACE, keys, 0),
+                    events.Pin(SPACE, DIGEST, keys, pinned=rng.random() < 0.3),
+                ]
+            )
+        )
+        check_invariants(node.engine)
+    node.send(events.ApplyNamespace(record("n", revision=2, deleted=True)))
+    node.send(events.Tick())
+    assert (node.engine.status().used_bytes, node.engine.status().index_bytes) == (0, 0)
+
+
+def test_a_rank_that_fills_the_staging_limit_leaves_room_for_the_other_rank():
+    node, ranked = Node(32), record("ranks", parts=2)
+    node.send(events.ApplyNamespace(ranked))
+    for part in range(2):
+        for word in words(PROMPT):
+            begin = events.BeginWriteBatch(
+                ranked.id,
+                ranked.fingerprint.digest(),
+                "w",
+                events.Condition.IF_ABSENT,
+                [item(word, part, 2)],
+            )
+            if grant := node.send(begin).grant_id:
+                node.send(events.CommitWriteBatch(grant, [0]))
+    assert node.engine.status().blocks == 15

@@ -1,0 +1,105 @@
+"""Slots leave a node with all that it remembers of their deletes, and without a trace of blocks."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    ApplyTombstone,
+    AskDeletes,
+    AskHeld,
+    AskMissing,
+    Delete,
+    DropBlocks,
+    DropSlots,
+    Miss,
+    NamespaceId,
+    Replicate,
+    Stat,
+)
+from kvorum.node.engine.handlers import anti_entropy
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
+from tests.unit.node.engine.steps import define, lookup, put
+
+CHAT = NamespaceId("t", "chat")
+
+
+def engine(*prompts: str) -> Engine:
+    made = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    define(made, "chat")
+    for prompt in prompts:
+        for word in words(prompt):
+            put(made, "chat", word)
+    return made
+
+
+def slot_of(word: str) -> int:
+    return item(word).slot
+
+
+def misses(one: Engine, *names: str) -> list[Miss | None]:
+    keys = tuple(map(key_of, names))
+    return [info.miss for info in one.handle(Stat(CHAT, fingerprint().digest(), keys), 0)[0]]
+
+
+def test_blocks_go_with_their_slots_and_nobody_is_told() -> None:
+    one = engine("abc", "xy")
+    slots = (slot_of("abc"),)
+    every = tuple(range(limits.SLOTS))
+    assert one.handle(AskHeld(every), 1)[0] == tuple(sorted({slot_of("abc"), slot_of("xy")}))
+    count, effects = one.handle(DropSlots(slots), 1)
+    assert (count, effects) == (3, ())
+    assert misses(one, "a", "abc", "xy") == [Miss.NEVER_STORED, Miss.NEVER_STORED, None]
+    assert one.handle(DropSlots(slots), 2)[0] == 0
+    assert one.handle(AskHeld(slots), 2)[0] == ()
+    assert one.status().counters["departed_blocks"] == 3
+    check_invariants(one)
+
+
+def test_a_node_lets_a_bounded_number_go_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "DROPPED_MAX", 2)
+    one = engine("a", "b", "c", "d", "e")
+    slots = tuple(range(limits.SLOTS))
+    assert [one.handle(DropSlots(slots), 1)[0] for _ in range(4)] == [2, 2, 1, 0]
+    check_invariants(one)
+
+
+def test_a_copy_that_has_served_stays_as_long_as_it_is_promised() -> None:
+    """Goal: readers of a slot that cools keep what their lookup leased."""
+    one = engine()
+    copies = list[Replicate]()
+    for word in ("a", "ab", "x"):
+        copies += stored(one, word)
+    lookup(one, "chat", "ab", now_ms=1, lease_ms=1_000)
+    assert one.handle(DropBlocks(CHAT, tuple(copies)), 1_000)[0] == 1
+    assert misses(one, "a", "ab", "x") == [None, None, Miss.NEVER_STORED]
+    assert one.handle(DropBlocks(CHAT, tuple(copies)), 1_001)[0] == 2
+    check_invariants(one)
+
+
+def stored(one: Engine, word: str) -> tuple[Replicate, ...]:
+    """Store a block; return what peers are told of it."""
+    event = AskMissing(CHAT, (slot_of(word),), bytes(8 * 36), aged=True)
+    put(one, "chat", word)
+    return tuple(block for block in one.handle(event, 0)[0] or () if block.key == key_of(word))
+
+
+def test_whoever_gets_a_slot_learns_of_its_deletes() -> None:
+    one, other = engine("ab", "x"), engine()
+    event = Delete(CHAT, fingerprint().digest(), (key_of("a"),), (slot_of("a"),))
+    one.handle(event, 5)
+    (found,) = one.handle(AskDeletes((slot_of("a"),)), 6)[0][:1]
+    assert (found.namespace, found.slot) == (CHAT, slot_of("a"))
+    assert one.handle(AskDeletes((slot_of("x"),)), 6)[0] == ()
+    other.handle(ApplyTombstone(found.namespace, found.key, found.slot, found.clock), 7)
+    (again,) = other.handle(AskDeletes((slot_of("a"),)), 8)[0]
+    assert again == found
+
+
+def test_slots_that_are_none_are_refused() -> None:
+    with pytest.raises(InvalidArgumentError):
+        engine().handle(DropSlots((limits.SLOTS,)), 1)

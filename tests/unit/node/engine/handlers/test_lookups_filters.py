@@ -1,0 +1,79 @@
+"""Filters of present blocks: what they hold, when they are rebuilt, and in what steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.core.bloom import Bloom
+from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import AskFilter, FilterView, NamespaceId, Tick
+from kvorum.node.engine.handlers.lookups import REST_MS, WANTED_MS
+from tests.unit.node.engine.prompts import PAGE, key_of, words
+from tests.unit.node.engine.steps import define, put
+
+CHAT = NamespaceId("t", "chat")
+
+
+def engine(tick_items_max: int = 1_024) -> Engine:
+    settings = EngineSettings(capacity_bytes=64 * PAGE, tick_items_max=tick_items_max)
+    made = Engine(settings)
+    define(made, "chat")
+    return made
+
+
+def ask(one: Engine, now_ms: int, version: int = 0) -> FilterView:
+    return one.handle(AskFilter(CHAT, version), now_ms)[0]
+
+
+def ticks(one: Engine, start_ms: int, count: int) -> None:
+    for turn in range(count):
+        one.handle(Tick(), start_ms + turn)
+
+
+def test_a_filter_holds_every_block_that_was_there_when_it_was_built() -> None:
+    one = engine()
+    for word in words("abc"):
+        put(one, "chat", word)
+    assert ask(one, 1).version == 0
+    ticks(one, 2, 4)
+    view = ask(one, 6)
+    bloom = Bloom(bytearray(view.bits), view.hashes)
+    assert view.version == 1
+    assert all(key_of(word) in bloom for word in words("abc"))
+    assert key_of("zz") not in bloom
+
+
+def test_whoever_has_the_version_is_sent_no_bits() -> None:
+    one = engine()
+    ask(one, 1)
+    ticks(one, 2, 4)
+    assert ask(one, 6, version=1).bits == b""
+    assert ask(one, 6, version=7).bits
+
+
+def test_a_tick_looks_at_no_more_rows_than_it_may_and_new_blocks_come_with_the_next_round() -> None:
+    one = engine(tick_items_max=64)  # the table has more rows than that
+    put(one, "chat", "a")
+    ask(one, 1)
+    ticks(one, 2, 2)
+    assert ask(one, 4).version == 0
+    ticks(one, 5, 20)
+    assert ask(one, 30).version == 1
+    put(one, "chat", "b", now_ms=31)
+    ticks(one, 32 + REST_MS, 20)
+    view = ask(one, 60 + REST_MS)
+    assert view.version == 2
+    assert key_of("b") in Bloom(bytearray(view.bits), view.hashes)
+
+
+def test_nobody_asked_for_long_so_nothing_is_built() -> None:
+    one = engine()
+    ask(one, 1)
+    ticks(one, 2 + WANTED_MS, 20)
+    assert ask(one, 100 + WANTED_MS).version == 0
+
+
+def test_an_unknown_namespace_has_no_filter() -> None:
+    with pytest.raises(NamespaceNotFoundError):
+        Engine(EngineSettings(capacity_bytes=PAGE)).handle(AskFilter(CHAT, 0), 0)

@@ -1,0 +1,108 @@
+"""A node whose clock was ahead: refused by its peers then, and believed again afterwards."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    ApplyTombstone,
+    BeginReplica,
+    CommitReplica,
+    Condition,
+    Delete,
+    Effect,
+    EndRead,
+    Miss,
+    Outcome,
+    ReplicaGrant,
+    Replicate,
+    ReplicateTombstone,
+    SetSkew,
+    Snapshot,
+    Tick,
+)
+from tests.unit.node.engine.handlers.test_tiers import DIGEST, SPACE
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, key_of, slot
+from tests.unit.node.engine.steps import define, lookup, put
+
+NOW_MS = 10_000_000
+HOUR_MS = 3_600_000
+
+
+def engine_of(ticks: int = 1_024) -> Engine:
+    engine = Engine(EngineSettings(capacity_bytes=32 * PAGE, tick_items_max=ticks))
+    define(engine, "chat")
+    return engine
+
+
+def delete(engine: Engine, word: str, now_ms: int) -> tuple[Effect, ...]:
+    return engine.handle(Delete(SPACE, DIGEST, (key_of(word),), (slot(word),)), now_ms)[1]
+
+
+def carry(source: Engine, target: Engine, effects: tuple[Effect, ...], now_ms: int) -> list[object]:
+    """Do what the pipe does; return what the target says to each."""
+    answers: list[object] = []
+    for effect in effects:
+        if isinstance(effect, ReplicateTombstone):
+            event = ApplyTombstone(SPACE, effect.key, effect.slot, effect.clock)
+            target.handle(event, now_ms)
+            answers.append(None)
+            continue
+        assert isinstance(effect, Replicate)
+        snapshot = source.snapshot(SPACE, effect.key, now_ms)
+        assert isinstance(snapshot, Snapshot)
+        answer: object = target.handle(BeginReplica(snapshot.block), now_ms)[0]
+        if isinstance(answer, ReplicaGrant):
+            answer = target.handle(CommitReplica(answer.id), now_ms)[0]
+        source.handle(EndRead(snapshot.grant_id), now_ms)
+        answers.append(answer)
+    return answers
+
+
+def test_what_was_stored_and_deleted_with_a_wrong_clock_arrives_once_it_is_right() -> None:
+    source, target = engine_of(ticks=2), engine_of()
+    for word in ("a", "b"):
+        put(source, "chat", word, now_ms=NOW_MS)
+        put(target, "chat", word, now_ms=NOW_MS)
+    source.handle(SetSkew(HOUR_MS, is_sure=False), NOW_MS)  # its clock is set wrongly
+    deletes = delete(source, "a", NOW_MS)
+    with pytest.raises(InvalidArgumentError, match="ahead"):
+        carry(source, target, deletes, NOW_MS)
+    for word in ("c", "cc", "ccc"):
+        put(source, "chat", word, now_ms=NOW_MS)
+    put(source, "chat", "b", content=2, condition=Condition.OVERWRITE, now_ms=NOW_MS)
+
+    source.handle(SetSkew(5, is_sure=True), NOW_MS + 1)  # and put right
+    offered: list[Effect] = []
+    for _ in range(5):
+        offered += source.handle(Tick(), NOW_MS + 2)[1]
+        check_invariants(source)
+    assert carry(source, target, tuple(offered), NOW_MS + 2) == [None, *[Outcome.STORED] * 4]
+    assert lookup(target, "chat", "a", NOW_MS + 3).blocks[0].miss is Miss.INVALIDATED
+    assert lookup(target, "chat", "ccc", NOW_MS + 3).present == 3
+    views = [lookup(one, "chat", "b", NOW_MS + 3).blocks for one in (source, target)]
+    assert views[0] == views[1]
+    assert source.status().counters["restamped"] == 5
+    assert carry(source, target, delete(source, "b", NOW_MS + 4), NOW_MS + 4) == [None]
+    assert lookup(target, "chat", "b", NOW_MS + 5).present == 0
+
+
+def test_nothing_is_put_right_while_nobody_knows_the_time() -> None:
+    engine = engine_of()
+    put(engine, "chat", "a", now_ms=NOW_MS)
+    engine.handle(SetSkew(-HOUR_MS, is_sure=False), NOW_MS)
+    assert engine.handle(Tick(), NOW_MS)[1] == ()
+    (effect,) = delete(engine, "a", NOW_MS)
+    assert isinstance(effect, ReplicateTombstone)
+    assert effect.clock > NOW_MS << 16, "a delete is later than what it deletes"
+
+
+def test_a_clock_that_is_a_little_ahead_is_waited_for() -> None:
+    engine = engine_of()
+    engine.handle(SetSkew(50_000, is_sure=False), NOW_MS)
+    put(engine, "chat", "a", now_ms=NOW_MS)
+    engine.handle(SetSkew(0, is_sure=True), NOW_MS)
+    assert engine.handle(Tick(), NOW_MS)[1] == ()

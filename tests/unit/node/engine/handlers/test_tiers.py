@@ -1,0 +1,293 @@
+"""Blocks between arena and cold tier: what stays visible, what goes, and which copies end."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.core.errors import ArenaFullError, InternalError, InvalidArgumentError, OverloadedError
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    AbortPromote,
+    ApplyNamespace,
+    BeginPromote,
+    BeginRead,
+    BeginReadBatch,
+    BeginWriteBatch,
+    Cold,
+    CommitPromote,
+    CommitWriteBatch,
+    Condition,
+    Delete,
+    Demotable,
+    DropCold,
+    Effect,
+    EndRead,
+    ForgetCold,
+    Miss,
+    NamespaceId,
+    PartSpan,
+    Pin,
+    Policy,
+    PromoteGrant,
+    ReadItem,
+    RestoreCold,
+    SetCold,
+    Snapshot,
+    Tick,
+)
+from kvorum.node.engine.index.parts import index_bytes
+from tests.unit.node.engine.blocks import blocks_of
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
+from tests.unit.node.engine.steps import define, lookup, put
+
+SPACE = NamespaceId("t", "chat")
+DIGEST = fingerprint().digest()
+
+
+def engine_of(pages: int = 4, *, policy: Policy | None = None, index_bytes_max: int = 0) -> Engine:
+    settings = EngineSettings(
+        capacity_bytes=pages * PAGE,
+        eviction="prefix-lru",
+        staged_bytes_max=pages * PAGE,
+        pinned_bytes_max=pages * PAGE,
+        index_bytes_max=index_bytes_max,
+    )
+    engine = Engine(settings)
+    define(engine, "chat", policy)
+    return engine
+
+
+def demote(engine: Engine, bytes_max: int = 1 << 30, first: int = 1) -> dict[str, int]:
+    """Let the tier copy what it should; return the handles by the last letter of the block."""
+    batch, _ = engine.handle(Demotable(bytes_max), 0)
+    handles = {}
+    for handle, one in enumerate(batch.blocks, start=first):
+        event = SetCold(one.block.namespace, one.block.key, one.block.group, handle)
+        assert engine.handle(event, 0)[0] is True
+        handles[one.block.key.hex()[:4]] = handle
+    if batch.grant_id:
+        engine.handle(EndRead(batch.grant_id), 0)
+    check_invariants(engine)
+    return handles
+
+
+def chilled(engine: Engine, word: str = "a") -> int:
+    """Store a block, copy it, and let another store take its memory; return its handle."""
+    put(engine, "chat", word)
+    (handle,) = demote(engine).values()
+    pages = engine.settings.capacity_bytes // PAGE
+    put(engine, "chat", "z", pages=pages)
+    engine.handle(Delete(SPACE, DIGEST, (key_of("z"),), (slot("z"),)), 0)
+    assert blocks_of(engine, SPACE)[key_of(word)].cold
+    check_invariants(engine)
+    return handle
+
+
+def read(engine: Engine, word: str) -> PartSpan | Miss | Cold:
+    batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
+    if batch.grant_id:
+        engine.handle(EndRead(batch.grant_id), 0)
+    return batch.answers[0]
+
+
+def promote(engine: Engine, word: str) -> PromoteGrant | None:
+    return engine.handle(BeginPromote(SPACE, key_of(word)), 0)[0]
+
+
+def test_what_goes_first_is_copied_first_and_after_what_it_continues() -> None:
+    engine = engine_of(8)
+    for now_ms, word in enumerate(("b", "a", "aa"), start=1):
+        put(engine, "chat", word, now_ms=now_ms)
+    batch, _ = engine.handle(Demotable(1 << 30), 5)
+    assert [one.block.key for one in batch.blocks] == [key_of("b"), key_of("a"), key_of("aa")]
+    assert [one.extents[0].offset for one in batch.blocks] == [0, PAGE, 2 * PAGE]
+    engine.handle(EndRead(batch.grant_id), 5)
+    one, _ = engine.handle(Demotable(1), 5)  # at least one block
+    assert [demotion.block.key for demotion in one.blocks] == [key_of("b")]
+    check_invariants(engine)
+
+
+def test_a_cold_block_is_present_and_says_so_to_who_reads_it() -> None:
+    engine = engine_of()
+    chilled(engine)
+    assert engine.status().used_bytes == 0
+    assert engine.status().cold_blocks == 1
+    assert engine.status().counters["chilled_blocks"] == 1
+    assert lookup(engine, "chat", "a").present == 1
+    assert read(engine, "a") == Cold(key_of("a"), 0)
+    answers, _ = engine.handle(BeginRead(SPACE, DIGEST, (ReadItem(key_of("a"), 0),)), 0)
+    assert answers == (Miss.OFFLOADED,)
+    assert engine.snapshot(SPACE, key_of("a"), 0) is Miss.OFFLOADED
+
+
+def test_a_promoted_block_is_hot_and_keeps_its_copy() -> None:
+    engine = engine_of()
+    handle = chilled(engine)
+    grant = promote(engine, "a")
+    assert grant is not None
+    assert (grant.handle, grant.block.key) == (handle, key_of("a"))
+    assert grant.extents[0].frame_crc32c == (1,)
+    assert promote(engine, "a") is None  # one at a time
+    check_invariants(engine)
+    reply, effects = engine.handle(CommitPromote(grant.id), 0)
+    assert (reply, effects) == (True, ())
+    assert isinstance(read(engine, "a"), PartSpan)
+    assert demote(engine) == {}
+    assert promote(engine, "a") is None  # hot
+    with pytest.raises(InternalError):
+        engine.handle(CommitPromote(grant.id), 0)
+
+
+def test_a_promotion_that_fails_leaves_the_block_cold() -> None:
+    engine = engine_of()
+    chilled(engine)
+    grant = promote(engine, "a")
+    assert grant is not None
+    engine.handle(AbortPromote(grant.id), 0)
+    assert read(engine, "a") == Cold(key_of("a"), 0)
+    assert engine.status().used_bytes == 0
+    check_invariants(engine)
+    put(engine, "chat", "z", pages=4)
+    engine.handle(Pin(SPACE, DIGEST, (key_of("z"),), True), 0)
+    with pytest.raises(ArenaFullError):
+        promote(engine, "a")
+    check_invariants(engine)
+
+
+def test_a_block_that_went_while_it_was_promoted_stays_gone() -> None:
+    engine = engine_of()
+    handle = chilled(engine)
+    grant = promote(engine, "a")
+    assert grant is not None
+    _, effects = engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 0)
+    assert DropCold(handle) in effects
+    check_invariants(engine)
+    assert engine.handle(CommitPromote(grant.id), 0)[0] is False
+    assert read(engine, "a") is Miss.INVALIDATED
+    assert engine.status().used_bytes == 0
+    check_invariants(engine)
+
+
+def test_an_overwrite_ends_the_copy() -> None:
+    engine = engine_of()
+    handle = chilled(engine)
+    put(engine, "chat", "a", content=7, condition=Condition.OVERWRITE)
+    assert isinstance(read(engine, "a"), PartSpan)
+    assert engine.handle(ForgetCold((handle,)), 0)[0] == 0  # it is known no more
+    assert engine.status().cold_blocks == 0
+    check_invariants(engine)
+
+
+def test_expiry_and_the_end_of_a_namespace_end_copies() -> None:
+    engine = engine_of(policy=Policy(2, ttl_ms=1_000))
+    handle = chilled(engine)
+    _, effects = engine.handle(Tick(), 1_000)
+    assert effects == (DropCold(handle),)
+    handle = chilled(engine, "b")
+    engine.handle(ApplyNamespace(record("chat", revision=9, deleted=True)), 1_000)
+    _, effects = engine.handle(Tick(), 1_000)
+    assert effects == (DropCold(handle),)
+    check_invariants(engine)
+
+
+@pytest.mark.parametrize(("is_corrupt", "reason"), [(False, Miss.EVICTED), (True, Miss.CHECKSUM)])
+def test_a_cold_block_goes_with_its_copy_and_a_hot_one_does_not(
+    is_corrupt: bool, reason: Miss
+) -> None:
+    engine = engine_of()
+    handle = chilled(engine)
+    put(engine, "chat", "b")
+    (other,) = demote(engine, first=50).values()
+    event = ForgetCold((handle, other, 999), is_corrupt=is_corrupt)
+    gone, effects = engine.handle(event, 0)
+    assert (gone, len(effects)) == (1, is_corrupt)  # what is damaged is asked for again
+    assert read(engine, "a") is reason
+    assert isinstance(read(engine, "b"), PartSpan)
+    check_invariants(engine)
+
+
+def test_what_continues_a_lost_copy_ends_with_it() -> None:
+    engine = engine_of()
+    for word in ("a", "aa"):
+        put(engine, "chat", word)
+    handles = demote(engine)
+    put(engine, "chat", "z", pages=4)
+    assert engine.status().cold_blocks == 2
+    first, second = handles.values()
+    gone, effects = engine.handle(ForgetCold((first,)), 0)
+    assert (gone, effects) == (2, (DropCold(second),))
+    check_invariants(engine)
+
+
+def test_a_copy_is_taken_for_what_it_is_of_and_once() -> None:
+    engine = engine_of()
+    put(engine, "chat", "a")
+    group = lookup(engine, "chat", "a").blocks[0].group
+    key = key_of("a")
+    assert engine.handle(SetCold(SPACE, key, group + 1, 1), 0)[0] is False
+    assert engine.handle(SetCold(SPACE, key_of("b"), group, 1), 0)[0] is False
+    assert engine.handle(SetCold(NamespaceId("t", "no"), key, group, 1), 0)[0] is False
+    assert engine.handle(SetCold(SPACE, key, group, 1, replaces=4), 0)[0] is False
+    assert engine.handle(SetCold(SPACE, key, group, 1), 0)[0] is True
+    assert engine.handle(SetCold(SPACE, key, group, 2), 0)[0] is False
+    assert engine.handle(SetCold(SPACE, key, group, 2, replaces=1), 0)[0] is True
+    for wrong in (0, -1, 2, 1 << 63):
+        with pytest.raises(InvalidArgumentError):
+            engine.handle(SetCold(SPACE, key, group, wrong), 0)
+    check_invariants(engine)
+
+
+def test_blocks_that_the_tier_found_come_back_in_any_order() -> None:
+    source = engine_of()
+    blocks = []
+    for word in ("a", "aa"):
+        put(source, "chat", word)
+        snapshot = source.snapshot(SPACE, key_of(word), 0)
+        assert isinstance(snapshot, Snapshot)
+        blocks.append(snapshot.block)
+    engine = engine_of()
+    assert engine.handle(RestoreCold(blocks[1], 1), 0)[0] is True
+    assert lookup(engine, "chat", "aa").present == 0
+    check_invariants(engine)
+    assert engine.handle(RestoreCold(blocks[0], 2), 0)[0] is True
+    assert engine.handle(RestoreCold(blocks[0], 3), 0)[0] is False  # stored already
+    assert lookup(engine, "chat", "aa").present == 2
+    assert read(engine, "aa") == Cold(key_of("aa"), 0)
+    check_invariants(engine)
+    grant = promote(engine, "aa")  # the later block alone may be hot
+    assert grant is not None
+    assert engine.handle(CommitPromote(grant.id), 0)[0] is True
+    check_invariants(engine)
+    engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 1)
+    assert engine.handle(RestoreCold(blocks[0], 5), 1)[0] is False  # deleted later
+    check_invariants(engine)
+
+
+def test_descriptions_of_cold_blocks_are_bounded_too() -> None:
+    """Goal: a cold tier larger than the index costs no more memory; the coldest is forgotten."""
+    engine = engine_of(2, index_bytes_max=4 * index_bytes(1))
+    dropped = []
+    for number in range(12):
+        word = chr(0x100 + number)
+        key = key_of(word)
+        effects = _put_told(engine, word)
+        dropped += [one.handle for one in effects if isinstance(one, DropCold)]
+        group = lookup(engine, "chat", word).blocks[0].group
+        assert engine.handle(SetCold(SPACE, key, group, number + 1), 0)[0] is True
+        check_invariants(engine)
+    assert engine.status().blocks == 4
+    assert dropped == list(range(1, 9))
+    other = engine_of(2)
+    put(other, "chat", "q")
+    snapshot = other.snapshot(SPACE, key_of("q"), 0)
+    assert isinstance(snapshot, Snapshot)
+    with pytest.raises(OverloadedError):
+        engine.handle(RestoreCold(snapshot.block, 99), 0)
+
+
+def _put_told(engine: Engine, word: str) -> list[Effect]:
+    """Store a block; return the effects."""
+    event = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, [item(word)])
+    batch, effects = engine.handle(event, 0)
+    return [*effects, *engine.handle(CommitWriteBatch(batch.grant_id, [0]), 0)[1]]

@@ -1,0 +1,163 @@
+"""Blocks that come back many at once: as if they had come one by one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    ColdRows,
+    ForgetCold,
+    NamespaceId,
+    Policy,
+    ReplicaBlock,
+    RestoreCold,
+    RestoreColdBatch,
+    Snapshot,
+)
+from kvorum.node.engine.index.parts import index_bytes, packed
+from tests.unit.node.engine.blocks import blocks_of
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, key_of
+from tests.unit.node.engine.steps import define, lookup, put
+
+SPACE = NamespaceId("t", "chat")
+WORDS = ["a", "ab", "abc", "abd", "b", "bc", "bcd", "c", "cd", "x"]
+
+
+def engine_of(*, policy: Policy | None = None, index_bytes_max: int = 0) -> Engine:
+    settings = EngineSettings(
+        capacity_bytes=64 * PAGE, eviction="prefix-lru", index_bytes_max=index_bytes_max
+    )
+    engine = Engine(settings)
+    define(engine, "chat", policy)
+    return engine
+
+
+def _stored() -> dict[str, ReplicaBlock]:
+    engine = engine_of()
+    found = {}
+    for word in WORDS:
+        put(engine, "chat", word)
+        snapshot = engine.snapshot(SPACE, key_of(word), 0)
+        assert isinstance(snapshot, Snapshot)
+        found[word] = snapshot.block
+    return found
+
+
+BLOCKS = _stored()
+
+
+def rows_of(blocks: list[ReplicaBlock], first: int = 1) -> ColdRows:
+    """Return blocks of one namespace as the tier offers them."""
+    return ColdRows(
+        SPACE,
+        blocks[0].fingerprint_digest,
+        blocks[0].created,
+        [one.key for one in blocks],
+        [one.parent for one in blocks],
+        [one.index for one in blocks],
+        [one.slot for one in blocks],
+        [one.group for one in blocks],
+        [one.clock for one in blocks],
+        [one.stored_ms for one in blocks],
+        [one.overwrite for one in blocks],
+        [one.frame_sizes for one in blocks],
+        [tuple(map(packed, one.frame_crc32c)) for one in blocks],
+        [one.codecs or (0,) for one in blocks],
+        list(range(first, first + len(blocks))),
+    )
+
+
+def restore(engine: Engine, rows: ColdRows, now_ms: int = 0) -> list[bool]:
+    answers, effects = engine.handle(RestoreColdBatch(rows), now_ms)
+    assert not effects
+    check_invariants(engine)
+    return answers
+
+
+def shape(engine: Engine) -> list[tuple[object, ...]]:
+    """What can be told of each block of the engine."""
+    return sorted(
+        (
+            one.key,
+            one.parent,
+            one.group,
+            one.cold,
+            one.reachable,
+            one.above.key if one.above else b"",
+        )
+        for one in blocks_of(engine, SPACE).values()
+    )
+
+
+@given(st.permutations(WORDS), st.integers(0, len(WORDS)), st.data())
+def test_many_at_once_are_as_one_by_one(words: list[str], cut: int, data: st.DataObject) -> None:
+    """Goal: whatever the order, and whatever is hot already, the same tree comes about."""
+    hot = data.draw(st.lists(st.sampled_from(WORDS), max_size=3, unique=True))
+    single, many = engine_of(), engine_of()
+    for engine in (single, many):
+        for word in hot:
+            put(engine, "chat", word)
+    blocks = [BLOCKS[word] for word in words]
+    one_by_one = [
+        single.handle(RestoreCold(block, handle), 0)[0] for handle, block in enumerate(blocks, 1)
+    ]
+    at_once = []
+    for start, end in ((0, cut), (cut, len(blocks))):
+        if start < end:
+            at_once += restore(many, rows_of(blocks[start:end], start + 1))
+    assert at_once == one_by_one
+    assert shape(many) == shape(single)
+    for word in WORDS:
+        assert lookup(many, "chat", word).present == lookup(single, "chat", word).present
+    ours, theirs = many.status(), single.status()
+    assert (ours.cold_blocks, ours.index_bytes) == (theirs.cold_blocks, theirs.index_bytes)
+    forget = ForgetCold(range(1, len(words) + 1))
+    assert many.handle(forget, 1)[0] == single.handle(forget, 1)[0]
+    check_invariants(many)
+
+
+def test_of_two_with_one_key_the_later_one_comes_back() -> None:
+    engine = engine_of()
+    younger = replace(BLOCKS["a"], group=77)
+    assert restore(engine, rows_of([BLOCKS["a"], younger])) == [False, True]
+    assert lookup(engine, "chat", "a").blocks[0].group == 77
+
+
+def test_a_wrong_block_costs_the_others_nothing() -> None:
+    engine = engine_of()
+    wrong = replace(BLOCKS["ab"], slot=1 << 20)
+    assert restore(engine, rows_of([BLOCKS["a"], wrong, BLOCKS["b"]])) == [True, False, True]
+
+
+def test_what_another_namespace_of_the_name_had_stays_away() -> None:
+    """Goal: deleted and made again while the node was down; its blocks are nobody's any more."""
+    engine = engine_of()
+    old = [replace(block, created=7) for block in BLOCKS.values()]
+    assert restore(engine, rows_of(old)) == [False] * len(old)
+    assert engine.handle(RestoreCold(old[0], 1), 0)[0] is False
+    unknown = [replace(block, created=0) for block in BLOCKS.values()]
+    assert restore(engine, rows_of(unknown)) == [True] * len(old)
+
+
+def test_the_index_takes_as_many_as_it_has_room_for() -> None:
+    engine = engine_of(index_bytes_max=4 * index_bytes(1))
+    answers = restore(engine, rows_of([BLOCKS[word] for word in WORDS]))
+    assert sum(answers) == 4
+    assert engine.status().cold_blocks == 4
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+def test_what_is_too_old_stays_away(at_once: bool) -> None:
+    engine = engine_of(policy=Policy(1, ttl_ms=1_000))
+    blocks = [replace(BLOCKS["a"], stored_ms=9_500), replace(BLOCKS["b"], stored_ms=1)]
+    if at_once:
+        assert restore(engine, rows_of(blocks), 10_000) == [True, False]
+    else:
+        answers = [engine.handle(RestoreCold(one, n), 10_000)[0] for n, one in enumerate(blocks, 1)]
+        assert answers == [True, False]

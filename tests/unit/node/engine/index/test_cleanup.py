@@ -1,0 +1,121 @@
+"""Damaged bytes: only they go, a good copy takes their place, and the rest waits for the block."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.node.engine import Engine
+from kvorum.node.engine.events import (
+    BeginReadBatch,
+    BeginReplica,
+    CommitPromote,
+    CommitReplica,
+    CorruptPart,
+    Effect,
+    EndRead,
+    ForgetCold,
+    Miss,
+    Outcome,
+    PartSpan,
+    Pin,
+    Policy,
+    Refetch,
+    ReplicaGrant,
+    Snapshot,
+)
+from tests.unit.node.engine.handlers.test_tiers import (
+    DIGEST,
+    SPACE,
+    demote,
+    engine_of,
+    promote,
+    read,
+)
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, key_of, slot
+from tests.unit.node.engine.steps import lookup, put
+
+ASKED = Refetch(SPACE, key_of("aa"), slot("aa"), 2, PAGE)
+
+
+def stored(*words: str, policy: Policy | None = None) -> Engine:
+    engine = engine_of(8, policy=policy)
+    for word in words:
+        put(engine, "chat", word)
+    return engine
+
+
+def spoil(engine: Engine, word: str) -> tuple[Effect, ...]:
+    """Let a reader find a block's bytes wrong, and end its read behind that."""
+    batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
+    (span,) = batch.answers
+    assert isinstance(span, PartSpan)
+    event = CorruptPart(SPACE, key_of(word), 0, span.group, span.offset)
+    is_used, effects = engine.handle(event, 0)
+    assert is_used
+    check_invariants(engine)
+    assert not engine.handle(event, 0)[0]  # another reader of the same bytes
+    engine.handle(EndRead(batch.grant_id), 0)
+    check_invariants(engine)
+    return effects
+
+
+def test_a_block_that_nobody_else_has_here_goes_alone_and_is_asked_for() -> None:
+    engine = stored("a", "aa", "aaa", "aaaa", "aab")
+    assert spoil(engine, "aa") == (ASKED,)
+    assert lookup(engine, "chat", "aaaa").present == 1
+    assert [one.miss for one in lookup(engine, "chat", "aaa").blocks][1:] == [Miss.CHECKSUM] * 2
+    assert engine.status().blocks == 4
+
+
+def test_what_waited_is_found_again_when_a_replica_brings_the_block() -> None:
+    engine, other = stored("a", "aa", "aaa", "aab"), stored("a", "aa")
+    spoil(engine, "aa")
+    snapshot = other.snapshot(SPACE, key_of("aa"), 0)
+    assert isinstance(snapshot, Snapshot)
+    grant, _ = engine.handle(BeginReplica(snapshot.block), 0)
+    assert isinstance(grant, ReplicaGrant)
+    assert engine.handle(CommitReplica(grant.id), 0)[0] is Outcome.STORED
+    check_invariants(engine)
+    assert lookup(engine, "chat", "aaa").present == 3
+    assert lookup(engine, "chat", "aab").present == 3
+
+
+def test_the_cold_copy_takes_the_place_of_wrong_bytes_in_the_arena() -> None:
+    engine = stored("a", "aa", "aaa")
+    demote(engine)
+    assert spoil(engine, "aa") == ()
+    assert lookup(engine, "chat", "aaa").present == 3
+    grant = promote(engine, "aa")
+    assert grant is not None
+    assert engine.handle(CommitPromote(grant.id), 0)[0] is True
+    check_invariants(engine)
+    assert isinstance(read(engine, "aa"), PartSpan)
+    assert engine.status().counters["mended_blocks"] == 1
+    assert engine.status().counters["corrupt_blocks"] == 0
+
+
+def test_a_copy_that_is_damaged_costs_its_block_alone() -> None:
+    engine = stored("a", "aa", "aaa")
+    handles = demote(engine)
+    spoil(engine, "aa")
+    event = ForgetCold((handles[key_of("aa").hex()[:4]],), is_corrupt=True)
+    assert engine.handle(event, 0) == (1, (ASKED,))
+    check_invariants(engine)
+    assert engine.status().blocks == 2
+    assert read(engine, "aa") is Miss.CHECKSUM
+    assert isinstance(read(engine, "aaa"), PartSpan)
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_pins_weigh_what_they_keep(is_copied: bool) -> None:
+    engine = stored("a", "aa", "aaa")
+    if is_copied:
+        demote(engine)
+    engine.handle(Pin(SPACE, DIGEST, (key_of("aaa"),), pinned=True), 0)
+    spoil(engine, "aa")
+    assert engine.status().pinned_bytes == (2 * PAGE if is_copied else 0)
+
+
+def test_nobody_is_asked_for_what_has_no_replica() -> None:
+    assert spoil(stored("a", "aa", policy=Policy(1)), "aa") == ()

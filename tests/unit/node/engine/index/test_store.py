@@ -1,0 +1,36 @@
+"""What is remembered of blocks that are gone, and for how long."""
+
+from __future__ import annotations
+
+from kvorum.node.engine.events import Miss
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.store import History
+from tests.unit.node.engine.prompts import key_of, record
+
+SPACE = Namespace(record("chat"), 1)
+OTHER = Namespace(record("other"), 2)
+
+
+def test_the_latest_reason_counts_and_the_oldest_blocks_are_forgotten() -> None:
+    history = History(2)
+    history.record(SPACE, key_of("a"), Miss.EVICTED)
+    history.record(SPACE, key_of("b"), Miss.EXPIRED)
+    history.record(SPACE, key_of("a"), Miss.CHECKSUM)
+    history.record(SPACE, key_of("c"), Miss.INVALIDATED)
+    reasons = [history.reason(SPACE, key_of(word)) for word in "abc"]
+    assert reasons == [Miss.CHECKSUM, Miss.NEVER_STORED, Miss.INVALIDATED]
+    assert len(history) == 2
+
+
+def test_a_reason_belongs_to_one_namespace_and_ends_when_the_block_is_back() -> None:
+    history = History(10)
+    history.record(SPACE, key_of("a"), Miss.EVICTED)
+    assert history.reason(OTHER, key_of("a")) is Miss.NEVER_STORED
+    history.forget(SPACE, [key_of("a")])
+    assert history.reason(SPACE, key_of("a")) is Miss.NEVER_STORED
+
+
+def test_no_history_is_kept_when_none_is_asked_for() -> None:
+    history = History(0)
+    history.record(SPACE, key_of("a"), Miss.EVICTED)
+    assert len(history) == 0

@@ -1,0 +1,86 @@
+"""What is remembered of deletes, for how long, and what follows when one is forgotten."""
+
+from __future__ import annotations
+
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.clock import Clock
+from kvorum.node.engine.events import (
+    BeginReplica,
+    Condition,
+    Delete,
+    NamespaceId,
+    Outcome,
+    ReplicaGrant,
+    Snapshot,
+)
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.tombstones import Tombstones
+from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record, slot
+from tests.unit.node.engine.steps import define, put
+
+SPACE = Namespace(record("chat"), 1)
+OTHER = Namespace(record("other"), 2)
+
+
+def tombstones(count_max: int, ttl_ms: int) -> tuple[Tombstones, Clock]:
+    clock = Clock(0)
+    return Tombstones(count_max, ttl_ms, clock, []), clock
+
+
+def test_the_latest_delete_counts() -> None:
+    deleted, _ = tombstones(10, 1_000)
+    deleted.record(SPACE, key_of("a"), 5, 7)
+    deleted.record(SPACE, key_of("a"), 5, 5)
+    assert deleted.latest(SPACE, key_of("a")) == 7
+    assert deleted.latest(OTHER, key_of("a")) == 0
+
+
+def test_tombstones_are_bounded_in_number() -> None:
+    deleted, _ = tombstones(2, 1_000)
+    for word in "abc":
+        deleted.record(SPACE, key_of(word), 5, 1)
+    assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [0, 1, 1]
+    assert deleted.overflowed == 1
+    assert [deleted.may_cover(slot, hybrid) for slot, hybrid in ((5, 1), (5, 2), (6, 1))] == [
+        True,
+        False,
+        False,
+    ]
+
+
+def test_tombstones_are_bounded_in_age_and_go_a_few_at_a_time() -> None:
+    deleted, clock = tombstones(10, 1_000)
+    for word in "abc":
+        deleted.record(SPACE, key_of(word), 5, 1)
+    clock.advance(500)
+    deleted.record(SPACE, key_of("a"), 5, 2)  # deleted again: it is young again
+    clock.advance(1_000)
+    assert deleted.expire(1) == 1
+    assert deleted.expire(10) == 1
+    assert deleted.may_cover(5, 1)
+    assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [2, 0, 0]
+
+
+def test_a_block_from_before_a_forgotten_delete_does_not_come_back() -> None:
+    """Method: delete more than is remembered; what a peer stored before does not return."""
+    engine = Engine(EngineSettings(capacity_bytes=16 * PAGE, tombstones_max=1))
+    peer = Engine(EngineSettings(capacity_bytes=16 * PAGE))
+    for one in (engine, peer):
+        define(one, "chat")
+        put(one, "chat", "a", now_ms=1_000)
+    for now_ms, word in enumerate("ab", start=2_000):
+        event = Delete(
+            NamespaceId("t", "chat"), fingerprint().digest(), (key_of(word),), (slot(word),)
+        )
+        engine.handle(event, now_ms)
+    assert offered(engine, peer, "a") is Outcome.ALREADY_STORED
+    assert engine.status().counters["replica_doubtful"] == 1
+    put(peer, "chat", "a", content=2, condition=Condition.OVERWRITE, now_ms=3_000)
+    assert isinstance(offered(engine, peer, "a"), ReplicaGrant)
+
+
+def offered(engine: Engine, peer: Engine, word: str) -> object:
+    """Return what an engine says to a peer's block."""
+    snapshot = peer.snapshot(NamespaceId("t", "chat"), key_of(word), 3_000)
+    assert isinstance(snapshot, Snapshot)
+    return engine.handle(BeginReplica(snapshot.block), 3_000)[0]

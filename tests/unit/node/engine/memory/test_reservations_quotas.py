@@ -1,0 +1,69 @@
+"""A tenant's quota bounds all its namespaces together, in an arena that has room for more."""
+
+from __future__ import annotations
+
+from kvorum.core.errors import QuotaError
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import NamespaceId, Pin, Policy, SetQuota, WriteReply
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of
+from tests.unit.node.engine.steps import define, put
+
+
+def arena(*names: str) -> Engine:
+    engine = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    for name in names:
+        define(engine, name)
+    return engine
+
+
+def blocks(engine: Engine) -> dict[str, int]:
+    return {use.id.name: use.blocks for use in engine.status().namespaces}
+
+
+def fill(engine: Engine, name: str, words: str) -> None:
+    for at, word in enumerate(words):
+        assert isinstance(put(engine, name, word, now_ms=at), WriteReply)
+
+
+def test_the_namespace_that_holds_most_gives_way() -> None:
+    engine = arena("large", "small")
+    fill(engine, "large", "abcdef")
+    engine.handle(SetQuota("t", 6 * PAGE), 0)
+    fill(engine, "small", "gh")
+    assert blocks(engine) == {"large": 4, "small": 2}
+    check_invariants(engine)
+
+
+def test_it_holds_beside_the_quota_of_a_namespace() -> None:
+    engine = arena("free")
+    define(engine, "bound", Policy(2, quota_bytes=2 * PAGE))
+    engine.handle(SetQuota("t", 4 * PAGE), 0)
+    fill(engine, "free", "abc")
+    fill(engine, "bound", "defg")
+    assert blocks(engine) == {"free": 2, "bound": 2}
+
+
+def test_what_may_not_go_is_why_a_store_is_refused() -> None:
+    engine = arena("one", "two")
+    engine.handle(SetQuota("t", 2 * PAGE), 0)
+    fill(engine, "one", "ab")
+    pinned = Pin(NamespaceId("t", "one"), fingerprint().digest(), (key_of("a"), key_of("b")), True)
+    engine.handle(pinned, 0)
+    refusal = put(engine, "two", "c")
+    assert isinstance(refusal, QuotaError)
+    assert (refusal.field, refusal.limit) == ("tenant.quota_bytes", f"{2 * PAGE} bytes")
+    assert isinstance(put(engine, "two", "d", pages=3), QuotaError)  # nothing went for it
+    assert blocks(engine) == {"one": 2, "two": 0}
+
+
+def test_it_ends_and_is_nobody_elses() -> None:
+    engine = arena("one")
+    engine.handle(SetQuota("other", PAGE), 0)
+    fill(engine, "one", "abc")
+    engine.handle(SetQuota("t", PAGE), 0)
+    fill(engine, "one", "d")
+    assert blocks(engine) == {"one": 1}
+    engine.handle(SetQuota("t", 0), 0)
+    fill(engine, "one", "ef")
+    assert blocks(engine) == {"one": 3}

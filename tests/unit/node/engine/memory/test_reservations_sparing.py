@@ -1,0 +1,166 @@
+"""Whoever has a cold copy goes before those that have none, and comes back as one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pytest
+
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    BeginPromote,
+    BeginReadBatch,
+    Cold,
+    CommitPromote,
+    Demotable,
+    EndRead,
+    Miss,
+    NamespaceId,
+    PartSpan,
+    SetCold,
+)
+from kvorum.node.engine.memory.reservations import copied_first
+from tests.unit.node.engine.blocks import blocks_of
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of
+from tests.unit.node.engine.steps import define, lookup, put
+
+SPACE = NamespaceId("t", "chat")
+DIGEST = fingerprint().digest()
+
+
+class Worst:
+    """A policy by which the blocks named `x` go first, and the others in the order of coming."""
+
+    def __init__(self) -> None:
+        self._names: dict[int, int] = {}
+        self._candidates: dict[int, None] = {}
+
+    def __len__(self) -> int:
+        return len(self._candidates)
+
+    def __contains__(self, row: int) -> bool:
+        return row in self._candidates
+
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002
+        return True
+
+    def store(
+        self,
+        now_ms: int,  # noqa: ARG002
+        space: int,  # noqa: ARG002
+        above: int,  # noqa: ARG002
+        rows: Sequence[int],
+        keys: Sequence[int],
+    ) -> None:
+        self._names.update(zip(rows, keys, strict=True))
+
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
+        """Learn nothing."""
+
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # order of arrival alone
+        self._candidates[row] = None
+
+    def remove(self, row: int) -> None:
+        del self._candidates[row]
+
+    def drop(self, row: int) -> None:
+        del self._names[row]
+
+    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+        worst = int.from_bytes(key_of("x")[:8], "little")
+        while self._candidates:
+            yield min(self._candidates, key=lambda row: (self._names[row] != worst, row))
+
+
+@pytest.fixture
+def engine(monkeypatch: pytest.MonkeyPatch) -> Engine:
+    monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"prefix-lru": Worst})
+    engine = Engine(EngineSettings(capacity_bytes=4 * PAGE, eviction="prefix-lru",
+                                   staged_bytes_max=4 * PAGE))  # fmt: skip
+    define(engine, "chat")
+    return engine
+
+
+def copy(engine: Engine, word: str, handle: int) -> None:
+    group = lookup(engine, "chat", word).blocks[0].group
+    assert engine.handle(SetCold(SPACE, key_of(word), group, handle), 0)[0]
+
+
+def promote(engine: Engine, word: str) -> None:
+    grant, _ = engine.handle(BeginPromote(SPACE, key_of(word)), 0)
+    assert grant is not None
+    assert engine.handle(CommitPromote(grant.id), 0)[0]
+    check_invariants(engine)
+
+
+def read(engine: Engine, word: str) -> int | Cold | Miss:
+    """Begin to read a block; return the grant, or what came instead."""
+    batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
+    [answer] = batch.answers
+    return batch.grant_id if isinstance(answer, PartSpan) else answer
+
+
+def is_cold(engine: Engine, word: str) -> bool:
+    return blocks_of(engine, SPACE)[key_of(word)].cold
+
+
+def full(engine: Engine, cold: str) -> None:
+    """Let a block be cold, and others fill the arena, each with a copy."""
+    put(engine, "chat", cold)
+    copy(engine, cold, 1)
+    for handle, word in enumerate("abcd", 2):
+        put(engine, "chat", word)
+        copy(engine, word, handle)
+    if not is_cold(engine, cold):
+        put(engine, "chat", "e")
+    check_invariants(engine)
+    assert is_cold(engine, cold)
+
+
+def test_what_came_back_is_the_policys_as_everything_else(engine: Engine) -> None:
+    """Goal: a read of a cold block costs others no more than its place, and that one once.
+
+    Method: the policy lets the block that comes back go before all others.
+    """
+    full(engine, "x")
+    promote(engine, "x")
+    grant = read(engine, "x")
+    assert isinstance(grant, int)
+    engine.handle(EndRead(grant), 0)
+    check_invariants(engine)
+    assert not is_cold(engine, "x")
+    put(engine, "chat", "f")
+    check_invariants(engine)
+    assert is_cold(engine, "x")
+    assert not is_cold(engine, "d")
+
+
+def test_victims_that_have_a_copy_go_before_others(engine: Engine) -> None:
+    """Goal: when copies lag behind, nothing is lost that another could go for."""
+    for word in "abcd":
+        put(engine, "chat", word)
+    copy(engine, "c", 1)
+    put(engine, "chat", "e")
+    check_invariants(engine)
+    assert is_cold(engine, "c")
+    assert lookup(engine, "chat", "a").present == 1
+    put(engine, "chat", "f")  # none of the others has one: the policy's order stands
+    check_invariants(engine)
+    assert lookup(engine, "chat", "a").present == 0
+    assert len(engine.handle(Demotable(1 << 30), 0)[0].blocks) == 4
+
+
+def test_who_went_as_a_neighbour_is_not_named_again(engine: Engine) -> None:
+    put(engine, "chat", "x")
+    copy(engine, "x", 1)
+    for word in "abcd":
+        put(engine, "chat", word)
+    assert is_cold(engine, "x")
+    rows = engine._state.namespaces.get(SPACE).rows
+    victims = copied_first(engine._state.retention, engine._state.rows, None)
+    first = next(victims)
+    others = [row for row in map(rows.__getitem__, map(key_of, "abcd")) if row != first]
+    engine._state.store.evict(others[0])  # as room does with neighbours in the arena
+    engine._state.store.evict(first)
+    assert list(victims) == others[1:]

@@ -1,0 +1,45 @@
+"""The queue behind leases and expiry, against a dictionary that is sorted each time."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvorum.node.engine.timers import Deadlines
+
+STEPS = st.lists(
+    st.tuples(st.sampled_from(["set", "discard", "pop"]), st.integers(0, 8), st.integers(0, 20)),
+    max_size=200,
+)
+
+
+@given(STEPS)
+def test_a_row_comes_up_at_the_earliest_time_that_it_was_put_in_for(
+    steps: list[tuple[str, int, int]],
+) -> None:
+    deadlines = Deadlines()
+    model: dict[int, int] = {}
+    for step, row, due_ms in steps:
+        if step == "set":
+            deadlines.set(row, due_ms)
+            model[row] = min(model.get(row, 99), max(1, due_ms))
+        elif step == "discard":
+            deadlines.discard(row)
+            model.pop(row, None)
+        else:
+            popped = deadlines.pop_due(due_ms)
+            if popped is None:
+                assert all(one > due_ms for one in model.values())
+            else:
+                least = min(model.values())
+                assert model.pop(popped) == least <= due_ms
+        assert len(deadlines) == len(model)
+        assert all((one in deadlines) == (one in model) for one in range(9))
+
+
+def test_what_is_put_in_and_taken_out_leaves_no_garbage() -> None:
+    deadlines = Deadlines()
+    for step in range(10_000):
+        deadlines.set(step % 10, 100_000 - step)  # ever earlier: each needs a new place
+        deadlines.discard((step + 5) % 10)
+    assert len(deadlines._heap) <= 2 * len(deadlines) + 64
