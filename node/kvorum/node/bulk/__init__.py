@@ -4,7 +4,7 @@ The data process composes a `BulkServer` of the engine's driver, the arena, and 
 process tells it: `Sessions` that were opened, and this node's `Role`.
 """
 
-from kvorum.node.bulk.plane import Promote
+from kvorum.node.bulk.context import Promote
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer, Endpoints
 from kvorum.node.bulk.sessions import Sessions

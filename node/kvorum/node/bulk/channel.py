@@ -2,24 +2,38 @@
 
 Every call moves what it can at once. `BlockingIOError` means that the kernel has nothing, or takes
 nothing, for now.
+
+Watch: whether the event loop calls when a socket can be read or written.
+
+Inbox: bytes as they come in, cut into frames.
 """
 
 from __future__ import annotations
 
 import array
+import asyncio
 import fcntl
 import os
+import select
 import socket
 import ssl
 import termios
-from collections.abc import Sequence
-from typing import Final, Protocol
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol
 
 from kvorum.node.arena import Arena
+from kvorum.v1 import bulk
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from kvorum.v1.bulk.tls_records import burst
 
 _NONE_IN_FLIGHT: Final = 0
+_HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # Linux alone has the first
+_LOOK_S: Final = 0.02
+"""Seconds between two looks for a peer's end; far less than any client waits for a store."""
+BUFFER_BYTES: Final = 32 << 10
+_HEADER_BYTES: Final = bulk.HEADER_BYTES
+_NEW: Final = tuple.__new__  # half the time of calling the class
 
 
 class Channel(Protocol):
@@ -221,3 +235,164 @@ def server_context(cert: str, key: str, authority: str) -> ssl.SSLContext:
     context.load_verify_locations(authority)
     context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 3 and later
     return context
+
+
+class Watch:
+    """Watches one descriptor, and asks the loop only when something changes.
+
+    Args:
+        loop: calls.
+        fd: the descriptor.
+        on_readable: called while `reads`, and bytes wait.
+        on_writable: called while `writes`, and the kernel takes bytes.
+
+    Attributes:
+        reads: whether it waits for bytes.
+        writes: whether it waits for room.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        fd: int,
+        on_readable: Callable[[], None],
+        on_writable: Callable[[], None],
+    ) -> None:
+        self.reads = False
+        self.writes = False
+        self._ended = False
+        self._loop = loop
+        self._fd = fd
+        self._on_readable = on_readable
+        self._on_writable = on_writable
+        self._look_at_s = 0.0
+
+    def check_peer(self) -> None:
+        """Check that the peer has not hung up behind what it sent.
+
+        A node that stood still finds stores whose clients have long gone to another replica. Taken
+        now, they would count as new, and undo a delete or an overwrite that came after them.
+
+        Raises:
+            ConnectionResetError: it has.
+        """
+        now_s = time.monotonic()  # the loop's time may be that from before the standstill
+        if now_s < self._look_at_s:
+            return
+        self._look_at_s = now_s + _LOOK_S
+        poll = select.poll()
+        poll.register(self._fd, _HUNG_UP)
+        if poll.poll(0):
+            raise ConnectionResetError("the peer has hung up")
+
+    def read(self, *, on: bool) -> None:
+        """Wait for bytes, or do not any more."""
+        if on is not self.reads and not self._ended:
+            self.reads = on
+            if on:
+                self._loop.add_reader(self._fd, self._on_readable)
+            else:
+                self._loop.remove_reader(self._fd)
+
+    def write(self, *, on: bool) -> None:
+        """Wait for room, or do not any more."""
+        if on is not self.writes and not self._ended:
+            self.writes = on
+            if on:
+                self._loop.add_writer(self._fd, self._on_writable)
+            else:
+                self._loop.remove_writer(self._fd)
+
+    def end(self) -> None:
+        """Wait for nothing any more, whatever comes: the descriptor may be another's soon."""
+        self.read(on=False)
+        self.write(on=False)
+        self._ended = True
+
+
+class Arrived(NamedTuple):
+    """One frame without its payload; `body` is valid until the inbox is used again."""
+
+    header: bulk.Header
+    body: memoryview
+
+
+class Inbox:
+    """The bytes of one connection that are not yet dealt with: never more than one frame's body.
+
+    Attributes:
+        begun: whether a frame has begun to arrive and is not whole.
+    """
+
+    def __init__(self) -> None:
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._start = 0
+        self._end = 0
+        self._header: bulk.Header | None = None
+
+    @property
+    def begun(self) -> bool:
+        """Whether a frame has begun to arrive and is not whole."""
+        return self._header is not None or self._end > self._start
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is left to be dealt with."""
+        return self._end == self._start and self._header is None
+
+    def room(self) -> memoryview:
+        """Return where the next bytes go; never empty."""
+        if self._end == len(self._buffer):
+            self._make_room()
+        return self._buffer[self._end :]
+
+    def arrived(self, count: int) -> None:
+        """Note that so many bytes lie in the room."""
+        self._end += count
+
+    def next(self) -> Arrived | None:
+        """Return the next whole frame; None if more bytes are needed.
+
+        Raises:
+            KvorumError: what came is no frame: see `parse_header` and `check_body`.
+        """
+        start, header = self._start, self._header
+        if header is None:
+            if self._end - start < _HEADER_BYTES:
+                return None
+            header = bulk.parse_header(self._buffer[start : self._end])
+            start += _HEADER_BYTES
+        end = start + header.body_bytes
+        if end > self._end:
+            self._header, self._start = header, start
+            return None
+        body = self._buffer[start:end]
+        self._start = end
+        self._header = None
+        bulk.check_body(header, body)
+        return _NEW(Arrived, (header, body))
+
+    def whole(self) -> memoryview:
+        """Return what lies here if it begins with a header, else nothing."""
+        return self._buffer[self._start : self._end if self._header is None else self._start]
+
+    def take(self) -> memoryview:
+        """Return the bytes behind the last frame; `skip` those that are dealt with."""
+        return self._buffer[self._start : self._end]
+
+    def skip(self, count: int) -> None:
+        """Let go of so many bytes; an empty inbox starts anew."""
+        self._start += count
+        if self._start == self._end:
+            self._start = self._end = 0
+            if len(self._buffer) > BUFFER_BYTES:
+                self._buffer = memoryview(bytearray(BUFFER_BYTES))
+
+    def _make_room(self) -> None:
+        """Move what is left to the front, into a larger buffer if a body needs one."""
+        left = self._buffer[self._start : self._end]
+        wanted = self._header.body_bytes if self._header is not None else bulk.HEADER_BYTES
+        size = max(BUFFER_BYTES, wanted + bulk.HEADER_BYTES, len(left) + bulk.HEADER_BYTES)
+        fresh = memoryview(bytearray(size))
+        fresh[: len(left)] = left
+        self._buffer, self._start, self._end = fresh, 0, len(left)

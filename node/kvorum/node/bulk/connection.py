@@ -6,32 +6,45 @@ way (0.15 to 0.2 s of processor a GB); sending costs 0.17 to 0.29 through a prot
 0.07 to 0.16 by `sendfile`.
 
 Whatever ends it, at whatever byte, what its client held is given back at once.
+
+Settling: looks again and again, ever more seldom, whether what was sent has arrived.
+
+Tasks: the requests of one connection that are under way, served in turns.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from kvorum.core.errors import InternalError, KvorumError, OverloadedError, UnauthenticatedError
-from kvorum.node.bulk.channel import Channel
-from kvorum.node.bulk.desk import Answer, Desk
-from kvorum.node.bulk.inbox import BUFFER_BYTES, Arrived, Inbox
-from kvorum.node.bulk.incoming import Drain, Incoming, Put, fill
+from kvorum.core.errors import (
+    DeadlineError,
+    InternalError,
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    UnauthenticatedError,
+)
+from kvorum.node.bulk.channel import BUFFER_BYTES, Arrived, Channel, Inbox, Watch
+from kvorum.node.bulk.context import Plane
+from kvorum.node.bulk.fast_path import Prompt
+from kvorum.node.bulk.get import Job, Step
+from kvorum.node.bulk.handler import Answer, Desk
+from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, Outgoing
-from kvorum.node.bulk.plane import Plane
-from kvorum.node.bulk.prompt import Prompt
-from kvorum.node.bulk.reading import Job
-from kvorum.node.bulk.replies import refusal, reply
-from kvorum.node.bulk.settling import Settling
-from kvorum.node.bulk.single import Single
-from kvorum.node.bulk.tasks import Task, Tasks
-from kvorum.node.bulk.watch import Watch
+from kvorum.node.bulk.put import Drain, Incoming, Put, Single, fill
+from kvorum.node.bulk.role import refusal, reply
+from kvorum.node.bulk.strong_put import Handing
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
+_FIRST_S: Final = 0.005
+_LAST_S: Final = 0.1
 _LOG: Final = logging.getLogger(__name__)
 
 _AUTH: Final = int(bulk.Opcode.AUTH)
@@ -41,6 +54,200 @@ FRAMES_A_TURN: Final = 64
 WAITING_BYTES_MAX: Final = 1 << 20
 GOODBYE_S: Final = 1.0
 STORES: Final = (Put, Single)
+
+
+class Settling:
+    """One connection's looks; without anything on its way there are none.
+
+    Args:
+        loop: calls.
+        look: looks, and returns whether something arrived since last time.
+        then: called afterwards; what arrived may make room for more.
+    """
+
+    __slots__ = ("_look", "_loop", "_pause_s", "_then", "_waits")
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        look: Callable[[], bool],
+        then: Callable[[], None],
+    ) -> None:
+        self._loop = loop
+        self._look = look
+        self._then = then
+        self._pause_s = _FIRST_S
+        self._waits = False
+
+    def soon(self) -> None:
+        """Look after a while."""
+        if not self._waits:
+            self._waits = True
+            self._loop.call_later(self._pause_s, self._on_time)
+
+    def _on_time(self) -> None:
+        self._waits = False
+        self._pause_s = _FIRST_S if self._look() else min(2 * self._pause_s, _LAST_S)
+        self._then()
+
+
+@dataclass(slots=True)
+class Task:
+    """One request.
+
+    Attributes:
+        request_id: the caller's number.
+        deadline_s: when it must be done, by the loop's clock.
+        job: what does it; None while its payload arrives.
+        waits_for: what must be done before it goes on.
+        error: why it is to end early.
+    """
+
+    request_id: int
+    deadline_s: float
+    job: Job | None
+    waits_for: asyncio.Future[object] | None = None
+    error: KvorumError | None = None
+
+    def check(self, now_s: float) -> None:
+        """Check that the request may go on.
+
+        Raises:
+            KvorumError: it was cancelled, or its deadline passed.
+        """
+        if self.error is not None:
+            raise self.error
+        if now_s >= self.deadline_s:
+            raise DeadlineError("the deadline passed", field="header.deadline_ms")
+
+
+@dataclass(slots=True)
+class Tasks:
+    """The requests of one connection, by number.
+
+    Attributes:
+        limit: requests at one time.
+        wake: called when one that waited may go on.
+    """
+
+    limit: int
+    wake: Callable[[], object]
+    _tasks: dict[int, Task] = field(default_factory=dict)
+    _turns: deque[Task] = field(default_factory=deque)
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    @property
+    def ready(self) -> bool:
+        """Whether one can go on."""
+        return bool(self._turns)
+
+    def add(self, task: Task) -> None:
+        """Take a request.
+
+        Raises:
+            OverloadedError: too many are under way.
+            InvalidArgumentError: one has the same number.
+        """
+        if task.request_id in self._tasks:
+            raise InvalidArgumentError(
+                f"request {task.request_id} is under way",
+                field="header.request_id",
+                limit="a number of no request that is under way",
+            )
+        if len(self._tasks) >= self.limit:
+            raise OverloadedError(
+                f"{len(self._tasks)} requests are under way",
+                field="bulk.requests_max",
+                limit=f"{self.limit} on one connection",
+                retry_after_s=RETRY_AFTER_S,
+            )
+        self._tasks[task.request_id] = task
+        if task.job is not None:
+            self._turns.append(task)
+
+    def remove(self, task: Task) -> None:
+        """Forget a request whose payload has arrived."""
+        self._tasks.pop(task.request_id, None)
+
+    def cancel(self, request_id: int) -> None:
+        """Let a request end at its next step; one that is not under way is let be."""
+        task = self._tasks.get(request_id)
+        if task is not None and task.error is None:
+            task.error = DeadlineError("the caller cancelled the request", field="cancel")
+            self._awake(task)
+
+    def expire(self, now_s: float) -> None:
+        """Let requests that wait, and whose deadline passed, go on to their end."""
+        for task in self._tasks.values():
+            if task.waits_for is not None and now_s >= task.deadline_s:
+                self._awake(task)
+
+    def step(self, now_s: float) -> tuple[int, Outgoing | KvorumError | None]:
+        """Let the next request go one step on.
+
+        Returns:
+            Its number, and a frame to be sent, the error that it ends with, or None.
+        """
+        task = self._turns.popleft()
+        try:
+            task.check(now_s)
+            made = None if task.job is None else next(task.job)
+        except StopIteration:
+            self._end(task)
+            return task.request_id, None
+        except KvorumError as error:
+            self._end(task)
+            return task.request_id, error
+        except BaseException:
+            self._end(task)
+            raise
+        return task.request_id, self._after(task, made)
+
+    def resume(self, task: Task, made: Step) -> Outgoing | None:
+        """Take a request whose job made its first step already; return what is to be sent.
+
+        Raises:
+            KvorumError: see `add`.
+        """
+        self.add(task)
+        self._turns.pop()
+        return self._after(task, made)
+
+    def _after(self, task: Task, made: Step) -> Outgoing | None:
+        if isinstance(made, asyncio.Future):
+            self._wait(task, made)
+            return None
+        if made is not None and made.is_last:
+            self._end(task)
+        else:
+            self._turns.append(task)
+        return made
+
+    def close(self) -> None:
+        """End all requests; what they hold is given back."""
+        for task in self._tasks.values():
+            if task.job is not None:
+                task.job.close()
+        self._tasks.clear()
+        self._turns.clear()
+
+    def _end(self, task: Task) -> None:
+        if task.job is not None:
+            task.job.close()
+        del self._tasks[task.request_id]
+
+    def _wait(self, task: Task, future: asyncio.Future[object]) -> None:
+        task.waits_for = future
+        future.add_done_callback(lambda _: self._awake(task))
+
+    def _awake(self, task: Task) -> None:
+        if task.waits_for is not None:
+            task.waits_for = None
+            if self._tasks.get(task.request_id) is task:
+                self._turns.append(task)
+                self.wake()
 
 
 class Connection:
@@ -53,7 +260,11 @@ class Connection:
     """
 
     def __init__(
-        self, plane: Plane, channel: Channel, on_close: Callable[[Connection], None]
+        self,
+        plane: Plane,
+        channel: Channel,
+        handing: Handing | None,
+        on_close: Callable[[Connection], None],
     ) -> None:
         self._plane = plane
         self._loop = plane.loop
@@ -63,7 +274,7 @@ class Connection:
         self._inbox = Inbox()
         loans = plane.loans if channel.lends else None
         self._outbox = Outbox(channel, plane.end_read, plane.counters, loans)
-        self._desk = Desk(plane, self._may_begin, shares=channel.shares)
+        self._desk = Desk(plane, handing, self._may_begin, shares=channel.shares)
         self._prompt = Prompt(self._inbox, self._desk, self._outbox, plane)
         wake = partial(plane.loop.call_soon, self._writable)
         self._tasks = Tasks(plane.settings.requests_max, wake)

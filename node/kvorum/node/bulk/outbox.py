@@ -1,16 +1,28 @@
-"""Outbox: frames on their way out of a connection, and the reads that last until they arrived."""
+"""Outbox: frames on their way out of a connection, and the reads that last until they arrived.
+
+Loans: arena bytes that arrived at a peer and that it may not have read yet.
+
+`sendfile` copies nothing. Between two processes of one machine TCP acknowledges bytes when they are
+queued at the receiver, and the queue still refers to the arena. If their memory were used again
+before the peer reads them, it would read other bytes, find a wrong checksum and have to ask again.
+So what arrived stays for a while: until the peer's next frame, or half a second, and not more of it
+than a bound, all connections together. They no longer count as granted: nobody is refused for them.
+
+Counters of the bulk plane since its start.
+"""
 
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, fields
 from typing import Final
 
+from kvorum.core.errors import KvorumError
 from kvorum.node.bulk.channel import Channel
-from kvorum.node.bulk.counters import Counters
-from kvorum.node.bulk.loans import Loans
 
+LENT_BYTES_MAX: Final = 64 << 20
 STEP_BYTES: Final = 1 << 20
 LINGERING_BYTES_MAX: Final = 32 << 20
 TAKEN_BYTES_S_MIN: Final = 256 << 10
@@ -18,6 +30,90 @@ TAKEN_BYTES_S_MIN: Final = 256 << 10
 
 Run = tuple[int, int]
 """Offset and size of bytes in the arena."""
+
+
+class Loans:
+    """Bytes on loan, all connections together.
+
+    Args:
+        let_go: counts bytes of a read no more where they counted before.
+        limit: bytes that are lent at one time.
+        end_read: ends a read in the engine.
+
+    Attributes:
+        held: bytes that are lent now.
+    """
+
+    def __init__(
+        self, let_go: Callable[[int, int], None], limit: int, end_read: Callable[[int], None]
+    ) -> None:
+        self.held = 0
+        self._let_go = let_go
+        self._limit = limit
+        self._end_read = end_read
+
+    def take(self, grant_id: int, size: int) -> bool:
+        """Count granted bytes as lent; return whether there is room for that."""
+        if self.held + size > self._limit:
+            return False
+        self._let_go(grant_id, size)
+        self.held += size
+        return True
+
+    def end(self, grant_id: int, size: int) -> None:
+        """End a loan, and its read."""
+        self.held -= size
+        self._end_read(grant_id)
+
+
+@dataclass(slots=True)
+class Counters:
+    """What happened; all but `connections` only grow.
+
+    Attributes:
+        connections: open now.
+        accepted: connections taken.
+        refused: connections turned away because there were too many.
+        cut_off: connections ended because nothing moved for too long.
+        frames_in: frames received whole.
+        frames_out: frames sent whole.
+        bytes_in: bytes received.
+        bytes_out: bytes sent.
+        items_read: parts sent or shown.
+        items_stored: parts taken.
+        crc_failures: parts whose bytes were not as announced, when they came.
+        reports: parts that readers found wrong.
+        reports_confirmed: of these, parts that were wrong in the arena, and went.
+        lease_expiries: views whose time ran out.
+        overloaded: requests refused because a bound was reached.
+        errors: errors answered, by the name of their code.
+    """
+
+    connections: int = 0
+    accepted: int = 0
+    refused: int = 0
+    cut_off: int = 0
+    frames_in: int = 0
+    frames_out: int = 0
+    bytes_in: int = 0
+    bytes_out: int = 0
+    items_read: int = 0
+    items_stored: int = 0
+    crc_failures: int = 0
+    reports: int = 0
+    reports_confirmed: int = 0
+    lease_expiries: int = 0
+    overloaded: int = 0
+    errors: Counter[str] = field(default_factory=Counter)
+
+    def as_dict(self) -> dict[str, int | dict[str, int]]:
+        """Return all counters by name."""
+        values = {one.name: getattr(self, one.name) for one in fields(self)}
+        return values | {"errors": dict(self.errors)}
+
+    def failed(self, error: KvorumError) -> None:
+        """Count an error that is answered."""
+        self.errors[error.code.name] += 1
 
 
 class Outgoing:

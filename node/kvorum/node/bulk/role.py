@@ -1,4 +1,7 @@
-"""Role: who this node is in its cluster, as far as the bulk plane has to know."""
+"""Role: who this node is in its cluster, as far as the bulk plane has to know.
+
+Replies: frames that answer, with what all of them say about this node.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ from kvorum.core.errors import (
     NotOwnerError,
 )
 from kvorum.node.driver import unheard
+from kvorum.v1 import bulk
 
 _EPOCH_BYTES = 8
 _STALENESS_MAX = 2**32 - 1
@@ -118,3 +122,39 @@ def epoch_of(map_digest: bytes) -> int:
 def shards_of(owners: Iterable[int]) -> array[int]:
     """Return the shards of all slots, in the order of the slots, as `Role` keeps them."""
     return array("H", owners)
+
+
+def reply(  # noqa: PLR0913  # the header's fields
+    role: Role,
+    opcode: int,
+    request_id: int,
+    body: bytes = b"",
+    *,
+    is_last: bool = True,
+    flags: int = 0,
+    handle: int = 0,
+    count: int = 0,
+    payload_bytes: int = 0,
+    staleness_ms: int = 0,
+) -> bytes:
+    """Return header and body of an answer."""
+    return bulk.pack_frame(
+        opcode,
+        request_id,
+        body,
+        flags=flags | (bulk.REPLY | bulk.LAST if is_last else bulk.REPLY),
+        epoch=role.epoch,
+        incarnation=role.incarnation,
+        handle=handle,
+        count=count,
+        payload_bytes=payload_bytes,
+        deadline_ms=staleness_ms,  # answers have no deadline, and lookups say this in its place
+    )
+
+
+def refusal(role: Role, request_id: int, error: KvorumError, *, is_fatal: bool = False) -> bytes:
+    """Return the frame that ends a request, or with `is_fatal` the connection, with an error."""
+    flags = bulk.FATAL if is_fatal else 0
+    return reply(
+        role, bulk.Opcode.ERROR, request_id, bulk.pack_error(role.told(error)), flags=flags
+    )

@@ -1,4 +1,9 @@
-"""BulkServer: listens on TCP and on a Unix socket, and looks after the connections."""
+"""BulkServer: listens on TCP and on a Unix socket, and looks after the connections.
+
+Folders of Unix sockets: made private, and those of nodes that were killed are removed.
+
+A node that ends removes its folder. One that is killed cannot; the next of the same name does it.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +15,28 @@ import shutil
 import socket
 import ssl
 import struct
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.board import LeaseBoard
 from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
 from kvorum.node.bulk.connection import Connection
-from kvorum.node.bulk.folders import private_folder
-from kvorum.node.bulk.granted import Granted
-from kvorum.node.bulk.handing import Handing
-from kvorum.node.bulk.plane import RETRY_AFTER_S, Bound, Plane, Promote
-from kvorum.node.bulk.replies import refusal
-from kvorum.node.bulk.role import Role
+from kvorum.node.bulk.context import Plane, Promote
+from kvorum.node.bulk.limits import RETRY_AFTER_S, Bound, Granted
+from kvorum.node.bulk.role import Role, refusal
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
+from kvorum.node.bulk.shm import LeaseBoard
+from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.driver import Driver
 
+_PREFIX: Final = "kvorum-"
+_FOLDERS_MAX: Final = 1_024
+"""How many are looked at, at most, in one start."""
+_CONNECT_S: Final = 1.0
 _LOG: Final = logging.getLogger(__name__)
 
 SWEEP_S: Final = 0.25
@@ -39,6 +47,43 @@ _MOVERS_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 107
 _CREDENTIALS: Final = struct.Struct("3i")
 _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+
+
+def private_folder(node: str) -> str:
+    """Make a folder that only this user can enter, and remove those that a node of the name left.
+
+    Args:
+        node: the node's name, as its sockets' names begin.
+    """
+    root = Path(tempfile.gettempdir())
+    for folder in sorted(root.glob(f"{_PREFIX}*"))[:_FOLDERS_MAX]:
+        if _is_left(folder, node):
+            shutil.rmtree(folder, ignore_errors=True)
+    return tempfile.mkdtemp(prefix=_PREFIX)  # 0700
+
+
+def _is_left(folder: Path, node: str) -> bool:
+    """Whether a folder has nothing but sockets of this node, and nobody listens on any of them."""
+    try:
+        found = list(folder.iterdir())
+        is_ours = bool(found) and all(
+            one.is_socket() and one.name.rpartition("-")[0] == node for one in found
+        )
+    except OSError:
+        return False  # it is another user's, or going away
+    return is_ours and not any(map(_is_served, found))
+
+
+def _is_served(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(_CONNECT_S)
+        try:
+            connection.connect(str(path))
+        except ConnectionRefusedError:
+            return False
+        except OSError:
+            return True  # not sure: let it be
+    return True
 
 
 class Endpoints(NamedTuple):
@@ -116,7 +161,6 @@ class BulkServer:
             promote=self._promote,
             granted=Granted(min(settings.granted_bytes_max, self._arena.capacity // 2)),
             staged=Bound("staging_bytes_max", settings.staging_bytes_max),
-            handing=self.handing,
         )
         field = "bulk.tls_cert"
         try:
@@ -278,7 +322,7 @@ class BulkServer:
             channel = PlainChannel(connection, self._arena, copies=copies)
         plane.counters.accepted += 1
         plane.counters.connections += 1
-        self._connections.add(Connection(plane, channel, self._closed))
+        self._connections.add(Connection(plane, channel, self.handing, self._closed))
         if self._sweep is None:
             self._sweep = plane.loop.call_later(SWEEP_S, self._look)
 

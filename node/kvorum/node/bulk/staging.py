@@ -18,14 +18,13 @@ import numpy.typing as npt
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.memoryfile import shared_file
+from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.get import Job, Step
+from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.plane import RETRY_AFTER_S, Plane
-from kvorum.node.bulk.reading import Job, Step
-from kvorum.node.bulk.replies import reply
-from kvorum.node.bulk.single import Single
-from kvorum.node.bulk.space import Space
-from kvorum.node.bulk.writing import Writing
+from kvorum.node.bulk.put import Single, Writing
+from kvorum.node.bulk.role import reply
+from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 

@@ -13,11 +13,11 @@ from typing import Final
 
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.handing import Handing
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
+from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.clock import Clock
 from kvorum.node.data.namespacefile import NamespaceFile
 from kvorum.node.data.scrubber import Scrubber

@@ -6,8 +6,7 @@ import asyncio
 import random
 from collections.abc import Sequence
 
-from kvorum.node.bulk.counters import Counters
-from kvorum.node.bulk.outbox import TAKEN_BYTES_S_MIN, Outbox, Outgoing
+from kvorum.node.bulk.outbox import TAKEN_BYTES_S_MIN, Counters, Outbox, Outgoing
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import item, running, wanted
 

@@ -13,8 +13,7 @@ from kvorum.core.errors import (
     MapMismatchError,
     NamespaceNotFoundError,
 )
-from kvorum.node.bulk.replies import refusal
-from kvorum.node.bulk.role import Role, epoch_of, shards_of
+from kvorum.node.bulk.role import Role, epoch_of, refusal, shards_of
 from kvorum.v1 import bulk
 
 DIGEST = bytes(range(1, 33))

@@ -84,7 +84,7 @@ class AskDigest(Event[Contents]):
 
 @dataclass(frozen=True, slots=True)
 class AskOutline(Event[bytes]):
-    """Sketch the blocks of some slots; see `kvorum.core.sketch`.
+    """Sketch the blocks of some slots; see `kvorum.core.set_sketch`.
 
     Raises:
         InvalidArgumentError: no such slot or width.

@@ -17,7 +17,7 @@ from kvorum.client.results import Hit
 from kvorum.client.transport.bulk.connection import UNREAD_MAX
 from kvorum.client.transport.bulk.shm import Located, SharedMemory
 from kvorum.core.checksum import crc32c
-from kvorum.node.bulk.memoryfile import shared_file
+from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import Peer, patience, playing
 

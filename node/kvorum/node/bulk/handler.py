@@ -18,20 +18,16 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.node.bulk.handing import hand_over
-from kvorum.node.bulk.incoming import Put
-from kvorum.node.bulk.memoryfile import read_only
+from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.get import Job, get, get_one, report
 from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.places import places_of
-from kvorum.node.bulk.plane import Plane
-from kvorum.node.bulk.reading import Job, get, get_one, report
-from kvorum.node.bulk.replies import reply
+from kvorum.node.bulk.put import Put, Single, Writing
+from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
-from kvorum.node.bulk.single import Single
-from kvorum.node.bulk.space import Space
+from kvorum.node.bulk.shm import places_of, read_only
 from kvorum.node.bulk.staging import Staging, commit, commit_one
-from kvorum.node.bulk.viewing import Views, view, view_one
-from kvorum.node.bulk.writing import Writing
+from kvorum.node.bulk.strong_put import Handing, hand_over
+from kvorum.node.bulk.view import Views, view, view_one
 from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
@@ -66,10 +62,13 @@ class Desk:
         spaces: the namespaces that the client opened, by handle.
     """
 
-    def __init__(self, plane: Plane, may_begin: Callable[[], bool], *, shares: bool) -> None:
+    def __init__(
+        self, plane: Plane, handing: Handing | None, may_begin: Callable[[], bool], *, shares: bool
+    ) -> None:
         self.session: Session | None = None
         self._is_gone = False
         self._plane = plane
+        self._handing = handing
         self.may_begin = may_begin
         board = plane.board if shares else None
         self.views = None if board is None else Views(plane, board)
@@ -312,8 +311,8 @@ class Desk:
                 "nothing is staged", field="stage", limit="STAGE before COMMIT"
             )
         plane, number = self._plane, header.request_id
-        if plane.handing is not None and self._is_strong(space):
-            return hand_over(plane, plane.handing, self._staging, space, storing, header)
+        if self._handing is not None and self._is_strong(space):
+            return hand_over(plane, self._handing, self._staging, space, storing, header)
         if header.count == 1 and self.may_begin():
             answer = commit_one(plane, self._staging, space, storing, number)
             if answer is not None:

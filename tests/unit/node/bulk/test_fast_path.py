@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.bulk.fast_path import Prompt
 from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.prompt import Prompt
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
 

@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from kvorum.node.bulk.board import LeaseBoard
+from kvorum.node.bulk.shm import LeaseBoard
 
 
 def test_a_slot_changes_when_its_view_ends_for_whoever_has_mapped_it() -> None:

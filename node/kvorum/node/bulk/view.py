@@ -10,13 +10,12 @@ from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import OverloadedError
-from kvorum.node.bulk.board import LeaseBoard
-from kvorum.node.bulk.bounds import Bound
+from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.get import Batch, Job, Read, begin_one
+from kvorum.node.bulk.limits import RETRY_AFTER_S, Bound
 from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.plane import RETRY_AFTER_S, Plane
-from kvorum.node.bulk.reading import Batch, Job, Read, begin_one
-from kvorum.node.bulk.replies import reply
-from kvorum.node.bulk.space import Space
+from kvorum.node.bulk.role import reply
+from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from kvorum.node.bulk.bounds import Bound
-from kvorum.node.bulk.counters import Counters
-from kvorum.node.bulk.loans import Loans
-from kvorum.node.bulk.outbox import Outbox, Outgoing
+from kvorum.node.bulk.limits import Bound
+from kvorum.node.bulk.outbox import Counters, Loans, Outbox, Outgoing
 from tests.unit.node.bulk.test_outbox import Kernel
 
 

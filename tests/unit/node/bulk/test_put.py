@@ -14,10 +14,8 @@ from kvorum.core.errors import (
     NotOwnerError,
     OverloadedError,
 )
-from kvorum.node.bulk.incoming import Put, fill
-from kvorum.node.bulk.single import Single
-from kvorum.node.bulk.space import Space
-from kvorum.node.bulk.writing import Writing
+from kvorum.node.bulk.context import Space
+from kvorum.node.bulk.put import Put, Single, Writing, fill
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
 from tests.unit.node.stand import OPAQUE, SPACE

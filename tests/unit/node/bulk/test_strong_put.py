@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeError
-from kvorum.node.bulk import handing
-from kvorum.node.bulk.handing import Handing
+from kvorum.node.bulk import strong_put
+from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.node.handover import Handed, Handover
 from kvorum.node.port.areas import Areas
@@ -93,7 +93,7 @@ async def test_a_store_goes_on_without_its_client() -> None:
 
 
 async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handing, "HANDED_MAX", 1)
+    monkeypatch.setattr(strong_put, "HANDED_MAX", 1)
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
         body = bulk.pack_put([item(DATA)], "rig")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.bulk.folders import private_folder
+from kvorum.node.bulk.server import private_folder
 
 
 def bound(folder: Path, name: str) -> socket.socket:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError
-from kvorum.node.bulk import reading
+from kvorum.node.bulk import get
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import BeginReadBatch, Cold, Miss, NamespaceId, ReadBatch
 from kvorum.v1 import bulk
@@ -143,4 +143,4 @@ async def test_without_a_cold_tier_what_is_cold_is_evicted(
 def test_neighbours_in_the_arena_leave_in_one_run() -> None:
     places = [(0, 100), (100, 50), (4_096, 10), (0, 0), (4_106, 5)]
     parts = [bulk.Part(0, offset=offset, size=size) for offset, size in places]
-    assert reading._runs(parts) == [(0, 150), (4_096, 15)]
+    assert get._runs(parts) == [(0, 150), (4_096, 15)]

@@ -1,36 +1,70 @@
-"""Plane: what all connections of a bulk server share."""
+"""Plane: what all connections of a bulk server share.
+
+Space: a namespace that a connection has opened.
+
+Vigil: keeps the event loop from sleeping for a moment after a request, because another follows.
+
+While something is to be called soon, the loop asks the kernel for news without waiting for them.
+What `Polling` says of a client's wait is true here, too; see there for what it may cost.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from kvorum.core.busy_poll import Polling
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.board import LeaseBoard
-from kvorum.node.bulk.bounds import RETRY_AFTER_S, Bound
-from kvorum.node.bulk.counters import Counters
-from kvorum.node.bulk.granted import Granted
-from kvorum.node.bulk.loans import LENT_BYTES_MAX, Loans
+from kvorum.node.bulk.limits import Bound, Granted, Tenants
+from kvorum.node.bulk.outbox import LENT_BYTES_MAX, Counters, Loans
 from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.node.bulk.tenants import Tenants
-from kvorum.node.bulk.vigil import Vigil
+from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import EndRead, NamespaceId
 
-if TYPE_CHECKING:
-    from kvorum.node.bulk.handing import Handing
-
-__all__ = ["RETRY_AFTER_S", "Bound", "Plane", "Promote"]
-
+_now: Final = time.monotonic
 Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
 """Brings cold blocks back into the arena, as far as there is room and they are intact."""
 
 SCRATCH_BYTES = 256 << 10
+
+
+class Vigil:
+    """One loop's.
+
+    Args:
+        call_soon: has the loop call something, after it has looked for news.
+        poll_s: seconds after the last news that it stays awake, if that pays; 0 to sleep at once.
+    """
+
+    __slots__ = ("_call_soon", "_lasts", "_polling")
+
+    def __init__(self, call_soon: Callable[[Callable[[], None]], object], poll_s: float) -> None:
+        self._call_soon = call_soon
+        self._polling = Polling(poll_s)
+        self._lasts = False
+
+    def news(self) -> None:
+        """Something came, and has been dealt with."""
+        polling = self._polling
+        if self._lasts:
+            polling.came()
+        begins = polling.begin(_now())
+        if begins and not self._lasts:
+            self._lasts = True
+            self._call_soon(self._look)
+
+    def _look(self) -> None:
+        if self._polling.goes_on(_now()):
+            self._call_soon(self._look)
+        else:
+            self._lasts = False
 
 
 @dataclass(slots=True)
@@ -49,7 +83,6 @@ class Plane:
         promote: brings cold blocks back; None if there is no cold tier.
         granted: arena bytes that readers, writers and views hold.
         staged: bytes of staging memory.
-        handing: takes stores of the strong tier; None where nobody does.
         counters: what happened.
         scratch: where payload goes that nobody wants.
         loans: arena bytes that arrived, and that their readers may not have read.
@@ -69,7 +102,6 @@ class Plane:
     promote: Promote | None
     granted: Granted
     staged: Bound
-    handing: Handing | None = None
     counters: Counters = field(default_factory=Counters)
     scratch: memoryview = field(default_factory=lambda: memoryview(bytearray(SCRATCH_BYTES)))
     late: set[asyncio.Future[Any]] = field(default_factory=set)
@@ -110,3 +142,20 @@ class Plane:
         """Keep work that may outlive its connection until it is done."""
         self.late.add(work)
         work.add_done_callback(self.late.discard)
+
+
+@dataclass(slots=True)
+class Space:
+    """A namespace as one caller sees it.
+
+    Attributes:
+        namespace: which.
+        fingerprint_digest: the fingerprint under which the caller reads and writes, 64 bytes.
+        part_bytes: size of the part that was read last, to guess that of the next.
+        segment_blocks: blocks of one segment under that fingerprint; 0 until it was looked up.
+    """
+
+    namespace: NamespaceId
+    fingerprint_digest: bytes
+    part_bytes: int = 1 << 20
+    segment_blocks: int = 0

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.bulk.granted import Granted
+from kvorum.node.bulk.limits import Granted
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import item, refused, running, wanted

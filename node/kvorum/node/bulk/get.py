@@ -15,10 +15,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
+from kvorum.node.bulk.context import Plane, Space
 from kvorum.node.bulk.outbox import STEP_BYTES, Outgoing, Run
-from kvorum.node.bulk.plane import Plane
-from kvorum.node.bulk.replies import reply
-from kvorum.node.bulk.space import Space
+from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import (
     BeginReadBatch,
     Cold,

@@ -13,12 +13,11 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import OverloadedError, TooLargeError
-from kvorum.node.bulk.bounds import RETRY_AFTER_S
+from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.get import Job
+from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.plane import Plane
-from kvorum.node.bulk.reading import Job
-from kvorum.node.bulk.replies import reply
-from kvorum.node.bulk.space import Space
+from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.staging import Staging
 from kvorum.node.handover import AREA, Handed, Handover
 from kvorum.v1 import bulk

@@ -12,13 +12,12 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
-from kvorum.node.bulk.desk import Desk
-from kvorum.node.bulk.inbox import Inbox
+from kvorum.node.bulk.channel import Inbox
+from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.get import get_one
+from kvorum.node.bulk.handler import Desk
 from kvorum.node.bulk.outbox import Outbox, Outgoing
-from kvorum.node.bulk.places import place_of
-from kvorum.node.bulk.plane import Plane
-from kvorum.node.bulk.reading import get_one
-from kvorum.node.bulk.space import Space
+from kvorum.node.bulk.shm import place_of
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvorum.node.bulk.vigil import Vigil
+from kvorum.node.bulk.context import Vigil
 
 
 def test_it_has_one_call_pending_however_much_comes() -> None:
