@@ -35,7 +35,7 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     RestoreColdBatch,
 )
-from kvorum.node.tiers.segmentstore import SegmentStore
+from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import SegmentSettings
 
 _GIB: Final = 1 << 30

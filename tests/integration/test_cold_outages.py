@@ -20,11 +20,10 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import ApplyNamespace, Cold, NamespaceRecord, Policy
-from kvorum.node.tiers.persistence import Persistence
-from kvorum.node.tiers.readthrough import ReadThroughDriver
+from kvorum.node.tiers.host import ReadThroughDriver, Tiers
+from kvorum.node.tiers.remote.write_behind import Persistence
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import open_store
-from kvorum.node.tiers.tiering import Tiers
 from tests.integration.cold_servers import running_redis, running_s3
 from tests.unit.node.stand import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload

@@ -11,9 +11,9 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import ColdName, ColdStore, ColdValue, open_store
-from kvorum.node.tiers.stores.local import LocalStore
 from tests.integration.cold_servers import redis_cluster, refused_port, s3_bucket
 from tests.unit.node.tiers.blocks import MIB, SPACE, block
+from tests.unit.node.tiers.local_store import LocalStore
 
 KINDS = [
     "segments",

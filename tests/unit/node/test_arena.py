@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.arena import Arena
-from kvorum.node.tiers.files import is_aligned
+from kvorum.node.tiers.cold.io import is_aligned
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 
 PAGE = 4096

@@ -55,10 +55,9 @@ from kvorum.node.port.messages import (
 )
 from kvorum.node.port.server import Handlers, PortServer
 from kvorum.node.tiers.errors import ColdStoreError
-from kvorum.node.tiers.readthrough import ReadThroughDriver
+from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
-from kvorum.node.tiers.tiering import Tiers, build_tiers
-from kvorum.node.tiers.warming import Warming
+from kvorum.node.tiers.warm import Warming
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import Extent
 from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
-from kvorum.node.tiers.tiering import Tiers
+from kvorum.node.tiers.host import Tiers
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from kvorum.core.codecs.zstd import decompress
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.replication.compression import SHARE_MIN
-from kvorum.node.tiers.coding import shape_of
+from kvorum.node.tiers.warm_codec import shape_of
 from kvorum.v1 import replication_pb2
 
 Expand: TypeAlias = Callable[[memoryview, memoryview], None]

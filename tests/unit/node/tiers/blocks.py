@@ -14,7 +14,7 @@ from typing import Any
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
-from kvorum.node.tiers.segmentstore import SegmentStore
+from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import SegmentSettings
 
 MIB = 1 << 20

@@ -31,9 +31,8 @@ from kvorum.node.engine.events import (
     WriteReply,
     WriteSpan,
 )
-from kvorum.node.tiers.readthrough import ReadThroughDriver
+from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
-from kvorum.node.tiers.tiering import Tiers, build_tiers
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 

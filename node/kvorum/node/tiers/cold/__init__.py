@@ -1,0 +1,1 @@
+"""The cold tier: blocks in append-only segment files on local disk."""

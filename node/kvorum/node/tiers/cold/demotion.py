@@ -1,0 +1,128 @@
+"""Demotion: the blocks that would be evicted next get a copy in the cold tier beforehand.
+
+So eviction itself costs nothing but an entry: the bytes are on disk by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.node.driver import Driver
+from kvorum.node.engine.events import (
+    CorruptPart,
+    Demotable,
+    Demotion,
+    EndRead,
+    Extent,
+    ReplicaBlock,
+    SetCold,
+)
+from kvorum.node.tiers.cold.io import check_part
+from kvorum.node.tiers.cold.store import SegmentStore
+from kvorum.node.tiers.settings import TieringSettings
+
+
+@dataclass(slots=True)
+class DemotionCounters:
+    """What was copied since the start; blocks and bytes."""
+
+    copied_blocks: int = 0
+    copied_bytes: int = 0
+    outdated: int = 0
+    failed: int = 0
+    corrupt: int = 0
+
+
+class Copying:
+    """Copies blocks to the cold tier, a bounded number a round.
+
+    Args:
+        driver: the engine and the arena.
+        store: where the copies go.
+        settings: from which use of the arena on, and how much at once.
+
+    Attributes:
+        counters: what was copied.
+        on_copied: hears of blocks that have a copy now, and its handle; None if nobody wants to.
+    """
+
+    def __init__(self, driver: Driver, store: SegmentStore, settings: TieringSettings) -> None:
+        self.counters = DemotionCounters()
+        self.on_copied: Callable[[ReplicaBlock, int], None] | None = None
+        self._driver = driver
+        self._store = store
+        self._settings = settings
+
+    async def run_once(self, *, is_forced: bool = False) -> int:
+        """Copy the coldest blocks that have no copy, if the arena is full enough; return how many.
+
+        With `is_forced` however full it is. The blocks are held until their bytes are on disk;
+        this must not be cancelled.
+
+        Raises:
+            KvorumError: a copy failed for another reason than its bytes: better wait a while.
+        """
+        if not is_forced and not self._is_full():
+            return 0
+        batch = self._driver.tell(Demotable(self._settings.demote_bytes_max))
+        if not batch.grant_id:
+            return 0
+        copied, failure = 0, None
+        try:
+            answers = await self._store.write(
+                [
+                    (one.block, [self._driver.view(extent) for extent in one.extents])
+                    for one in batch.blocks
+                ]
+            )
+            for one, answer in zip(batch.blocks, answers, strict=True):
+                if isinstance(answer, int):
+                    copied += self._settle(one, answer)
+                elif isinstance(answer, ChecksumError):
+                    await self._report(one)
+                else:
+                    self.counters.failed += 1
+                    failure = answer
+        finally:
+            self._driver.tell(EndRead(batch.grant_id))
+        if failure is not None and not copied:
+            raise failure
+        return copied
+
+    def _is_full(self) -> bool:
+        status = self._driver.engine.status()
+        return status.used_bytes > self._settings.demote_above * status.arena_bytes
+
+    def _settle(self, one: Demotion, handle: int) -> int:
+        block = one.block
+        if not self._driver.tell(SetCold(block.namespace, block.key, block.group, handle)):
+            self.counters.outdated += 1
+            self._store.drop(handle)
+            return 0
+        self.counters.copied_blocks += 1
+        self.counters.copied_bytes += sum(extent.size for extent in one.extents)
+        if self.on_copied is not None:
+            self.on_copied(block, handle)
+        return 1
+
+    async def _report(self, one: Demotion) -> None:
+        """Tell the engine of parts that the arena holds wrongly."""
+        self.counters.corrupt += 1
+        block = one.block
+        for part, extent in enumerate(one.extents):
+            if await asyncio.to_thread(_is_wrong, self._driver.view(extent), extent):
+                self._driver.tell(
+                    CorruptPart(block.namespace, block.key, part, block.group, extent.offset)
+                )
+                return
+
+
+def _is_wrong(data: memoryview, extent: Extent) -> bool:
+    try:
+        check_part(data, extent.frame_sizes, extent.frame_crc32c)
+    except KvorumError:
+        return True
+    return False

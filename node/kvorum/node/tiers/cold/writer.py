@@ -1,0 +1,271 @@
+"""The log of segment files: batches of records go to the youngest file, within the quota.
+
+The segment file that is being written: records in, one `fdatasync` a batch, an index at the end.
+
+Runs in the tier's threads, one call at a time.
+
+Group commit: writes that come close together share one file, one call and one `fdatasync`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
+from kvorum.node.storage.group_commit import GroupCommit
+from kvorum.node.tiers.cold.catalog import Shelf
+from kvorum.node.tiers.cold.format import Record
+from kvorum.node.tiers.cold.io import (
+    SCRATCH_BYTES,
+    Disk,
+    FileSource,
+    Gatherer,
+    Place,
+    Source,
+    Threads,
+)
+from kvorum.node.tiers.cold.recovery import write_footer
+from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
+from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+
+_FOOTER_SPARE = 3 * GRANULE_BYTES
+Outcomes = list["Place | KvorumError"]
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """One record to write: its header, and where its payload comes from."""
+
+    record: Record
+    header: bytes
+    source: Source
+
+    @property
+    def size(self) -> int:
+        """Bytes of the record in the file, and of its place in the index."""
+        return self.record.granules * GRANULE_BYTES + len(self.header) + 4
+
+
+class ActiveFile:
+    """A segment file that records are appended to.
+
+    Args:
+        disk: opens it.
+        number: its name.
+
+    Attributes:
+        number: its name.
+        end: bytes that hold records which are durable.
+        index_bytes: bytes that its index will have.
+        counted: bytes of it that the quota knows of.
+    """
+
+    def __init__(self, disk: Disk, number: int) -> None:
+        self.number = number
+        self.end = 0
+        self.index_bytes = 0
+        self.counted = 0
+        self._disk = disk
+        self._fd = disk.open(number, is_writer=True)
+        self._scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES))
+        self._headers: list[tuple[int, bytes]] = []
+
+    def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
+        """Write records and make them durable; return where each lies, or why it does not.
+
+        Raises:
+            OSError: the kernel refuses; no record of the batch is in the file then.
+        """
+        gatherer = Gatherer(self._fd, self.end, self._scratch)
+        try:
+            placed = [self._write(job, gatherer) for job in jobs]
+            gatherer.flush()
+            self._disk.sync(self._fd)
+        except OSError:
+            os.ftruncate(self._fd, self.end)
+            raise
+        for job, place in zip(jobs, placed, strict=True):
+            if isinstance(place, Place):
+                self._headers.append((place.granule, job.header))
+                self.index_bytes += len(job.header) + 4
+        self.end = gatherer.offset
+        return placed
+
+    def seal(self) -> int:
+        """Write the index and close the file; return its length.
+
+        Raises:
+            OSError: the kernel refuses; the file is closed nevertheless, and scanned at a start.
+        """
+        try:
+            return write_footer(self._disk, self._fd, self.end, self._headers)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Close the file without an index."""
+        os.close(self._fd)
+        self._scratch = memoryview(b"")
+
+    def _write(self, job: Job, gatherer: Gatherer) -> Place | KvorumError:
+        start = gatherer.offset
+        try:
+            gatherer.put(memoryview(job.header))
+            if not job.record.is_inline:
+                gatherer.pad()
+            job.source.feed(job.record, gatherer)
+            gatherer.pad()
+        except KvorumError as error:
+            gatherer.rewind(start)
+            return error
+        return Place(self.number, start // GRANULE_BYTES, job.record.granules)
+
+
+class Log:
+    """Appends records.
+
+    Args:
+        settings: bounds.
+        shelf: the files.
+        threads: where the writing is done.
+
+    Attributes:
+        next_segment: number of the next file.
+    """
+
+    def __init__(self, settings: SegmentSettings, shelf: Shelf, threads: Threads) -> None:
+        self.next_segment = 1
+        self._settings = settings
+        self._shelf = shelf
+        self._threads = threads
+        self._active: ActiveFile | None = None
+
+    async def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
+        """Write one batch; see `Writing`. Never raises: every job has an outcome."""
+        try:
+            active = await self._ready(sum(job.size for job in jobs))
+            outcomes = await self._threads.run(active.append, jobs)
+        except OSError as error:
+            return await self._fail(jobs, error)
+        except ColdStoreError as error:
+            self._shelf.count(error)
+            return [error] * len(jobs)
+        segment = self._shelf.catalog.segments[active.number]
+        self._shelf.catalog.grow(segment, active.end - active.counted)
+        active.counted = active.end
+        for job, outcome in zip(jobs, outcomes, strict=True):
+            if isinstance(outcome, Place):
+                self._place(job, outcome)
+        if self._shelf.doomed:
+            await self._abandon()
+        return outcomes
+
+    async def seal(self) -> None:
+        """Close the file that is being written."""
+        active, self._active = self._active, None
+        if active is None:
+            return
+        segment = self._shelf.catalog.segments[active.number]
+        try:
+            length = await self._threads.run(active.seal)
+            self._shelf.catalog.grow(segment, length - active.end)
+        except OSError as error:
+            self._shelf.count(disk_error(error, "close a segment"))
+        self._shelf.close_segment(segment)
+
+    def _place(self, job: Job, place: Place) -> None:
+        sequence, counters = job.record.sequence, self._shelf.counters
+        if not isinstance(job.source, FileSource):
+            counters.written_records += 1
+            counters.written_bytes += sum(job.record.part_bytes)
+        elif sequence in self._shelf.catalog:
+            counters.compacted_records += 1
+        else:  # dropped while it was copied
+            self._shelf.bury(place.segment, sequence)
+            return
+        self._shelf.catalog.place(sequence, place)
+
+    async def _ready(self, size: int) -> ActiveFile:
+        """Return a file with room for `size` bytes, within the quota."""
+        active, settings = self._active, self._settings
+        if active is not None and active.end:
+            is_full = active.end + size > settings.segment_bytes
+            if is_full or active.index_bytes >= settings.index_bytes_max:
+                await self.seal()
+        index_bytes = self._active.index_bytes if self._active else 0
+        self._shelf.make_room(size + index_bytes + _FOOTER_SPARE)
+        if self._active is None:
+            number, self.next_segment = self.next_segment, self.next_segment + 1
+            self._active = await self._threads.run(ActiveFile, self._shelf.disk, number)
+            self._shelf.open_segment(number)
+        return self._active
+
+    async def _fail(self, jobs: Sequence[Job], error: OSError) -> list[Place | KvorumError]:
+        """Give a batch up; the next one begins another file, and after ENOSPC with more room."""
+        typed = disk_error(error, "write a segment")
+        self._shelf.count(typed)
+        await self._abandon()
+        if isinstance(typed, ColdSpaceError):
+            self._shelf.evict()
+        return [typed] * len(jobs)
+
+    async def _abandon(self) -> None:
+        """Close the file without an index; what is durable in it stays unless it is doomed."""
+        active, self._active = self._active, None
+        if active is not None:
+            await self._threads.run(active.close)
+            self._shelf.close_segment(self._shelf.catalog.segments[active.number])
+
+
+class Writing:
+    """The queue of records to write, and the task that takes batches from it.
+
+    Args:
+        settings: bounds of queue and batch.
+        append: writes a batch; answers one outcome a job and never raises.
+    """
+
+    def __init__(
+        self, settings: SegmentSettings, append: Callable[[Sequence[Job]], Awaitable[Outcomes]]
+    ) -> None:
+        self._settings = settings
+        self._is_open = False
+        self._commits = GroupCommit(
+            append,
+            items_max=settings.batch_records_max,
+            bytes_max=settings.batch_bytes_max,
+            delay_s=settings.batch_delay_s,
+        )
+
+    def start(self) -> None:
+        """Start accepting writes."""
+        self._is_open = True
+
+    async def write(self, jobs: Sequence[Job]) -> Outcomes:
+        """Write records; return one outcome each, once all are durable or refused.
+
+        What the jobs' sources read must stay as it is until this returns; it takes no cancelling.
+        """
+        pending = [self._submit(job) for job in jobs]
+        return [item if isinstance(item, KvorumError) else await item for item in pending]
+
+    async def close(self) -> None:
+        """Reject further writes and wait for the queued ones."""
+        self._is_open = False
+        await self._commits.drain()
+
+    def _submit(self, job: Job) -> asyncio.Future[Place | KvorumError] | KvorumError:
+        if not self._is_open:
+            return UnavailableError("the cold tier is closed", field="cold_dir")
+        pending_bytes = self._commits.pending_bytes
+        if self._commits.queued and pending_bytes + job.size > self._settings.queue_bytes_max:
+            return OverloadedError(
+                f"cold tier write queue is full: {pending_bytes} bytes pending",
+                field="tiers.queue_bytes_max",
+                limit=f"{self._settings.queue_bytes_max} bytes",
+            )
+        return self._commits.submit(job, job.size)

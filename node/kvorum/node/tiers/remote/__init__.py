@@ -1,0 +1,1 @@
+"""The remote tier: copies of blocks in an object store or Redis Cluster."""

@@ -1,0 +1,43 @@
+"""Opening a store by its URL; what it needs beyond this package is imported only then."""
+
+from __future__ import annotations
+
+from kvorum.core.errors import InvalidArgumentError, install_hint
+from kvorum.node.tiers.remote.base import ColdStore
+from kvorum.node.tiers.settings import RemoteSettings
+
+_OBJECTS = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "file", "memory")
+_REDIS = ("redis", "rediss")
+
+
+def open_store(url: str, settings: RemoteSettings) -> ColdStore:
+    """Return the store that a URL names; nothing is connected yet.
+
+    Raises:
+        InvalidArgumentError: no store has such a URL, or what it needs is not installed.
+    """
+    # Both import protobuf, and one of two large libraries: a node without such a store has none.
+    scheme = url.partition(":")[0]
+    try:
+        if scheme in _OBJECTS:
+            from kvorum.node.tiers.remote.object_store import ObjectBackend  # noqa: PLC0415
+            from kvorum.node.tiers.remote.store import RemoteStore  # noqa: PLC0415
+
+            return RemoteStore(ObjectBackend(url, settings), settings)
+        if scheme in _REDIS:
+            from kvorum.node.tiers.remote.redis_cluster import RedisBackend  # noqa: PLC0415
+            from kvorum.node.tiers.remote.store import RemoteStore  # noqa: PLC0415
+
+            return RemoteStore(RedisBackend(url, settings), settings)
+    except ImportError as error:
+        extra = "redis" if scheme in _REDIS else "object-store"
+        raise InvalidArgumentError(
+            f"{error.name} is not installed; {install_hint(extra)}",
+            field="cold_store",
+            limit=f"the extra {extra}",
+        ) from error
+    raise InvalidArgumentError(
+        "no store has such a URL",
+        field="cold_store",
+        limit=", ".join(f"{known}://" for known in (*_OBJECTS, *_REDIS)),
+    )

@@ -1,0 +1,86 @@
+"""Object stores by URL: S3, Google Cloud Storage, Azure, a local folder, memory.
+
+Credentials come from the environment or the machine's identity, as each cloud's own tools take
+them; `obstore` documents their names. It is imported when such a store is configured.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from typing import Final
+
+import obstore
+from obstore.exceptions import BaseError, NotFoundError
+from obstore.store import from_url
+
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.node.tiers.remote.store import ENVELOPE_BYTES_MAX
+from kvorum.node.tiers.settings import RemoteSettings
+
+_LIST_CHUNK: Final = 1_000
+
+
+class ObjectBackend:
+    """Values as objects.
+
+    Args:
+        url: bucket or container, and the prefix of all names.
+        settings: bounds; retries are the caller's, so the library makes none.
+
+    Raises:
+        InvalidArgumentError: the URL names no store that can be used.
+    """
+
+    def __init__(self, url: str, settings: RemoteSettings) -> None:
+        timeout = timedelta(seconds=settings.call_s_max)
+        options: dict[str, object] = {}
+        if url.partition(":")[0] not in ("file", "memory"):
+            options = {
+                "client_options": {
+                    "timeout": timeout,
+                    "connect_timeout": timeout,
+                    # Given any option, the library forgets this one of the environment.
+                    "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
+                },
+                "retry_config": {"max_retries": 0, "retry_timeout": timeout},
+            }
+        elif url.startswith("file:"):
+            options = {"mkdir": True}
+        try:
+            self._store = from_url(url, **options)  # type: ignore[call-overload]
+        except (BaseError, ValueError, TypeError) as error:
+            raise InvalidArgumentError(
+                f"no store can be opened: {type(error).__name__}", field="cold_store"
+            ) from None  # its text repeats the URL
+
+    async def put(self, path: str, data: bytes) -> None:
+        """See `Backend`."""
+        await obstore.put_async(self._store, path, data)
+
+    async def get(self, path: str) -> bytes | None:
+        """See `Backend`."""
+        try:
+            found = await obstore.get_async(self._store, path)
+        except (NotFoundError, FileNotFoundError):
+            return None
+        if found.meta["size"] > 2 * ENVELOPE_BYTES_MAX:
+            raise TooLargeError("a stored value is too large", field="cold_store")
+        return bytes(await found.bytes_async())
+
+    async def delete(self, path: str) -> None:
+        """See `Backend`."""
+        try:
+            await obstore.delete_async(self._store, path)
+        except (NotFoundError, FileNotFoundError):
+            return
+
+    async def paths(self, folder: str) -> AsyncIterator[str]:
+        """See `Backend`."""
+        async for chunk in obstore.list(self._store, folder, chunk_size=_LIST_CHUNK):
+            for found in chunk:
+                yield found["path"]
+
+    async def close(self) -> None:
+        """See `Backend`; the library has nothing to close."""

@@ -1,0 +1,318 @@
+"""The warm tier: while the arena is full, blocks that wait at its cold end are encoded in place.
+
+Namespaces ask for it by their codec policy, `lossless` or `auto`, and blocks that their writers
+left raw are encoded, without loss, in one thread that leaves the interpreter's lock alone most of
+the time. Whether it goes on is measured, for each namespace by itself; see `warmth`.
+
+When encoding blocks in the arena pays. Pure: time and measurements come as arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import logging
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, shown
+from kvorum.node.driver import Driver
+from kvorum.node.engine.events import (
+    AbortRecode,
+    BeginRecode,
+    CommitRecode,
+    CorruptPart,
+    NamespaceId,
+    NamespaceRecord,
+    Recodable,
+    StageRecode,
+)
+
+if TYPE_CHECKING:
+    from kvorum.core.codecs import FrameShape
+    from kvorum.node.tiers.warm_codec import Encoded
+
+_MIB: Final = 1 << 20
+_LOG: Final = logging.getLogger(__name__)
+_POLICIES: Final = {CodecPolicy.LOSSLESS.number, CodecPolicy.AUTO.number}
+_IDLE_S_MAX: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WarmthSettings:
+    """Bounds of the warm tier.
+
+    Attributes:
+        start_above: used share of the arena from which on blocks are encoded.
+        stop_below: used share below which that ends again.
+        gain_min: share of its bytes that encoding must save, of a block and of a namespace.
+        sample_bytes: raw bytes after which a namespace is judged.
+        retry_s: for how long one that does not pay is left alone.
+        round_bytes_max: raw bytes that one round encodes.
+        round_blocks_max: blocks that one round encodes.
+        period_s: how often the arena is looked at.
+        rest: rest after each round, in times of what it took.
+    """
+
+    start_above: float = 0.90
+    stop_below: float = 0.75
+    gain_min: float = 0.10
+    sample_bytes: int = 16 * _MIB
+    retry_s: float = 600.0
+    round_bytes_max: int = 4 * _MIB
+    round_blocks_max: int = 64
+    period_s: float = 0.5
+    rest: float = 1.0
+
+    def __post_init__(self) -> None:
+        if not 0.0 <= self.stop_below <= self.start_above <= 1.0:
+            raise _invalid("stop_below", self.stop_below, "0 to start_above, which is 1 at most")
+        if not 0.0 <= self.gain_min < 1.0:
+            raise _invalid("gain_min", self.gain_min, "0 to below 1")
+        for name in ("sample_bytes", "round_bytes_max", "round_blocks_max"):
+            if getattr(self, name) < 1:
+                raise _invalid(name, getattr(self, name), "a whole number from 1")
+        for name in ("period_s", "retry_s"):
+            if not 0.0 < getattr(self, name) <= 86_400.0:
+                raise _invalid(name, getattr(self, name), "above 0, to a day")
+        if not 0.0 <= self.rest <= 100.0:
+            raise _invalid("rest", self.rest, "0 to 100")
+
+
+class Pressure:
+    """Whether the arena is so full that encoding is worth its time, with hysteresis."""
+
+    def __init__(self, settings: WarmthSettings) -> None:
+        self._settings = settings
+        self.is_on = False
+
+    def update(self, used_share: float) -> bool:
+        """Take in how full the arena is, 0 to 1; return whether to encode."""
+        bound = self._settings.stop_below if self.is_on else self._settings.start_above
+        self.is_on = used_share > bound
+        return self.is_on
+
+
+class Gain:
+    """What encoding saved of one namespace's blocks, and whether that is enough to go on."""
+
+    def __init__(self, settings: WarmthSettings) -> None:
+        self._settings = settings
+        self._raw_bytes = 0
+        self._saved_bytes = 0
+        self._resting_until_s = 0.0
+
+    def is_worth(self, now_s: float) -> bool:
+        """Return whether to encode more."""
+        return now_s >= self._resting_until_s
+
+    def saves(self, raw_bytes: int, encoded_bytes: int) -> bool:
+        """Return whether a block is worth being kept encoded."""
+        return encoded_bytes <= raw_bytes * (1.0 - self._settings.gain_min)
+
+    def note(self, now_s: float, raw_bytes: int, encoded_bytes: int) -> None:
+        """Take in what encoding made of a block; after a sample the namespace is judged anew."""
+        self._raw_bytes += raw_bytes
+        self._saved_bytes += max(raw_bytes - encoded_bytes, 0)
+        if self._raw_bytes < self._settings.sample_bytes:
+            return
+        if self._saved_bytes < self._settings.gain_min * self._raw_bytes:
+            self._resting_until_s = now_s + self._settings.retry_s
+        self._raw_bytes = self._saved_bytes = 0
+
+
+def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"{name} is {shown(value)}", field=f"tiers.{name}", limit=limit)
+
+
+@dataclass(slots=True)
+class WarmCounters:
+    """What was encoded since the start; blocks, and bytes before encoding and saved by it."""
+
+    recoded_blocks: int = 0
+    recoded_bytes: int = 0
+    saved_bytes: int = 0
+    futile_blocks: int = 0
+    outdated: int = 0
+    corrupt: int = 0
+    failed: int = 0
+
+
+@dataclass(slots=True)
+class _Space:
+    shape: FrameShape
+    gain: Gain
+
+
+class Warming:
+    """Encodes blocks in the arena.
+
+    Args:
+        driver: the engine and the arena.
+        settings: bounds.
+        offload: name of the engine that does the zstd step; see docs/offload.md.
+        now_s: seconds of a clock that never runs backwards.
+
+    Attributes:
+        counters: what was encoded.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        settings: WarmthSettings | None = None,
+        offload: str = "software",
+        now_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.counters = WarmCounters()
+        self._driver = driver
+        self._settings = settings or WarmthSettings()
+        self._now_s = now_s
+        self._pressure = Pressure(self._settings)
+        self._records: tuple[NamespaceRecord, ...] = ()
+        self._spaces: dict[NamespaceId, _Space] = {}
+        self._coding: Any = None
+        self._offload = offload
+        self._step: Any = None
+        self._pool: ThreadPoolExecutor | None = None
+        self._closing = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Begin to look at the arena."""
+        self._task = asyncio.get_running_loop().create_task(self._run(), name="warming")
+
+    async def close(self) -> None:
+        """End; a round that is under way is finished."""
+        self._closing.set()
+        if self._task is not None:
+            await self._task
+        if self._pool is not None:
+            self._pool.shutdown()
+        if self._step is not None:
+            self._step.close()
+
+    def status(self) -> dict[str, int]:
+        """Return counts by name."""
+        step = {} if self._step is None else self._step.counts()
+        return {**asdict(self.counters), **{f"offload_{name}": n for name, n in step.items()}}
+
+    async def run_once(self) -> int:
+        """Encode some blocks if the arena is full enough and it pays; return how many."""
+        self._learn()
+        now_s = self._now_s()
+        worth = [name for name, one in self._spaces.items() if one.gain.is_worth(now_s)]
+        if not worth or not self._is_pressed():
+            return 0
+        settings = self._settings
+        event = BeginRecode(worth, settings.round_bytes_max, settings.round_blocks_max)
+        left = list(self._driver.tell(event))
+        recoded = 0
+        try:
+            while left:
+                space = left[-1].namespace
+                some = [one for one in left if one.namespace == space]
+                for one, made in zip(some, await self._encode(space, some), strict=True):
+                    left.remove(one)
+                    recoded += self._settle(one, made)
+        finally:
+            for one in left:
+                self._driver.tell(AbortRecode(one.id))
+        return recoded
+
+    # ------------------------------------------------------------ inside
+
+    def _learn(self) -> None:
+        """Take note of which namespaces want their blocks encoded, and can have it."""
+        records = self._driver.engine.namespaces()
+        if records == self._records:
+            return
+        self._records = records
+        known, self._spaces = self._spaces, {}
+        for record in records:
+            if record.deleted or record.policy.codec not in _POLICIES:
+                continue
+            if self._coding is None:
+                # Codecs take memory that a node without such a namespace need not have.
+                self._coding = importlib.import_module("kvorum.node.tiers.warm_codec")
+                self._step = self._coding.step_of(self._offload)
+            shape = self._coding.shape_of(record.fingerprint)
+            if shape is not None:
+                old = known.get(record.id)
+                gain = old.gain if old is not None and old.shape == shape else Gain(self._settings)
+                self._spaces[record.id] = _Space(shape, gain)
+
+    def _is_pressed(self) -> bool:
+        status = self._driver.engine.status()
+        return self._pressure.update(status.used_bytes / status.arena_bytes)
+
+    async def _encode(
+        self, space: NamespaceId, blocks: Sequence[Recodable]
+    ) -> list[Encoded | KvorumError]:
+        if self._pool is None:
+            self._pool = ThreadPoolExecutor(1, thread_name_prefix="warm")
+        views = [([self._driver.view(e) for e in one.extents], one.extents) for one in blocks]
+        loop = asyncio.get_running_loop()
+        shape = self._spaces[space].shape
+        made: list[Encoded | KvorumError] = await loop.run_in_executor(
+            self._pool, self._coding.encode_blocks, shape, views, self._step or None
+        )
+        return made
+
+    def _settle(self, one: Recodable, made: Encoded | KvorumError) -> int:
+        """Store an encoded block if that pays; return whether it was."""
+        counters, gain = self.counters, self._spaces[one.namespace].gain
+        raw_bytes = sum(extent.size for extent in one.extents)
+        if isinstance(made, KvorumError):
+            self._driver.tell(AbortRecode(one.id, is_futile=True))
+            self._report(one, made)
+            return 0
+        gain.note(self._now_s(), raw_bytes, made.size)
+        if not gain.saves(raw_bytes, made.size):
+            counters.futile_blocks += 1
+            self._driver.tell(AbortRecode(one.id, is_futile=True))
+            return 0
+        extents = self._driver.tell(StageRecode(one.id, made.parts, self._coding.CODEC))
+        if extents is None:
+            counters.outdated += 1
+            self._driver.tell(AbortRecode(one.id))
+            return 0
+        for extent, frames in zip(extents, made.frames, strict=True):
+            self._driver.view(extent)[:] = b"".join(frames)
+        if not self._driver.tell(CommitRecode(one.id)):
+            counters.outdated += 1
+            return 0
+        counters.recoded_blocks += 1
+        counters.recoded_bytes += raw_bytes
+        counters.saved_bytes += raw_bytes - made.size
+        return 1
+
+    def _report(self, one: Recodable, error: KvorumError) -> None:
+        if not isinstance(error, ChecksumError):
+            self.counters.failed += 1
+            return
+        self.counters.corrupt += 1
+        # Which part it is makes no difference: the block goes.
+        offset = one.extents[0].offset
+        self._driver.tell(CorruptPart(one.namespace, one.key, 0, one.group, offset))
+
+    async def _run(self) -> None:
+        wait_s = self._settings.period_s
+        while not self._closing.is_set():
+            began_s = self._now_s()
+            try:
+                recoded = await self.run_once()
+            except KvorumError as error:
+                _LOG.warning("blocks are not encoded: %s", error)
+                recoded = 0
+            if recoded:
+                wait_s = self._settings.rest * (self._now_s() - began_s)
+            else:
+                wait_s = min(max(2 * wait_s, self._settings.period_s), _IDLE_S_MAX)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._closing.wait(), wait_s)

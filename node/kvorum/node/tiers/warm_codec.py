@@ -1,0 +1,83 @@
+"""Encoding blocks of the warm tier, in a thread. Only a node that has such a namespace loads it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvorum.core.checksum import frame_checksums
+from kvorum.core.codecs import Codec, Compressor, FrameShape, encode_frame
+from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.layout import BlockLayout
+from kvorum.node.engine.events import Extent, RecodedPart
+from kvorum.node.engine.index.parts import packed
+from kvorum.node.tiers.cold.io import check_part
+from kvorum.offload import ZstdStep
+
+CODEC = Codec.LOSSLESS.value
+
+
+class Encoded(NamedTuple):
+    """A block's parts as the codec makes them, and the frames themselves."""
+
+    parts: tuple[RecodedPart, ...]
+    frames: tuple[tuple[bytes, ...], ...]
+
+    @property
+    def size(self) -> int:
+        """Bytes of all frames."""
+        return sum(sum(part.frame_sizes) for part in self.parts)
+
+
+def shape_of(fingerprint: Fingerprint) -> FrameShape | None:
+    """Return the shape of a namespace's raw frames; None if the codec takes no such frames."""
+    try:
+        return FrameShape.of(BlockLayout.of(fingerprint))
+    except (InvalidArgumentError, TooLargeError):
+        return None
+
+
+def step_of(engine: str) -> ZstdStep:
+    """Return what does the zstd step of the codec."""
+    return ZstdStep(engine)
+
+
+def encode_blocks(
+    shape: FrameShape,
+    blocks: Sequence[tuple[Sequence[memoryview], Sequence[Extent]]],
+    compressor: Compressor | None = None,
+) -> list[Encoded | KvorumError]:
+    """Encode blocks, each given as one view and one extent a part. Blocks the thread.
+
+    The raw bytes are compared with their checksums first: what the arena holds wrongly must not
+    get new ones.
+    """
+    made: list[Encoded | KvorumError] = []
+    for views, extents in blocks:
+        try:
+            made.append(_encode(shape, views, extents, compressor))
+        except KvorumError as error:
+            made.append(error)
+    return made
+
+
+def _encode(
+    shape: FrameShape,
+    views: Sequence[memoryview],
+    extents: Sequence[Extent],
+    compressor: Compressor | None,
+) -> Encoded:
+    parts, all_frames = [], []
+    for view, extent in zip(views, extents, strict=True):
+        check_part(view, extent.frame_sizes, extent.frame_crc32c)
+        frames, at = [], 0
+        for size in extent.frame_sizes:
+            frame = view[at : at + size]
+            frames.append(encode_frame(Codec.LOSSLESS, frame, shape, compressor=compressor))
+            at += size
+        sizes = tuple(map(len, frames))
+        sums = frame_checksums(memoryview(b"".join(frames)), sizes)
+        parts.append(RecodedPart(sizes, packed(sums)))
+        all_frames.append(tuple(frames))
+    return Encoded(tuple(parts), tuple(all_frames))

@@ -1,0 +1,69 @@
+"""The index of a segment in columns: whatever way it is read, it says what its headers say."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from kvorum.core.checksum import crc32c
+from kvorum.core.errors import ChecksumError
+from kvorum.node.engine.events import NamespaceId, ReplicaBlock
+from kvorum.node.tiers.cold.format import ROWS_MAX, IndexRows, describe, pack_index, read_rows
+from tests.unit.node.tiers.blocks import block
+
+COUNT = 2 * ROWS_MAX + 7
+# What differs in the block in the middle; nothing in the first case.
+OTHERS: list[dict[str, Any]] = [
+    {},
+    {"overwrite": True},
+    {"created": 9},
+    {"namespace": NamespaceId("default", "n2")},
+    {"fingerprint_digest": b"x" * 64},
+    {"codecs": (3,)},
+    {"frame_sizes": ((6, 2),)},
+    {"frame_sizes": ((2, 2),)},
+    {"frame_sizes": ((4, 4), (4,)), "frame_crc32c": ((1, 2), (3,))},
+    {"frame_sizes": ((4, 4, 4),), "frame_crc32c": ((1, 2, 3),)},
+]
+
+
+def told(pieces: list[IndexRows]) -> dict[int, tuple[int, int, ReplicaBlock]]:
+    found = {}
+    for piece in pieces:
+        assert 0 < len(piece.starts) <= ROWS_MAX
+        for at, sequence in enumerate(piece.rows.handles):
+            found[sequence] = (piece.starts[at], piece.granules[at], piece.rows.block(at))
+    return found
+
+
+@pytest.mark.parametrize("other", OTHERS)
+def test_an_index_says_what_its_headers_say(other: dict[str, Any]) -> None:
+    made, _ = block(1, ((4, 4),), created=7)
+    blocks = [replace(block(number, ((4,),))[0], frame_sizes=made.frame_sizes,
+                      frame_crc32c=((number, 2**32 - 1),), created=7)
+              for number in range(COUNT)]  # fmt: skip
+    blocks[COUNT // 2] = replace(blocks[COUNT // 2], **other)
+    records = [describe(one, 2**40 + number) for number, one in enumerate(blocks)]
+    index = pack_index((3 * at, header) for at, (_, header) in enumerate(records))
+    wanted = {
+        record.sequence: (3 * at, record.granules, one)
+        for at, ((record, _), one) in enumerate(zip(records, blocks, strict=True))
+    }
+    assert told(read_rows(memoryview(index), crc32c(index))) == wanted
+
+
+def test_an_index_of_nothing_names_nothing() -> None:
+    assert read_rows(memoryview(b""), crc32c(b"")) == []
+
+
+def test_what_is_no_index_is_refused() -> None:
+    header = describe(block(1)[0], 5)[1]
+    for index in (
+        b"\0" * 300,
+        pack_index([(0, b"XXXX" + header[4:])]),
+        pack_index([(0, header)])[:-9],
+    ):
+        with pytest.raises(ChecksumError):
+            read_rows(memoryview(index), crc32c(index))

@@ -1,0 +1,56 @@
+"""What a start costs for 10 GiB of segment files, counted in work: clocks tell of the machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from kvorum.node.engine.events import ColdRows
+from kvorum.node.tiers.cold.store import SegmentStore
+from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+from tests.unit.node.tiers.blocks import MIB, open_shop
+
+FILES, EACH = 3, 60
+RECORD_BYTES = 300
+"""What an index has for a block of one part and one frame, at most."""
+
+
+async def test_a_start_reads_indexes_and_no_payload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Goal: a start reads each file's trailer and index, and hands its blocks over in one go.
+
+    10 GiB are 160 files of 64 MiB: 320 reads and 3 MiB for blocks of 1 MiB. With a disk of 1 ms a
+    read that is a third of a second.
+    """
+    settings = SegmentSettings(
+        folder=tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB, compact_bytes_s=0
+    )
+    shop = await open_shop(tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB)
+    for number in range(0, FILES * EACH, EACH):
+        await shop.write(*range(number, number + EACH))
+    await shop.store.close()
+    read: list[int] = []
+    real = os.preadv
+
+    def counted(fd: int, views: Sequence[memoryview], offset: int) -> int:
+        read.append(real(fd, views, offset))
+        return read[-1]
+
+    monkeypatch.setattr(os, "preadv", counted)
+    offered: list[int] = []
+
+    def offer(rows: ColdRows) -> list[bool]:
+        offered.append(len(rows.keys))
+        return [True] * len(rows.keys)
+
+    store = SegmentStore(settings, lambda: 1, lambda _: None)
+    await store.start()
+    await store.restore(offer)
+    await store.close()
+    assert offered == [EACH] * FILES
+    assert len(read) == 2 * FILES
+    assert sum(read) <= FILES * (2 * GRANULE_BYTES + EACH * RECORD_BYTES)

@@ -1,0 +1,398 @@
+"""SegmentStore: what is written is read, what is dropped stays away, what is damaged is a miss."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvorum.core.checksum import frame_checksums
+from kvorum.core.errors import (
+    ChecksumError,
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    TooLargeError,
+)
+from kvorum.node.tiers.cold.io import Disk
+from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
+from tests.unit.node.tiers.blocks import MIB, block, crash, empty_like, open_shop, payload, read_one
+
+SHAPES = [
+    ((1,),),
+    ((1024,),),
+    ((4096,),),
+    ((65_536, 65_536), (65_537, 1)),
+    ((5, 1_500_000, 9),),
+    ((10,), (20, 30)),
+]
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.parametrize("sizes", SHAPES, ids=str)
+async def test_a_block_of_any_shape_comes_back(
+    tmp_path: Path, sizes: tuple[tuple[int, ...], ...], is_direct: bool
+) -> None:
+    shop = await open_shop(tmp_path, is_direct=is_direct)
+    items = [block(number, sizes) for number in range(5)]
+    handles = await shop.store.write(items)
+    for handle, (made, parts) in zip(handles, items, strict=True):
+        target = empty_like(parts)
+        assert isinstance(handle, int)
+        await read_one(shop.store, handle, made, target)
+        assert target == parts
+    await shop.store.close()
+
+
+@pytest.mark.parametrize("shift", [1, 512])
+async def test_memory_that_is_not_aligned_is_copied(tmp_path: Path, shift: int) -> None:
+    shop = await open_shop(tmp_path)
+    made, parts = block(1, ((3_000_001,), (5_000,)))
+    moved = [memoryview(bytearray(part.nbytes + shift))[shift:] for part in parts]
+    for target, part in zip(moved, parts, strict=True):
+        target[:] = part
+    [handle] = await shop.store.write([(made, moved)])
+    into = [memoryview(bytearray(part.nbytes + shift))[shift:] for part in parts]
+    assert isinstance(handle, int)
+    await read_one(shop.store, handle, made, into)
+    assert into == parts
+    await shop.store.close()
+
+
+@pytest.mark.parametrize("how", ["close", "crash"])
+async def test_a_start_offers_all_that_was_written(tmp_path: Path, how: str) -> None:
+    shop = await open_shop(tmp_path)
+    handles = await shop.write(*range(100))
+    await (shop.store.close() if how == "close" else shop.store.settle())
+    if how == "crash":
+        crash(shop)
+    again = await open_shop(tmp_path)
+    assert set(again.offered) == set(handles)
+    assert again.numbers() == set(range(100))
+    assert all(made == block(made.group - 1)[0] for made in again.offered.values())
+    for number, handle in enumerate(handles):
+        assert await again.read(handle, number) == payload(number * 1_000, 65_536)
+    [fresh] = await again.write(100)
+    assert fresh not in handles
+    await again.store.close()
+
+
+@pytest.mark.parametrize("how", ["close", "crash"])
+async def test_what_was_dropped_stays_away(tmp_path: Path, how: str) -> None:
+    shop = await open_shop(tmp_path)
+    handles = await shop.write(*range(40))
+    for handle in handles[::2]:
+        shop.store.drop(handle)
+    if how == "close":
+        await shop.store.close()
+    else:
+        crash(shop)
+    again = await open_shop(tmp_path, refuse=[1])
+    assert again.numbers() == set(range(3, 40, 2))
+    with pytest.raises(ColdDiskError):
+        await again.read(handles[0], 0)
+    await again.store.close()
+    third = await open_shop(tmp_path)
+    assert third.numbers() == set(range(3, 40, 2))
+    await third.store.close()
+
+
+async def test_a_damaged_tombstone_costs_the_segment(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path)
+    handles = await shop.write(*range(10))
+    shop.store.drop(handles[3])
+    await shop.store.close()
+    [path] = tmp_path.glob("*.dead")
+    flip(path, 2)
+    again = await open_shop(tmp_path)
+    assert again.numbers() == set()
+    await again.store.close()
+
+
+async def test_a_tombstone_that_cannot_be_written_costs_the_segment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = await open_shop(tmp_path, segment_bytes=MIB)
+    handles = await shop.write(*range(12))
+    await shop.write(*range(12, 20))
+
+    def full(*_: object) -> int:
+        raise OSError(28, "full")
+
+    monkeypatch.setattr(os, "write", full)
+    shop.store.drop(handles[0])
+    monkeypatch.undo()
+    assert set(handles[1:]) <= set(shop.lost)
+    assert shop.store.counters.space_errors == 1
+    crash(shop)
+    again = await open_shop(tmp_path)
+    assert 0 not in again.numbers()
+    await again.store.close()
+
+
+async def test_a_flipped_bit_is_found_and_the_record_is_gone(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path)
+    handles = await shop.write(*range(4))
+    [path] = tmp_path.glob("*.seg")
+    flip(path, 4096 + 10_000)
+    with pytest.raises(ChecksumError):
+        await shop.read(handles[0], 0)
+    assert shop.store.counters.corrupt_records == 1
+    with pytest.raises(ColdDiskError):
+        await shop.read(handles[0], 0)
+    assert await shop.read(handles[1], 1) == payload(1_000, 65_536)
+    await shop.store.close()
+    again = await open_shop(tmp_path)
+    assert again.numbers() == {1, 2, 3}
+    await again.store.close()
+
+
+async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
+    """Method: damage each stretch of a closed file in turn; whatever is offered reads whole."""
+    shop = await open_shop(tmp_path)
+    handles = await shop.write(*range(3), size=9_000)
+    await shop.store.close()
+    [path] = tmp_path.glob("*.seg")
+    whole = path.read_bytes()
+    for position in range(0, len(whole), 509):
+        path.write_bytes(whole)
+        flip(path, position)
+        again = await open_shop(tmp_path)
+        for handle in again.offered:
+            number = handles.index(handle)
+            try:
+                data = await again.read(handle, number, 9_000)
+            except KvorumError:
+                continue
+            assert data == payload(number * 1_000, 9_000)
+        await again.store.close()
+        for stale in [*tmp_path.glob("*.dead"), *tmp_path.glob("*.seg")]:
+            stale.unlink()
+
+
+async def test_a_torn_end_is_cut_wherever_it_is_torn(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path)
+    await shop.write(*range(4), size=9_000)
+    crash(shop)
+    [path] = tmp_path.glob("*.seg")
+    whole = path.read_bytes()
+    record = len(whole) // 4
+    for length in range(0, len(whole) + 1, 1_111):
+        for stale in tmp_path.glob("*.*"):
+            stale.unlink()
+        path.write_bytes(whole[:length])
+        again = await open_shop(tmp_path)
+        assert again.numbers() == set(range(length // record))
+        await again.store.close()
+
+
+async def test_payload_that_looks_like_a_record_is_never_taken_for_one(tmp_path: Path) -> None:
+    """Method: a block whose payload is the file of another store, cut off in the middle of it."""
+    inner = await open_shop(tmp_path / "inner")
+    await inner.write(5)
+    await inner.store.close()
+    [path] = (tmp_path / "inner").glob("*.seg")
+    forged = path.read_bytes()
+    shop = await open_shop(tmp_path / "outer")
+    made, parts = block(1, ((len(forged) + 8_192,),))
+    parts[0][: len(forged)] = forged
+    answers = await shop.store.write([(made, parts)])
+    assert isinstance(answers[0], ChecksumError)  # and nothing of it stays
+    await shop.write(2)
+    crash(shop)
+    [path] = (tmp_path / "outer").glob("*.seg")
+    again = await open_shop(tmp_path / "outer")
+    assert again.numbers() == {2}
+    await again.store.close()
+
+
+async def test_what_a_failed_copy_wrote_is_never_taken_for_a_record(tmp_path: Path) -> None:
+    """Method: payload made of records; its last frame is damaged, so that compaction gives up."""
+    inner = await open_shop(tmp_path / "inner")
+    await inner.write(5, size=100)
+    await inner.store.close()
+    [path] = (tmp_path / "inner").glob("*.seg")
+    forged = path.read_bytes()[:4_096] * 600
+    shop = await open_shop(tmp_path / "outer", segment_bytes=8 * MIB)
+    made, parts = block(1, ((len(forged), 4_096),))
+    parts[0][: len(forged)] = forged
+    sums = frame_checksums(parts[0], (len(forged), 4_096))
+    [handle] = await shop.store.write([(replace(made, frame_crc32c=(sums,)), parts)])
+    [good, dead] = [(await shop.write(2))[0], (await shop.write(3, size=3_500_000))[0]]
+    await shop.store._log.seal()
+    shop.store.drop(dead)
+    [path] = (tmp_path / "outer").glob("*.seg")
+    flip(path, 4_096 + len(forged) + 7)
+    await shop.store.compact()
+    assert shop.lost == [handle]
+    crash(shop)
+    again = await open_shop(tmp_path / "outer")
+    assert set(again.offered) == {good}
+    await again.store.close()
+
+
+async def test_another_block_than_asked_for_is_never_served(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path)
+    [first, _] = await shop.write(1, 2)
+    with pytest.raises(ChecksumError):
+        await shop.read(first, 2)
+    await shop.store.close()
+
+
+async def test_the_quota_is_hard_and_the_longest_unread_go(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
+    shop.store._now_ms = shop.store._shelf._now_ms = iter(range(10_000)).__next__
+    [kept] = await shop.write(0)
+    for number in range(1, 200):
+        await shop.write(number)
+        assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
+        assert await shop.read(kept, 0) == payload(0, 65_536)
+    assert len(shop.lost) > 80
+    await shop.store.close()
+    again = await open_shop(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB)
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 4 * MIB
+    await again.store.close()
+
+
+async def test_compaction_keeps_what_lives_and_frees_the_rest(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path, segment_bytes=MIB, compact_bytes_s=1 << 40)
+    handles = await shop.write(*range(60))
+    live = handles[::4]
+    for handle in set(handles) - set(live):
+        shop.store.drop(handle)
+    while await shop.store.compact():
+        pass
+    assert shop.lost == []
+    assert shop.store.counters.compacted_records > 0
+    assert shop.store.catalog.file_bytes < 2.5 * len(live) * 65_536
+    for handle in live:
+        number = handles.index(handle)
+        assert await shop.read(handle, number) == payload(number * 1_000, 65_536)
+    shop.store.drop(live[0])
+    crash(shop)
+    again = await open_shop(tmp_path)
+    assert set(again.offered) == set(live[1:])
+    await again.store.close()
+
+
+async def test_a_block_dropped_while_it_is_copied_stays_away(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path, segment_bytes=MIB, batch_delay_s=0.0)
+    handles = await shop.write(*range(15))
+    await shop.write(*range(15, 30))
+    for handle in handles[1:]:
+        shop.store.drop(handle)
+    append = shop.store._log.append
+
+    async def drop_meanwhile(jobs: object) -> object:
+        shop.store.drop(handles[0])
+        return await append(jobs)  # type: ignore[arg-type]
+
+    shop.store._writing._commits._commit = drop_meanwhile  # type: ignore[assignment]
+    await shop.store.compact()
+    crash(shop)
+    again = await open_shop(tmp_path)
+    assert again.numbers() == set(range(15, 30))
+    await again.store.close()
+
+
+@pytest.mark.parametrize("code", [28, 5])
+async def test_a_disk_that_refuses_costs_the_batch_and_no_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    shop = await open_shop(tmp_path)
+    [before] = await shop.write(0)
+    real = os.pwritev
+    kinds = {28: ColdSpaceError, 5: ColdDiskError}
+
+    def refuse(fd: int, views: list[memoryview], offset: int) -> int:
+        if sum(view.nbytes for view in views) > 100_000:
+            real(fd, views[:1], offset)
+            raise OSError(code, "refused")
+        return real(fd, views, offset)
+
+    monkeypatch.setattr(os, "pwritev", refuse)
+    answers = await shop.store.write([block(1, ((200_000,),)), block(2, ((10,),))])
+    assert [type(one) for one in answers] == [kinds[code]] * 2, answers
+    monkeypatch.undo()
+    [after] = await shop.write(3)
+    counters = shop.store.counters
+    assert (counters.space_errors, counters.disk_errors) == ((1, 0) if code == 28 else (0, 1))
+    crash(shop)
+    again = await open_shop(tmp_path)
+    # Without room the oldest file goes, and there is but one.
+    assert set(again.offered) | set(shop.lost) == {before, after}
+    assert shop.lost == ([before] if code == 28 else [])
+    await again.store.close()
+
+
+async def test_a_file_that_vanished_is_a_typed_error(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path)
+    [handle] = await shop.write(0)
+    [path] = tmp_path.glob("*.seg")
+    path.unlink()
+    with pytest.raises(ColdDiskError):
+        await shop.read(handle, 0)
+    assert shop.store.counters.disk_errors == 1
+    await shop.store.close()
+
+
+async def test_bounds_are_typed_errors(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path, queue_bytes_max=200_000)
+    answers = await shop.store.write([block(number) for number in range(10)])
+    assert {type(one) for one in answers} == {int, OverloadedError}
+    [answer] = await shop.store.write([block(1, ((17 * MIB,),))])
+    assert isinstance(answer, TooLargeError)
+    with pytest.raises(InvalidArgumentError) as caught:
+        await open_shop(tmp_path)
+    assert caught.value.field == "cold_dir"
+    await shop.store.close()
+
+
+async def test_the_page_cache_is_bypassed_or_emptied(tmp_path: Path) -> None:
+    """Method: ask the kernel which pages of the file it holds."""
+    for is_direct in (True, False):
+        folder = tmp_path / str(is_direct)
+        shop = await open_shop(folder, is_direct=is_direct)
+        [handle] = await shop.write(0, size=3 * MIB)
+        assert await shop.read(handle, 0, 3 * MIB) == payload(0, 3 * MIB)
+        [path] = folder.glob("*.seg")
+        assert cached_bytes(path) == 0
+        await shop.store.close()
+
+
+def cached_bytes(path: Path) -> int:
+    """Bytes of a file in the page cache."""
+    size = path.stat().st_size
+    pages = (ctypes.c_ubyte * (size // mmap.PAGESIZE))()
+    libc = ctypes.CDLL(None, use_errno=True)
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), size) as mapped:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(mapped))
+        assert libc.mincore(ctypes.c_void_p(address), ctypes.c_size_t(size), pages) == 0
+    return sum(page & 1 for page in pages) * mmap.PAGESIZE
+
+
+def flip(path: Path, position: int) -> None:
+    with path.open("r+b") as file:
+        file.seek(position)
+        [value] = file.read(1)
+        file.seek(position)
+        file.write(bytes([value ^ 4]))
+
+
+async def test_a_file_of_many_small_blocks_is_closed_for_its_index(tmp_path: Path) -> None:
+    shop = await open_shop(tmp_path, index_bytes_max=4_096)
+    for start in range(0, 40, 10):
+        await shop.write(*range(start, start + 10), size=10)
+    assert len(list(tmp_path.glob("*.seg"))) == 2
+    await shop.store.close()
+
+
+async def test_a_disk_opens_what_it_wrote(tmp_path: Path) -> None:
+    disk = Disk(tmp_path, is_direct=False)
+    os.close(disk.open(3, is_writer=True))
+    os.close(disk.open(3))
+    assert disk.path(3).exists()

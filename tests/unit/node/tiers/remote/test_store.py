@@ -1,0 +1,106 @@
+"""RemoteStore: a store that fails or hangs costs its deadline, and soon nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+
+from kvorum.core.errors import ChecksumError, DeadlineError
+from kvorum.node.tiers.errors import ColdStoreError
+from kvorum.node.tiers.remote.base import ColdName, ColdValue
+from kvorum.node.tiers.remote.store import RemoteStore
+from kvorum.node.tiers.settings import RemoteSettings
+from tests.unit.node.tiers.blocks import SPACE, block
+
+SETTINGS = RemoteSettings(backoff_s=0.001, breaker_failures=4, breaker_s=60.0)
+
+
+@dataclass(slots=True)
+class Shelf:
+    """A back end in memory that fails so many times, or hangs."""
+
+    values: dict[str, bytes] = field(default_factory=dict)
+    failures: int = 0
+    hangs: bool = False
+    calls: int = 0
+
+    async def _maybe_fail(self) -> None:
+        self.calls += 1
+        if self.hangs:
+            await asyncio.sleep(60)
+        if self.failures:
+            self.failures -= 1
+            raise ConnectionError("secret://user:password@host")
+
+    async def put(self, path: str, data: bytes) -> None:
+        await self._maybe_fail()
+        self.values[path] = data
+
+    async def get(self, path: str) -> bytes | None:
+        await self._maybe_fail()
+        return self.values.get(path)
+
+    async def delete(self, path: str) -> None:
+        await self._maybe_fail()
+        self.values.pop(path, None)
+
+    async def paths(self, folder: str) -> AsyncIterator[str]:
+        for path in list(self.values):
+            if path.startswith(folder + "/"):
+                yield path
+
+    async def close(self) -> None:
+        self.values.clear()
+
+
+def value(number: int = 1) -> ColdValue:
+    return ColdValue(*block(number))
+
+
+async def test_a_failure_is_tried_again() -> None:
+    shelf = Shelf(failures=2)
+    store = RemoteStore(shelf, SETTINGS)
+    assert await store.put([value()], 5.0) == [None]
+    [found] = await store.get([value().name], 5.0)
+    assert isinstance(found, ColdValue)
+    assert found.block == value().block
+    assert store.failures == 2
+
+
+async def test_a_store_that_is_down_is_left_alone_and_says_no_secret() -> None:
+    shelf = Shelf(failures=1_000)
+    store = RemoteStore(shelf, SETTINGS)
+    answers = [(await store.get([value().name], 5.0))[0] for _ in range(10)]
+    assert all(isinstance(answer, ColdStoreError) for answer in answers)
+    assert "secret" not in "".join(map(str, answers))
+    assert shelf.calls == 4
+    assert store.skipped >= 8
+
+
+async def test_a_store_that_hangs_costs_its_deadline() -> None:
+    store = RemoteStore(Shelf(hangs=True), SETTINGS)
+    answers = await store.get([value(number).name for number in range(20)], 0.05)
+    assert [type(answer) for answer in answers] == [DeadlineError] * 20
+
+
+async def test_damage_is_an_error_of_its_own_and_no_failure_of_the_store() -> None:
+    shelf = Shelf()
+    store = RemoteStore(shelf, SETTINGS)
+    await store.put([value()], 5.0)
+    [path] = shelf.values
+    shelf.values[path] = shelf.values[path][:-1] + b"\0"
+    [found] = await store.get([value().name], 5.0)
+    assert isinstance(found, ChecksumError)
+    assert store.failures == 0
+
+
+async def test_names_that_are_none_are_left_out() -> None:
+    shelf = Shelf()
+    store = RemoteStore(shelf, SETTINGS)
+    await store.put([value(1), value(2)], 5.0)
+    shelf.values["t-default/n-ns/not-a-key"] = b""
+    shelf.values["t-default/n-ns/AB"] = b""
+    names = {name async for name in store.names(SPACE)}
+    assert names == {value(1).name, value(2).name}
+    assert all(isinstance(name, ColdName) for name in names)

@@ -1,0 +1,334 @@
+"""Tiers on a real engine: what is evicted is still there, what is deleted is not, ever."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.core.errors import DeadlineError, InvalidArgumentError
+from kvorum.core.keys import slot_of
+from kvorum.node.engine.events import (
+    ApplyNamespace,
+    Cold,
+    Condition,
+    Delete,
+    Miss,
+    NamespaceRecord,
+    Policy,
+    Tick,
+)
+from kvorum.node.tiers.host import build_tiers
+from kvorum.node.tiers.settings import TieringSettings
+from tests.unit.node.stand import MIB, OPAQUE, SPACE
+from tests.unit.node.tiers.blocks import Shop, payload
+from tests.unit.node.tiers.blocks import crash as crash_store
+from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves, until
+
+
+def crash(shelves: Shelves) -> None:
+    crash_store(Shop(shelves.tiers._store))
+
+
+async def fill(shelves: Shelves, count: int) -> None:
+    """Store more than the arena holds, each with a copy before the next comes."""
+    for number in range(count):
+        shelves.put(number)
+        if number % 10 == 9:
+            await shelves.copied()
+    await shelves.copied()
+
+
+async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 100)
+    assert isinstance(shelves.ask(0), Cold)
+    for number in range(100):
+        assert shelves.is_present(number)
+        assert await shelves.get(number) == payload(number, SIZE)
+    status = shelves.tiers.status()
+    assert status["promotion_promoted_blocks"] > 50
+    assert status["demotion_copied_blocks"] == 100
+    assert shelves.driver.engine.status().open_reads == 0
+    await shelves.tiers.close()
+
+
+async def test_many_readers_promote_a_block_once(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 60)
+    found = await asyncio.gather(*(shelves.get(0) for _ in range(20)))
+    assert found == [payload(0, SIZE)] * 20
+    status = shelves.tiers.status()
+    assert status["promotion_promoted_blocks"] == 1
+    assert status["promotion_joined"] == 19
+    await shelves.tiers.close()
+
+
+async def test_more_promotions_than_allowed_stay_cold(tmp_path: Path) -> None:
+    settings = TieringSettings(demote_above=0.0, period_s=0.005, promotions_max=4)
+    shelves = await open_shelves(tmp_path, settings=settings)
+    await fill(shelves, 60)
+    await shelves.tiers.promote(SPACE, [key(number) for number in range(10)])
+    found = [shelves.ask(number) for number in range(10)]
+    assert [isinstance(one, Cold) for one in found] == [False] * 4 + [True] * 6
+    assert shelves.tiers.status()["promotion_refused"] == 6
+    await shelves.tiers.close()
+
+
+async def test_a_caller_that_waits_in_vain_gets_a_miss_and_the_block_comes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = TieringSettings(demote_above=0.0, period_s=0.005, promote_s_max=0.05)
+    shelves = await open_shelves(tmp_path, settings=settings)
+    await fill(shelves, 60)
+    real, let_go = os.preadv, threading.Event()
+
+    def slow(fd: int, views: list[memoryview], offset: int) -> int:
+        let_go.wait(20)
+        return real(fd, views, offset)
+
+    monkeypatch.setattr(os, "preadv", slow)
+    assert isinstance(await shelves.get(0), Cold)
+    assert shelves.tiers.status()["promotion_late"] == 1
+    let_go.set()
+    await until(lambda: shelves.ask(0) == payload(0, SIZE))
+    await shelves.tiers.close()
+
+
+@pytest.mark.parametrize("how", ["close", "crash"])
+async def test_a_restart_keeps_blocks_and_forgets_the_deleted(tmp_path: Path, how: str) -> None:
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 60)
+    gone = [key(number) for number in range(0, 60, 3)]
+    shelves.driver.tell(
+        Delete(SPACE, OPAQUE.digest(), tuple(gone), tuple(slot_of(one) for one in gone))
+    )
+    shelves.put(1, Condition.OVERWRITE, salt=1_000)
+    await shelves.copied()
+    if how == "close":
+        await shelves.tiers.close()
+    else:
+        crash(shelves)
+    again = await open_shelves(tmp_path)
+    await until(lambda: again.tiers.status()["restored_records"] == 40)
+    for number in range(60):
+        found = await again.get(number)
+        if number % 3 == 0:
+            assert isinstance(found, Miss)
+        else:
+            assert found == payload(number + (1_000 if number == 1 else 0), SIZE)
+    await again.tiers.close()
+
+
+async def test_a_delete_is_durable_once_it_is_settled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = TieringSettings(demote_above=0.0, period_s=0.005, settle_s_max=0.05)
+    shelves = await open_shelves(tmp_path, settings=settings)
+    await fill(shelves, 10)
+    await shelves.tiers.settle()
+    real, let_go, synced = os.fsync, threading.Event(), list[str]()
+
+    def slow(fd: int) -> None:
+        let_go.wait(20)
+        real(fd)
+        synced.append(str(Path(f"/proc/self/fd/{fd}").readlink()))
+
+    monkeypatch.setattr(os, "fsync", slow)
+    shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+    assert shelves.tiers.is_unsettled
+    with pytest.raises(DeadlineError) as caught:
+        await shelves.tiers.settle()
+    assert caught.value.limit == "0.05 s"
+    assert shelves.tiers.is_unsettled  # it is still under way
+    let_go.set()
+    await until(lambda: not shelves.tiers.is_unsettled)
+    assert any(name.endswith(".dead") for name in synced)
+    assert str(tmp_path) in synced  # the tombstones' file may be new
+    await shelves.tiers.settle()
+    await shelves.tiers.close()
+
+
+async def test_a_flipped_bit_is_a_checksum_miss(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 60)
+    for path in tmp_path.glob("*.seg"):
+        damaged = bytearray(path.read_bytes())
+        damaged[20_000] ^= 1  # in the first record's payload
+        path.write_bytes(damaged)
+    assert await shelves.get(0) is Miss.CHECKSUM
+    assert not shelves.is_present(0)
+    assert shelves.tiers.status()["promotion_corrupt"] == 1
+    assert shelves.tiers.status()["corrupt_records"] == 1
+    for number in range(1, 60):
+        found = await shelves.get(number)
+        assert found in (Miss.CHECKSUM, payload(number, SIZE))
+    await shelves.tiers.close()
+
+
+async def test_a_disk_that_fails_costs_misses_and_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 60)
+
+    def fail(*_: object) -> int:
+        raise OSError(5, "no")
+
+    monkeypatch.setattr(os, "preadv", fail)
+    assert await shelves.get(0) is Miss.EVICTED
+    monkeypatch.undo()
+    assert shelves.tiers.status()["promotion_failed"] == 1
+    assert shelves.tiers.status()["disk_errors"] == 1
+    assert await shelves.get(1) == payload(1, SIZE)
+
+    monkeypatch.setattr(os, "pwritev", fail)
+    shelves.put(100)
+    await until(lambda: shelves.tiers.status()["demotion_failed"] > 0)
+    monkeypatch.undo()
+    assert shelves.ask(100) == payload(100, SIZE)
+    await until(lambda: not shelves.driver.engine.status().open_reads)
+    await shelves.tiers.close()
+
+
+async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path, cold_bytes_max=8 * MIB)
+    copying = shelves.tiers._copying.counters
+    for number in range(200):
+        shelves.put(number)
+        if number % 10 == 9:
+            await until(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
+    found = [await shelves.get(number) for number in range(200)]
+    kept = [number for number in range(200) if found[number] == payload(number, SIZE)]
+    assert 40 <= len(kept) < 200
+    assert {one for one in found if isinstance(one, Miss)} == {Miss.EVICTED}
+    await shelves.tiers.close()
+
+
+async def test_expired_and_unnamed_blocks_do_not_come_back(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
+    await fill(shelves, 20)
+    await shelves.tiers.close()
+    again = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
+    await until(lambda: again.tiers.status()["restored_records"] == 20)
+    again.time.pass_ms(20_000)
+    again.driver.tell(Tick())
+    assert not again.is_present(3)
+    await until(lambda: again.tiers.status()["records"] == 0)
+    await fill(again, 5)
+    again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
+    again.driver.tell(Tick())
+    await until(lambda: again.tiers.status()["records"] == 0)
+    await again.tiers.close()
+
+
+async def test_blocks_of_a_namespace_that_was_made_again_do_not_come_back(tmp_path: Path) -> None:
+    """Goal: deleted and made again under its name while the node was down."""
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 20)
+    crash(shelves)
+    again = await open_shelves(tmp_path, created=3)
+    await until(lambda: again.tiers.status()["refused_records"] == 20)
+    assert not any(map(again.is_present, range(20)))
+    assert again.tiers.status()["records"] == 0
+    await again.tiers.close()
+
+
+async def test_peers_are_heard_before_blocks_come_back(tmp_path: Path) -> None:
+    """Goal: what was deleted while the node was down is not served even for a moment.
+
+    Method: the node remembers the namespace, and hears later that it was made again.
+    """
+    shelves = await open_shelves(tmp_path)
+    await fill(shelves, 20)
+    crash(shelves)
+    patient = TieringSettings(demote_above=0.0, period_s=0.005, restore_after_s=0.3)
+    again = await open_shelves(tmp_path, settings=patient)
+    await asyncio.sleep(0.1)
+    assert not any(map(again.is_present, range(20)))
+    again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
+    await until(lambda: again.tiers.status()["refused_records"] == 20)
+    assert not any(map(again.is_present, range(20)))
+    await again.tiers.close()
+
+
+async def test_a_slow_disk_gets_no_round_that_the_end_has_no_time_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Goal: a node ends before it is killed. Method: a round takes more than half of the time."""
+    settings = TieringSettings(demote_above=1.0, demote_bytes_max=1, drain_s=1.0)
+    shelves = await open_shelves(tmp_path, settings=settings)
+    for number in range(8):
+        shelves.put(number)
+    store, rounds = shelves.tiers._store, list[int]()
+    write = store.write
+
+    async def write_slowly(items: Any) -> Any:
+        rounds.append(len(items))
+        await asyncio.sleep(0.6)
+        return await write(items)
+
+    monkeypatch.setattr(store, "write", write_slowly)
+    await shelves.tiers.close()
+    assert len(rounds) == 1
+
+
+async def test_a_copy_of_what_was_deleted_meanwhile_goes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shelves = await open_shelves(tmp_path)
+    store = shelves.tiers._store
+    write = store.write
+
+    async def delete_meanwhile(items: Any) -> Any:
+        answers = await write(items)
+        shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+        return answers
+
+    monkeypatch.setattr(store, "write", delete_meanwhile)
+    shelves.put(0)
+    await until(lambda: shelves.tiers.status()["demotion_outdated"] == 1)
+    assert shelves.tiers.status()["records"] == 0
+    monkeypatch.undo()
+    await shelves.tiers.close()
+    again = await open_shelves(tmp_path)
+    await until(lambda: again.tiers._known != set())
+    assert again.tiers.status()["records"] == 0
+    await again.tiers.close()
+
+
+async def test_below_the_watermark_nothing_is_copied(tmp_path: Path) -> None:
+    settings = TieringSettings(demote_above=0.5, period_s=0.005)
+    shelves = await open_shelves(tmp_path, settings=settings)
+    shelves.put(0)
+    await asyncio.sleep(0.1)
+    assert shelves.tiers.status()["records"] == 0
+    for number in range(1, 30):
+        shelves.put(number)
+    await until(lambda: shelves.tiers.status()["records"] > 0)
+    await shelves.tiers.close()
+
+
+async def test_a_node_that_ends_copies_what_has_no_copy_yet(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path, settings=TieringSettings(demote_above=1.0))
+    for number in range(20):
+        shelves.put(number)
+    await shelves.tiers.close()
+    again = await open_shelves(tmp_path)
+    await until(lambda: again.tiers.status()["restored_records"] == 20)
+    assert await again.get(7) == payload(7, SIZE)
+    await again.tiers.close()
+
+
+async def test_without_a_folder_there_are_no_tiers(tmp_path: Path) -> None:
+    shelves = await open_shelves(tmp_path)
+    assert build_tiers(shelves.driver, cold_dir="", cold_bytes_max=0) is None
+    with pytest.raises(InvalidArgumentError) as caught:
+        build_tiers(shelves.driver, cold_dir=str(tmp_path), cold_bytes_max=MIB - 1)
+    assert caught.value.field == "tiers.bytes_max"
+    await shelves.tiers.close()

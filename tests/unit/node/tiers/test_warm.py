@@ -1,0 +1,184 @@
+"""Blocks are encoded in the arena while it is full, and decode to what was stored."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvorum.core.checksum import frame_checksums
+from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.codecs import Codec, FrameShape, decode_frame
+from kvorum.core.keys import slot_of
+from kvorum.core.layout import BlockLayout
+from kvorum.node.arena import Arena
+from kvorum.node.clock import Clock
+from kvorum.node.driver import Driver
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import (
+    ApplyNamespace,
+    BeginReadBatch,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    Condition,
+    EndRead,
+    Miss,
+    NamespaceRecord,
+    PartSpan,
+    Policy,
+    WriteItem,
+    WriteSpan,
+)
+from kvorum.node.tiers.warm import Warming, WarmthSettings
+from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
+
+LAYERS = 4
+SHAPED = replace(
+    OPAQUE, layout="LKHTD", kv_dtype="bfloat16", layers=LAYERS, kv_heads=4, head_size=64,
+    block_tokens=64,
+)  # fmt: skip
+LAYOUT = BlockLayout.of(SHAPED)
+SIZES = (LAYOUT.frame_bytes,) * LAYERS
+EAGER = WarmthSettings(start_above=0.0, stop_below=0.0)
+
+
+def tensor(number: int, *, is_random: bool = False) -> bytes:
+    """Return a block of bfloat16 elements, normally distributed as KV is, or of random bits."""
+    drawn = np.random.default_rng(number)
+    if is_random:
+        return drawn.bytes(LAYOUT.part_bytes)
+    numbers = drawn.standard_normal(LAYOUT.part_bytes // 2, np.float32)
+    return (numbers.view(np.uint32) >> 16).astype("<u2").tobytes()
+
+
+def key(number: int) -> bytes:
+    return hashlib.sha3_512(f"warm {number}".encode()).digest()
+
+
+def driver_of(policy: CodecPolicy = CodecPolicy.LOSSLESS, memory: int = 4 * MIB) -> Driver:
+    engine = Engine(EngineSettings(capacity_bytes=memory))
+    driver = Driver(engine, Arena(memory), Clock(Time()))
+    driver.on_effect = lambda _: None
+    record = NamespaceRecord(SPACE, SHAPED, Policy(1, codec=policy.number), 1)
+    driver.tell(ApplyNamespace(record))
+    return driver
+
+
+def put(driver: Driver, number: int, data: bytes) -> None:
+    item = WriteItem(
+        key(number), ROOT, 0, slot_of(key(number)), 0, 1, SIZES,
+        frame_checksums(memoryview(data), SIZES),
+    )  # fmt: skip
+    event = BeginWriteBatch(SPACE, SHAPED.digest(), "w", Condition.IF_ABSENT, [item])
+    grant, [span] = driver.tell(event)
+    assert isinstance(span, WriteSpan)
+    driver.span(span.offset, span.size)[:] = data
+    driver.tell(CommitWriteBatch(grant, [0]))
+
+
+def get(driver: Driver, number: int) -> tuple[int, bytes] | Miss:
+    """Read a block as a client does; return its codec and the decoded bytes."""
+    grant, [answer] = driver.tell(BeginReadBatch(SPACE, SHAPED.digest(), [(key(number), 0, 0)]))
+    if not isinstance(answer, PartSpan):
+        assert isinstance(answer, Miss)
+        return answer
+    data, decoded = driver.span(answer.offset, answer.size), bytearray()
+    assert frame_checksums(data, answer.frame_sizes) == tuple(
+        int.from_bytes(answer.frame_crc32c[at : at + 4], "little") for at in range(0, 4 * LAYERS, 4)
+    )
+    at, shape = 0, FrameShape.of(LAYOUT)
+    for size in answer.frame_sizes:
+        into = memoryview(bytearray(LAYOUT.frame_bytes))
+        decode_frame(Codec(answer.codec), data[at : at + size], into, shape)
+        decoded += into
+        at += size
+    driver.tell(EndRead(grant))
+    return answer.codec, bytes(decoded)
+
+
+async def test_blocks_get_smaller_and_decode_to_what_was_stored() -> None:
+    driver = driver_of()
+    for number in range(8):
+        put(driver, number, tensor(number))
+    before = driver.engine.status().used_bytes
+    warming = Warming(driver, EAGER)
+    while await warming.run_once():
+        pass
+    status = driver.engine.status()
+    assert status.used_bytes < 0.85 * before
+    assert status.open_reads == status.open_writes == 0
+    for number in range(8):
+        assert get(driver, number) == (Codec.LOSSLESS, tensor(number))
+    counts = warming.status()
+    assert counts["recoded_blocks"] == 8
+    assert 0.15 * counts["recoded_bytes"] < counts["saved_bytes"] < counts["recoded_bytes"]
+    await warming.close()
+
+
+@pytest.mark.parametrize("policy", [CodecPolicy.RAW, CodecPolicy.INT8, CodecPolicy.AUTO])
+async def test_only_namespaces_that_ask_for_it(policy: CodecPolicy) -> None:
+    driver = driver_of(policy)
+    put(driver, 0, tensor(0))
+    warming = Warming(driver, EAGER)
+    assert await warming.run_once() == (policy is CodecPolicy.AUTO)
+    await warming.close()
+
+
+async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
+    driver = driver_of()
+    driver.tell(
+        ApplyNamespace(
+            NamespaceRecord(SPACE, OPAQUE, Policy(1, codec=CodecPolicy.LOSSLESS.number), 2)
+        )
+    )
+    assert await Warming(driver, EAGER).run_once() == 0
+    driver = driver_of()
+    put(driver, 0, tensor(0))
+    assert await Warming(driver, WarmthSettings()).run_once() == 0
+
+
+async def test_what_does_not_pay_stops_by_itself() -> None:
+    now_s = [0.0]
+    driver = driver_of()
+    for number in range(4):
+        put(driver, number, tensor(number, is_random=True))
+    settings = replace(EAGER, sample_bytes=2 * LAYOUT.part_bytes, round_blocks_max=2)
+    warming = Warming(driver, settings, now_s=lambda: now_s[0])
+    assert await warming.run_once() == 0
+    assert warming.counters.futile_blocks == 2
+    assert await warming.run_once() == 0
+    assert warming.counters.futile_blocks == 2  # it rests
+    now_s[0] += settings.retry_s
+    assert await warming.run_once() == 0
+    assert warming.counters.futile_blocks == 4  # and is tried again with other blocks
+    assert get(driver, 0) == (Codec.RAW, tensor(0, is_random=True))
+    await warming.close()
+
+
+async def test_a_flipped_bit_gets_no_new_checksum() -> None:
+    driver = driver_of()
+    put(driver, 0, tensor(0))
+    put(driver, 1, tensor(1))
+    _, [span] = driver.tell(BeginReadBatch(SPACE, SHAPED.digest(), [(key(0), 0, 0)]))
+    assert isinstance(span, PartSpan)
+    driver.tell(EndRead(_))
+    driver.span(span.offset, 1)[0] ^= 1
+    warming = Warming(driver, EAGER)
+    assert await warming.run_once() == 1
+    assert warming.counters.corrupt == 1
+    assert get(driver, 0) is Miss.CHECKSUM
+    assert get(driver, 1) == (Codec.LOSSLESS, tensor(1))
+    await warming.close()
+
+
+def test_without_such_a_namespace_no_codec_is_loaded() -> None:
+    code = (
+        "import sys, kvorum.node.data.process\n"
+        "assert 'kvorum.core.codecs' not in sys.modules\n"
+        "assert 'zstandard' not in sys.modules\n"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
