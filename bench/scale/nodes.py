@@ -32,8 +32,8 @@ from kvorum.node.engine.events import (
     Policy,
     Snapshot,
 )
+from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.port.messages import TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService

@@ -22,9 +22,9 @@ from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
 from kvorum.node.data.settings import DataSettings, Endpoints
+from kvorum.node.ipc.client import ENDED, RemoteDriver
+from kvorum.node.ipc.messages import Boot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.port.client import ENDED, RemoteDriver
-from kvorum.node.port.messages import Boot
 from kvorum.placement import DEFAULT_TENANT, ClusterFile, SlotMap, split_address
 
 _LOG: Final = logging.getLogger(__name__)

@@ -37,10 +37,10 @@ from kvorum.node.engine.events import (
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.housekeeping import Housekeeper, LocalNode
+from kvorum.node.ipc.client import RemoteDriver
+from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining, SetSlots
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.migration import MigrationContext, MigrationHost
-from kvorum.node.port.client import RemoteDriver
-from kvorum.node.port.messages import EndWrites, SetBehind, SetDraining, SetSlots
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.service.bulk_sessions import BulkService

@@ -30,7 +30,7 @@ from kvorum.consensus.machines.control import migrations as machine_moves
 from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
 from kvorum.node import Node
-from kvorum.node.data.tombstonelog import TombstoneLog
+from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import AskMissing, NamespaceId
 from kvorum.node.groups.group import Group
 from kvorum.node.migration import eventual

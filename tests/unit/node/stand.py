@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
     Policy,
     Snapshot,
 )
-from kvorum.node.port.messages import FetchCold, SetInformed, Settle, TakeSnapshot
+from kvorum.node.ipc.messages import FetchCold, SetInformed, Settle, TakeSnapshot
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 

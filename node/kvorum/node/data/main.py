@@ -26,9 +26,8 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
 from kvorum.node.data.settings import DataSettings
-from kvorum.node.port.codec import ERROR
-from kvorum.node.port.framing import frame, receive_frame
-from kvorum.node.port.messages import NUMBERS, Answer, Boot, request_shape
+from kvorum.node.ipc.codec import ERROR, frame, receive_frame
+from kvorum.node.ipc.messages import NUMBERS, Answer, Boot, request_shape
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -19,10 +19,10 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.clock import Clock
-from kvorum.node.data.namespacefile import NamespaceFile
+from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.settings import DataSettings, Endpoints
-from kvorum.node.data.tombstonelog import TombstoneLog
+from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
@@ -40,7 +40,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RecallTombstones, Tombstone
 from kvorum.node.handover import Handed, Handover
-from kvorum.node.port.messages import (
+from kvorum.node.ipc.messages import (
     CloseSession,
     EndWrites,
     FetchCold,
@@ -53,7 +53,7 @@ from kvorum.node.port.messages import (
     Settle,
     TakeSnapshot,
 )
-from kvorum.node.port.server import Handlers, PortServer
+from kvorum.node.ipc.server import Handlers, PortServer
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings

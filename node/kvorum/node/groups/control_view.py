@@ -22,7 +22,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
 from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
 from kvorum.node.groups.replica import AppliedIndex
-from kvorum.node.port.messages import SetInformed
+from kvorum.node.ipc.messages import SetInformed
 from kvorum.placement import SlotMap
 
 STEP_CHANGES_MAX: Final = 256

@@ -41,8 +41,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.replication_queue import Pipe, PipeEntry
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
+from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.port.messages import TakeSnapshot
 from kvorum.node.replication.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2, status

@@ -17,7 +17,7 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
 from kvorum.node.data.settings import Endpoints
 from kvorum.node.engine.events import AskFilter, NamespaceId
-from kvorum.node.port.messages import OpenSession
+from kvorum.node.ipc.messages import OpenSession
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc

@@ -30,7 +30,7 @@ from kvorum.node.engine.events import (
     PartSpan,
 )
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
-from kvorum.node.port.messages import FetchCold
+from kvorum.node.ipc.messages import FetchCold
 from kvorum.node.service.proto_conversion import miss_value
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame

@@ -57,7 +57,7 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     slots_of,
 )
-from kvorum.node.port.messages import Settle
+from kvorum.node.ipc.messages import Settle
 from kvorum.node.replication.compression import WIRE_CODECS
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context

@@ -15,7 +15,7 @@ from kvorum.node.bulk import strong_put
 from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.node.handover import Handed, Handover
-from kvorum.node.port.areas import Areas
+from kvorum.node.ipc.client import Areas
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import Client, Rig, item, refused, running
 from tests.unit.node.bulk.test_staging import committed, staged

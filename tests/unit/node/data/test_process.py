@@ -30,10 +30,10 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
 )
-from kvorum.node.port.messages import SetBehind, SetInformed
-from kvorum.node.port.server import PortServer
+from kvorum.node.ipc.messages import SetBehind, SetInformed
+from kvorum.node.ipc.server import PortServer
 from kvorum.node.tiers.errors import ColdDiskError
-from tests.unit.node.port.connected import connected
+from tests.unit.node.ipc.connected import connected
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 
 

@@ -29,7 +29,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, SetQuota
 from kvorum.node.groups import control_view
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
-from kvorum.node.port.messages import SetInformed
+from kvorum.node.ipc.messages import SetInformed
 from kvorum.placement import Batch, Member, SlotMap
 from tests.unit.node.stand import OPAQUE, Stand, stand
 

@@ -11,7 +11,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
 from kvorum.node.clock import Clock
 from kvorum.node.data.settings import Endpoints
-from kvorum.node.port.messages import OpenSession
+from kvorum.node.ipc.messages import OpenSession
 from kvorum.node.service import bulk_sessions
 from kvorum.node.service.bulk_sessions import SESSION_MS, BulkService
 from kvorum.v1 import bulk_pb2, common_pb2

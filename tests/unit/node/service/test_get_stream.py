@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.engine.events import BeginPromote, CommitPromote, Miss, SetCold, Stat
-from kvorum.node.port.messages import FetchCold
+from kvorum.node.ipc.messages import FetchCold
 from kvorum.node.service.get_stream import GetStream
 from kvorum.node.service.put_stream import PutStream
 from kvorum.v1 import cache_pb2

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from kvorum.core.errors import KvorumError
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.events.base import (
+    BlockInfo,  # noqa: F401  # named in a string argument of `Event`
     BlockView,
     Condition,
     Event,
@@ -24,6 +25,7 @@ from kvorum.node.engine.events.base import (
     Miss,
     NamespaceId,
     NamespaceRecord,
+    Outcome,  # noqa: F401  # likewise
     ReadItem,
     ReplicaBlock,
     WriteItem,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.data.namespacefile import NamespaceFile
+from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.tiers.errors import ColdDiskError
 from tests.unit.node.stand import OPAQUE, SPACE

@@ -36,9 +36,9 @@ from kvorum.node.engine.events import (
     Snapshot,
     WriteItem,
 )
-from kvorum.node.port import client, framing, server
-from kvorum.node.port.messages import FetchCold, Ping, TakeSnapshot
-from tests.unit.node.port.connected import Connected, connected
+from kvorum.node.ipc import client, codec, server
+from kvorum.node.ipc.messages import FetchCold, Ping, TakeSnapshot
+from tests.unit.node.ipc.connected import Connected, connected
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
 
@@ -281,7 +281,7 @@ def test_the_bounds_are_those_of_the_documentation() -> None:
     text = (Path(__file__).parents[4] / "docs" / "limits.md").read_text(encoding="utf-8")
     section = text.partition("## Between a node's two processes")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", section, re.MULTILINE)
-    modules = (client, framing, data_launcher, server)
+    modules = (client, codec, data_launcher, server)
     for name, value in rows:
         [found] = {getattr(module, name) for module in modules if hasattr(module, name)}
         assert found == int(value.replace(",", "")), name

@@ -9,8 +9,8 @@ from kvorum.core import errors
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine import events
 from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
-from kvorum.node.port.codec import ERROR, Shape, reply_type
-from kvorum.node.port.messages import NUMBERS, REQUESTS, reply_shape, request_shape
+from kvorum.node.ipc.codec import ERROR, Shape, reply_type
+from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_shape, request_shape
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
 EXTENT = events.Extent(4_096, (5, 6), (7, 2**32 - 1), 3)

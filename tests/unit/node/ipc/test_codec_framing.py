@@ -8,8 +8,8 @@ import socket
 import pytest
 
 from kvorum.core.errors import InternalError, TooLargeError
-from kvorum.node.port import framing
-from kvorum.node.port.framing import Inbox, frame, receive_frame
+from kvorum.node.ipc import codec
+from kvorum.node.ipc.codec import Inbox, frame, receive_frame
 
 RANDOM = random.Random(5)
 MESSAGES = [(i, 2**63 + i, RANDOM.randbytes(size)) for i, size in enumerate((0, 1, 70_000, 13, 0))]
@@ -42,7 +42,7 @@ def test_a_message_that_is_too_large_is_refused_at_both_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     large = frame(1, 2, bytes(100))
-    monkeypatch.setattr(framing, "BODY_BYTES_MAX", 99)
+    monkeypatch.setattr(codec, "BODY_BYTES_MAX", 99)
     with pytest.raises(TooLargeError) as caught:
         frame(1, 2, bytes(100))
     assert caught.value.limit == "99 bytes"

@@ -5,13 +5,26 @@ of whoever waits for the reply: what a reply grants to nobody is given back.
 
 Time is counted in beats of a second, not read from a clock: a node that the system stopped for an
 hour has missed no beat when it goes on, and must not take its other half for dead.
+
+Areas: the memory in which clients stage stores of the strong tier, for the control process.
+
+Each comes once, over a socket beside the port, ahead of the first store that names it. The data
+process made it, so it cannot shrink under a reader; its client may write to it at any time.
+
+Grants: what must be told to the engine when a reply finds nobody who waits for it.
+
+A caller may be cancelled, or out of patience, after its request has left. The engine answers all
+the same, and what it granted would stay granted: nobody would know its number.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+import mmap
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar, cast
 
 from kvorum.core.errors import (
@@ -23,7 +36,7 @@ from kvorum.core.errors import (
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.driver import existing
-from kvorum.node.engine import EngineStatus
+from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Effect,
     Event,
@@ -33,12 +46,9 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Snapshot,
 )
-from kvorum.node.handover import Handover
-from kvorum.node.port.areas import Areas
-from kvorum.node.port.codec import ERROR
-from kvorum.node.port.framing import Inbox, frame
-from kvorum.node.port.grants import undo
-from kvorum.node.port.messages import (
+from kvorum.node.handover import AREA, Handover
+from kvorum.node.ipc.codec import ERROR, Inbox, frame
+from kvorum.node.ipc.messages import (
     NUMBERS,
     SHAPES,
     Answer,
@@ -49,6 +59,7 @@ from kvorum.node.port.messages import (
     request_shape,
 )
 
+_Undo = Callable[[Any], "Iterable[Event[None]]"]
 ReplyT = TypeVar("ReplyT")
 
 _LOG: Final = logging.getLogger(__name__)
@@ -68,6 +79,97 @@ CALLS_MAX: Final = 8_192
 
 QUEUED_BYTES_MAX: Final = 64 << 20
 """Bytes that wait to be taken by the data process; further requests are refused."""
+
+
+class Areas:
+    """See the module."""
+
+    def __init__(self) -> None:
+        self._aside: socket.socket | None = None
+        self._areas: dict[int, memoryview] = {}
+
+    def open(self, aside: socket.socket) -> None:
+        """Take areas from a socket from now on."""
+        aside.setblocking(False)
+        self._aside = aside
+
+    def close(self) -> None:
+        """Let go of all areas."""
+        if self._aside is not None:
+            self._aside.close()
+        self._areas.clear()
+
+    def find(self, number: int) -> memoryview:
+        """Return the bytes of an area.
+
+        Raises:
+            InternalError: it never came, or is gone.
+        """
+        while number not in self._areas:
+            self._receive(number)
+        return self._areas[number]
+
+    def forget(self, number: int) -> None:
+        """Let go of an area; whoever reads it keeps its memory."""
+        self._areas.pop(number, None)
+
+    def _receive(self, wanted: int) -> None:
+        if self._aside is None:
+            raise InternalError("there are no staging areas")
+        try:
+            told, descriptors, _, _ = socket.recv_fds(self._aside, AREA.size, 1)
+        except BlockingIOError as error:
+            raise InternalError(f"the staging area {wanted} never came") from error
+        for descriptor in descriptors:
+            try:
+                (number,) = AREA.unpack(told)
+                size = os.fstat(descriptor).st_size
+                mapping = mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
+                self._areas[number] = memoryview(mapping)
+            finally:
+                os.close(descriptor)
+        if not descriptors:
+            raise InternalError("a staging area came without its memory")
+
+
+def undo(request: Event[Any], reply: object) -> Iterable[Event[None]]:
+    """Return the events that give back what `reply` grants; none for most requests."""
+    give_back = _GRANTING.get(type(request))
+    return () if give_back is None else give_back(reply)
+
+
+def _reads(reply: Iterable[object]) -> Iterable[Event[None]]:
+    return [events.EndRead(one.id) for one in reply if isinstance(one, events.ReadGrant)]
+
+
+def _writes(reply: Iterable[object]) -> Iterable[Event[None]]:
+    return [events.AbortWrite(one.id) for one in reply if isinstance(one, events.WriteGrant)]
+
+
+def _replica(reply: object) -> Iterable[Event[None]]:
+    return [events.AbortReplica(reply.id)] if isinstance(reply, events.ReplicaGrant) else []
+
+
+def _read_batch(reply: events.ReadBatch) -> Iterable[Event[None]]:
+    return [events.EndRead(reply.grant_id)] if reply.grant_id else []
+
+
+def _write_batch(reply: events.WriteBatch) -> Iterable[Event[None]]:
+    return [events.AbortWriteBatch(reply.grant_id)] if reply.grant_id else []
+
+
+def _snapshot(reply: events.Snapshot | events.Miss) -> Iterable[Event[None]]:
+    return [events.EndRead(reply.grant_id)] if isinstance(reply, events.Snapshot) else []
+
+
+_GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
+    events.BeginRead: _reads,
+    events.BeginReadBatch: _read_batch,
+    events.BeginReplica: _replica,
+    events.BeginWrite: _writes,
+    events.BeginWriteBatch: _write_batch,
+    TakeSnapshot: _snapshot,
+}
 
 
 class _Call:

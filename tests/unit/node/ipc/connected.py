@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from kvorum.node.engine.events import Effect
-from kvorum.node.port import PortServer, RemoteDriver
-from kvorum.node.port.messages import GetStatus
-from kvorum.node.port.server import Handlers
+from kvorum.node.ipc.client import RemoteDriver
+from kvorum.node.ipc.messages import GetStatus
+from kvorum.node.ipc.server import Handlers, PortServer
 from tests.unit.node.stand import Stand, stand
 
 

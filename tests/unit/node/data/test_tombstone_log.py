@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.node.data import tombstonelog
-from kvorum.node.data.tombstonelog import TombstoneLog
+from kvorum.node.data import tombstone_log
+from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import NamespaceRecord, Policy
 from kvorum.node.engine.index.tombstones import Tombstone
 from tests.unit.node.stand import OPAQUE, SPACE
@@ -122,7 +122,7 @@ def test_a_folder_that_cannot_be_used_is_an_error_of_the_setting(tmp_path: Path)
 def test_two_files_hold_all_that_the_engine_remembers() -> None:
     from kvorum.node.engine import EngineSettings  # noqa: PLC0415
 
-    assert EngineSettings(capacity_bytes=4096).tombstones_max <= tombstonelog.RECORDS_MAX
+    assert EngineSettings(capacity_bytes=4096).tombstones_max <= tombstone_log.RECORDS_MAX
 
 
 def _fail(_: int) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvorum.core.errors import InternalError
 from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.port.codec import Shape
+from kvorum.node.ipc.codec import Shape
 from kvorum.node.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.errors import disk_error
 

@@ -27,9 +27,8 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
 )
 from kvorum.node.handover import Handover
-from kvorum.node.port.codec import ERROR
-from kvorum.node.port.framing import Inbox, frame
-from kvorum.node.port.messages import (
+from kvorum.node.ipc.codec import ERROR, Inbox, frame
+from kvorum.node.ipc.messages import (
     REQUESTS,
     SHAPES,
     Answer,

@@ -24,7 +24,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.handover import Handed, Handover
-from kvorum.node.port.codec import Shape, reply_type
+from kvorum.node.ipc.codec import Shape, reply_type
 
 
 @dataclass(frozen=True, slots=True)
