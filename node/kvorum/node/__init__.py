@@ -1,7 +1,6 @@
-"""A cache node: the pure engine, and around it what receives, sends, waits and remembers time.
+"""A cache node: the pure engine and the I/O, timers and processes around it.
 
-The names below are imported when they are used: the data process needs none of them, and would
-pay for gRPC and protobuf with memory and start time.
+Exports are imported lazily, so that the data process does not load gRPC and protobuf.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Arena: the one run of shared memory that holds every block; its size is the node's capacity.
+"""The shared-memory region that holds every block. Its size is the node's capacity.
 
-It is mapped and touched once, at start, so that no request ever waits for the kernel to find a
-page, and a machine with too little memory refuses the node rather than killing it under load.
+The arena is mapped and prefaulted at startup, so requests never take page faults and a machine with
+too little memory fails at startup instead of under load.
 
-It is a memory file, because three parties map it: the two processes of the node, which write, and
-clients on the same machine, which read. `seal` makes sure that the last cannot do more than that.
+It is a memfd. The node's two processes map it for writing and local clients map it for reading;
+`seal` enforces the latter.
 """
 
 from __future__ import annotations
@@ -22,23 +22,22 @@ _PAGE: Final = mmap.PAGESIZE
 
 
 class Arena:
-    """`capacity` bytes of shared memory, resident from the start.
+    """`capacity` bytes of resident shared memory.
 
     Args:
-        capacity: bytes, rounded up to whole pages by the kernel.
-        file: descriptor of the memory file that another process made an arena of this capacity
-            of, which becomes this arena's own; None to make one.
+        capacity: size in bytes; the kernel rounds it up to whole pages.
+        file: memfd of an existing arena of this capacity, or None to create one. The arena takes
+            ownership of the descriptor.
 
     Raises:
-        InvalidArgumentError: the machine has less memory than that, or the file is none of that
-            size.
+        InvalidArgumentError: the machine has too little memory, or `file` has the wrong size.
     """
 
     def __init__(self, capacity: int, file: int | None = None) -> None:
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if not 0 < capacity <= physical:
             raise InvalidArgumentError(
-                f"an arena of {capacity} bytes does not fit this machine",
+                f"arena size {capacity} bytes is out of range for this machine",
                 field="memory",
                 limit=f"1 to {physical} bytes",
             )
@@ -49,41 +48,38 @@ class Arena:
 
     @classmethod
     def attach(cls, file: int, capacity: int) -> Self:
-        """Return the arena that another process made; see the class."""
+        """Map an arena that another process created."""
         return cls(capacity, file)
 
     @property
     def file(self) -> int:
-        """Descriptor of the memory file, for `sendfile` and for other processes.
-
-        The arena begins behind its first `ARENA_HEAD_BYTES`.
+        """The memfd, for `sendfile` and other processes. Offset 0 is at `ARENA_HEAD_BYTES`.
 
         Raises:
             ValueError: the arena is closed.
         """
         if self._file is None:
-            raise ValueError("the arena has no memory file")
+            raise ValueError("the arena is closed")
         return self._file
 
     def view(self, offset: int, size: int) -> memoryview:
-        """Return `size` writable bytes from `offset` on, without a copy.
+        """Return a writable zero-copy view of `size` bytes at `offset`.
 
         Raises:
-            ValueError: the run is not inside the arena, or the arena is closed.
+            ValueError: the range is outside the arena, or the arena is closed.
         """
         if self._bytes is None:
             raise ValueError("the arena is closed")
         if offset < 0 or size < 0 or offset + size > self.capacity:
-            raise ValueError(f"{size} bytes at {offset} are not inside {self.capacity} bytes")
+            raise ValueError(
+                f"{size} bytes at offset {offset} exceed the arena's {self.capacity} bytes"
+            )
         return self._bytes[offset : offset + size]
 
     def seal(self) -> bool:
-        """Let nobody map the arena for writing any more, nor change its size.
+        """Forbid new writable mappings and resizing; return whether the kernel supports this.
 
-        Mappings that exist stay writable. To be called when every process that may write has one.
-
-        Returns:
-            Whether the kernel can do that.
+        Existing mappings stay writable. Call it once every writer has mapped the arena.
         """
         if self._file is None:
             return False
@@ -95,7 +91,7 @@ class Arena:
         return True
 
     def close(self) -> None:
-        """Give the memory back, as soon as the last view is gone; `view` fails from now on."""
+        """Release the memory once the last view is dropped. Later calls of `view` fail."""
         self._bytes = None
         if self._file is not None:
             os.close(self._file)
@@ -130,5 +126,5 @@ def _map(capacity: int, file: int) -> mmap.mmap:
 
 def _refused(capacity: int, error: Exception) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"an arena of {capacity} bytes cannot be had: {error}", field="memory"
+        f"cannot allocate an arena of {capacity} bytes: {error}", field="memory"
     )

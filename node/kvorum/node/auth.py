@@ -1,8 +1,7 @@
-"""Who calls: a tenant, another member, or an operator, proven by the bearer token they show.
+"""Bearer-token authentication of tenants, cluster members and operators.
 
-A token is looked up by its SHA-256. Nothing compares secrets byte by byte, so how long an answer
-takes says nothing about how close a guess was. With TLS, `server.py` has already refused whoever
-has no certificate of the cluster's authority.
+Tokens are looked up by SHA-256 and never compared byte by byte, so response time does not leak how
+close a guess was. With TLS, the server has already verified the client certificate.
 """
 
 from __future__ import annotations
@@ -23,13 +22,7 @@ _SCHEME: Final = "Bearer "
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Whoever sent a request; exactly one of the three.
-
-    Attributes:
-        tenant: name of the tenant; None for a member or an operator.
-        is_peer: whether it is a member of the cluster.
-        is_admin: whether it is an operator.
-    """
+    """An authenticated caller: exactly one of a tenant, a cluster member or an operator."""
 
     tenant: str | None = None
     is_peer: bool = False
@@ -41,7 +34,7 @@ _ADMIN: Final = Caller(is_admin=True)
 
 
 class Authenticator:
-    """Knows the tokens of one cluster file, as digests."""
+    """Maps the token digests of a cluster file to callers."""
 
     def __init__(self, cluster: ClusterFile) -> None:
         parties = {_digest(cluster.peer_token): _PEER, _digest(cluster.admin_token): _ADMIN}
@@ -50,62 +43,56 @@ class Authenticator:
         self._nobody = Caller(DEFAULT_TENANT) if cluster.is_open else None
 
     def caller(self, metadata: Metadata) -> Caller:
-        """Return who calls.
+        """Authenticate a request.
 
         Raises:
-            UnauthenticatedError: no token where one is needed, or one that nobody has.
+            UnauthenticatedError: the token is missing or unknown.
         """
         token = _bearer(metadata)
         found = self._nobody if token is None else self._parties.get(_digest(token))
         if found is None:
             raise UnauthenticatedError(
-                "no token was shown" if token is None else "nobody has this token",
+                "missing bearer token" if token is None else "invalid bearer token",
                 field=_HEADER,
-                limit="Bearer <token of a tenant, of the peers or of the operator>",
+                hint="send 'Bearer <token>' with a tenant, peer or admin token",
             )
         return found
 
     def tenant(self, metadata: Metadata) -> str:
-        """Return the name of the tenant that calls.
+        """Return the calling tenant's name.
 
         Raises:
             UnauthenticatedError: see `caller`.
-            PermissionDeniedError: a member or an operator calls, who own no blocks.
+            PermissionDeniedError: the caller is a member or an operator.
         """
         caller = self.caller(metadata)
         if caller.tenant is None:
-            raise PermissionDeniedError(
-                "this call is for tenants", field=_HEADER, limit="the token of a tenant"
-            )
+            raise PermissionDeniedError("this RPC requires a tenant token", field=_HEADER)
         return caller.tenant
 
     def require_peer(self, metadata: Metadata) -> None:
-        """Check that another member calls.
+        """Check that the caller is a cluster member.
 
         Raises:
             UnauthenticatedError: see `caller`.
-            PermissionDeniedError: someone else calls.
+            PermissionDeniedError: it is not.
         """
         if not self.caller(metadata).is_peer:
-            raise PermissionDeniedError(
-                "this call is for members of the cluster", field=_HEADER, limit="the peer token"
-            )
+            raise PermissionDeniedError("this RPC requires the peer token", field=_HEADER)
 
     def require_admin(self, metadata: Metadata) -> None:
-        """Check that an operator calls.
+        """Check that the caller is an operator.
 
         Raises:
             UnauthenticatedError: see `caller`.
-            PermissionDeniedError: someone else calls.
+            PermissionDeniedError: it is not.
         """
         if not self.caller(metadata).is_admin:
-            raise PermissionDeniedError(
-                "this call is for operators", field=_HEADER, limit="the admin token"
-            )
+            raise PermissionDeniedError("this RPC requires the admin token", field=_HEADER)
 
 
 def credentials(token: str) -> tuple[tuple[str, str], ...]:
-    """Return the metadata that shows `token`."""
+    """Return the gRPC metadata that carries `token`."""
     return ((_HEADER, _SCHEME + token),)
 
 
@@ -114,7 +101,7 @@ def _bearer(metadata: Metadata) -> str | None:
         if key == _HEADER:
             if not isinstance(value, str) or not value.startswith(_SCHEME):
                 raise UnauthenticatedError(
-                    "the credentials are of another kind", field=_HEADER, limit="Bearer <token>"
+                    "unsupported authorization scheme", field=_HEADER, hint="send 'Bearer <token>'"
                 )
             return value[len(_SCHEME) :]
     return None

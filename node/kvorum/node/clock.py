@@ -1,4 +1,4 @@
-"""Clock: the node's one source of time, drawn in `main` and handed to everything else."""
+"""The node's only time source, created in `main` and injected everywhere else."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 
 class Clock:
-    """Milliseconds since the Unix epoch that never go back, whatever the system's clock does.
+    """Unix time in milliseconds that never decreases.
 
-    With `steady_ns` they do not jump ahead either: the system's clock is read once, at the start,
-    and time passes steadily from there. What it says since is `unix_ms`; see `timekeeping`.
+    With `steady_ns` it does not jump forward either: the wall clock is read once at startup and the
+    monotonic clock is added to it. `ClockSkewEstimator` tracks the resulting drift.
 
     Args:
-        unix_ns: returns nanoseconds since the Unix epoch.
-        steady_ns: returns nanoseconds of a clock that nobody sets.
+        unix_ns: the wall clock.
+        steady_ns: a monotonic clock.
     """
 
     def __init__(
@@ -28,11 +28,11 @@ class Clock:
         self._last_ms = 0
 
     def now_ms(self) -> int:
-        """Return the time in milliseconds; at least what the last call returned."""
+        """Return the current time, never less than the previous result."""
         now_ms = (self._start_ns + self._steady_ns()) // 1_000_000
         self._last_ms = max(self._last_ms, now_ms)
         return self._last_ms
 
     def unix_ms(self) -> int:
-        """Return what the system's clock says now; it may jump either way."""
+        """Return the raw wall-clock time, which may jump in either direction."""
         return self._unix_ns() // 1_000_000

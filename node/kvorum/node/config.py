@@ -1,12 +1,8 @@
-"""NodeConfig: every setting of a node, checked as a whole before anything is built.
+"""Node settings: their definition, validation and loading.
 
-A setting has one name everywhere: `drain_s` in a TOML file, `--drain-s` as a flag,
-`KVORUM_NODE_DRAIN_S` in the environment. `kvorum.node.config` reads those three.
-
-Settings: reads a `NodeConfig` from flags, the environment and a TOML file, in that order.
-
-All three use the names of `NodeConfig`'s fields, and in all three an unknown name is an error: a
-misspelt limit must not silently be the default.
+A setting has one name everywhere: `drain_s` in TOML, `--drain-s` as a flag and
+`KVORUM_NODE_DRAIN_S` in the environment. An unknown name is an error in all three, so that a
+misspelled limit does not silently keep its default.
 """
 
 from __future__ import annotations
@@ -29,18 +25,17 @@ from kvorum.placement import split_address
 
 _MIB: Final = 1 << 20
 _PARTS_MIN: Final = 4
-"""Parts of the largest size that must fit in: what arrives may fill a quarter of the arena."""
+"""The arena must hold this many parts of maximum size: staged writes may use a quarter of it."""
 
 MEMORY_MIN: Final = 1 * _MIB
 UNIX_PATH_BYTES_MAX: Final = 107
-"""Bytes of a Unix socket's path; `struct sockaddr_un` has one more, for the end."""
+"""Longest Unix socket path, excluding the terminating NUL of `struct sockaddr_un`."""
 
 _PID_MAX: Final = 2**22
 
 COMPRESSIONS: Final = ("auto", "on", "off")
 BACK_ENDS: Final = ("embedded", "etcd")
 HEARTBEAT_DEADLINE_S: Final = 1.0
-"""Seconds that one heartbeat may take."""
 
 
 _RANGES: Final[dict[str, tuple[float, float]]] = {
@@ -102,71 +97,73 @@ _FLAGS: Final = {"true": True, "on": True, "1": True, "false": False, "off": Fal
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """Settings of one node. Sizes are in bytes; a name that ends in `_s` is in seconds.
+    """Settings of one node. Sizes are in bytes; names that end in `_s` are in seconds.
 
     Attributes:
-        name: the member of the cluster file that this node is.
-        state_dir: folder of what must outlive the node: logs and snapshots of its consensus groups;
-            empty for NAME.kvorum in the working directory.
-        rejoin: whether the node lost its `state_dir` and waits to be readmitted; see
-            docs/consensus.md.
-        consensus: back end of the groups: "embedded", or "etcd" to keep their logs in an etcd that
-            somebody else runs, which needs the extra `etcd`. All nodes of a cluster have the same.
-        etcd_endpoints: host:port of the members of one etcd cluster, with commas between.
-        etcd_prefix: what all keys in etcd begin with, as a path without a slash at its ends.
-        etcd_ca: path of the authority of etcd's certificates, PEM; empty on loopback only.
-        etcd_cert: path of the certificate chain for etcd, PEM; with `etcd_key` or not at all.
-        etcd_key: path of its private key.
-        etcd_username: for etcd's own authentication; with `etcd_password_file` or not at all.
-        etcd_password_file: path of a file with the password.
-        payload_max: bytes on disk that the strong tier's payloads may take; 0 for half of what is
-            free at the start.
-        listen: host:port to serve on; empty for the member's address.
+        name: this node's member name in the cluster file.
+        state_dir: directory for durable state, such as consensus logs and snapshots; empty for
+            NAME.kvorum in the working directory.
+        rejoin: set after the node lost its `state_dir`; it then waits to be readmitted to its
+            groups. See docs/design/consensus.md.
+        consensus: consensus backend: "embedded", or "etcd" to keep the logs in an external etcd
+            cluster (needs the `etcd` extra). Must be the same on all nodes.
+        etcd_endpoints: comma-separated host:port addresses of one etcd cluster.
+        etcd_prefix: prefix of all etcd keys, as a path without a leading or trailing slash.
+        etcd_ca: path of the PEM CA certificate for etcd; may be empty only for loopback endpoints.
+        etcd_cert: path of the PEM client certificate chain for etcd; requires `etcd_key`.
+        etcd_key: path of the private key for `etcd_cert`.
+        etcd_username: user for etcd authentication; requires `etcd_password_file`.
+        etcd_password_file: path of a file that contains the etcd password.
+        payload_max: disk space for strong-tier payloads; 0 for half of the space free at startup.
+        listen: host:port to listen on; empty for the member's address.
         memory: size of the arena, a hard limit.
-        part_max: the largest part that a store may bring; 0 for a quarter of the arena, at most
-            64 MiB.
-        index_max: memory, besides the arena, for what describes blocks: about 400 bytes each; 0 for
-            a sixteenth of the arena, but 48 MiB at least.
-        pinned_max: bytes of the arena that pins may hold; 0 for half of it.
+        part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
+            MiB.
+        index_max: memory outside the arena for block metadata, about 400 bytes per block; 0 for a
+            sixteenth of the arena, at least 48 MiB.
+        pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
         eviction: name of the eviction policy.
-        bulk: whether clients may take the bulk plane, which is faster than gRPC.
-        bulk_port: port of the bulk plane, on the host of `listen`; 0 draws one.
-        unix_dir: folder of the bulk plane's Unix socket, for clients on this machine; empty for a
-            private temporary one.
-        share_arena_across_tenants: whether clients on this machine may map the arena although
-            there are several tenants. Faster, but each can then read the blocks of all tenants.
-        staging_max: memory, besides the arena, in which clients on this machine prepare stores;
-            0 keeps them from it.
-        poll_s: for how long the bulk plane looks for the next request before it sleeps, where that
-            pays; 0 to sleep at once.
-        cold_dir: folder of the cold tier, which keeps evicted blocks on disk; empty for none.
-        cold_max: size of the cold tier; 0 without one.
-        cold_store: URL of a store behind the cold tier, s3://... or redis://...; empty for none.
-        offload: name of the offload engine that compresses; see docs/offload.md.
-        tls_cert: path of the certificate chain, PEM; with `tls_key` and `tls_ca` or not at all.
-        tls_key: path of its private key.
-        tls_ca: path of the authority whose certificates clients and peers must show.
-        concurrent_calls_max: calls served at once.
-        concurrent_gets_max: reads of payload served at once; each takes up to 3 MB of memory
-            besides the arena.
-        concurrent_puts_max: stores served at once; the same holds.
-        call_s_max: what a call may take when its caller sets no earlier deadline.
-        heartbeat_s: between two heartbeats to every other member.
-        down_after_s: without an answer, after which a member counts as down.
-        pipe_bytes_max: payload queued for one peer; the oldest is let go beyond.
-        pipe_entries_max: entries queued for one peer.
-        window: payload sent to one peer and not acknowledged yet.
-        pipe_compression: whether raw blocks are compressed on their way to peers: "auto" for peers
-            in other zones and on other machines, "on" or "off"; see docs/architecture.md.
-        repair_s: between two comparisons with the other members of the shard.
-        repair_max: payload a second that bringing them what they lack may take; 0 for no repair.
-        heal_after_s: without an answer of a member of the shard, after which others hold copies in
-            its place until it is back; 0 for never, as without repair.
-        spread_max: bytes a second of blocks in hot slots that may come from other zones because
-            they are read here, though fewer copies would do; 0 for none.
-        scrub_max: bytes a second that are looked at though nobody reads them, to find damage before
-            it is needed: one pass in half an hour at most; 0 for none.
-        drain_s: what passing on to the peers may take at the end.
+        bulk: whether to serve the bulk plane, which is faster than gRPC.
+        bulk_port: port of the bulk plane on the host of `listen`; 0 picks a free port.
+        unix_dir: directory of the bulk plane's Unix socket for local clients; empty for a private
+            temporary directory.
+        share_arena_across_tenants: let local clients map the arena even if there are several
+            tenants. This is faster, but each such client can read every tenant's blocks.
+        staging_max: shared memory outside the arena in which local clients stage stores; 0 disables
+            staging.
+        poll_s: how long the bulk plane busy-polls for the next request before it sleeps, when
+            polling is effective; 0 disables polling.
+        cold_dir: directory of the cold tier, which keeps evicted blocks on disk; empty disables it.
+        cold_max: size of the cold tier; 0 if it is disabled.
+        cold_store: URL of a remote store behind the cold tier, s3://... or redis://...; empty for
+            none.
+        offload: name of the offload engine used for compression. See docs/guides/offload.md.
+        tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
+        tls_key: path of the private key for `tls_cert`.
+        tls_ca: path of the CA certificate that client and peer certificates must chain to.
+        concurrent_calls_max: maximum number of concurrent RPCs.
+        concurrent_gets_max: maximum number of concurrent payload reads; each uses up to 3 MB
+            outside the arena.
+        concurrent_puts_max: maximum number of concurrent stores; each uses up to 3 MB outside the
+            arena.
+        call_s_max: RPC timeout that applies unless the caller sets an earlier deadline.
+        heartbeat_s: interval between heartbeats to each other member.
+        down_after_s: time without a heartbeat response after which a member is marked down.
+        pipe_bytes_max: payload in the replication queue of one peer; beyond it the oldest entries
+            are dropped.
+        pipe_entries_max: entries in the replication queue of one peer.
+        window: unacknowledged payload in flight to one peer.
+        pipe_compression: compression of raw blocks during replication: "on", "off", or "auto" for
+            peers that are in another zone and on another machine. See docs/design/replication.md.
+        repair_s: interval between anti-entropy rounds with the other members of the shard.
+        repair_max: bytes per second for anti-entropy repair; 0 disables repair.
+        heal_after_s: time without a heartbeat response after which other members of the shard hold
+            a member's copies until it returns; 0 disables this, as does disabling repair.
+        spread_max: bytes per second for fetching extra local copies of blocks in hot slots from
+            other zones; 0 disables extra copies.
+        scrub_max: bytes per second for background checksum verification, with at most one pass per
+            half hour; 0 disables scrubbing.
+        drain_s: timeout for flushing the replication queues at shutdown.
     """
 
     name: str
@@ -222,43 +219,42 @@ class NodeConfig:
 
     @property
     def tls(self) -> bool:
-        """Whether both sides of every connection show certificates."""
+        """Whether all connections use mutual TLS."""
         return bool(self.tls_cert)
 
     @property
     def state_folder(self) -> Path:
-        """The folder of what must outlive the node."""
+        """The directory for durable state."""
         return Path(self.state_dir or f"{self.name}.kvorum")
 
     @property
     def capacity_bytes(self) -> int:
-        """Bytes of the arena: `memory`, rounded down to what it is divided into."""
+        """Size of the arena: `memory` rounded down to whole allocator pages."""
         return self.memory - self.memory % PAGE_BYTES
 
     @property
     def part_bytes_max(self) -> int:
-        """Bytes of the largest part that a store may bring."""
+        """The effective `part_max`."""
         return self.part_max or min(self.memory // 4, limits.PART_BYTES_MAX)
 
     def validate(self) -> None:
-        """Check every setting, and what holds between settings.
+        """Check each setting and the constraints between settings.
 
         Raises:
-            InvalidArgumentError: a setting is out of range or contradicts another; `field` is the
-                setting's name.
+            InvalidArgumentError: a setting is invalid; `field` is its name.
         """
         check_name(self.name, "name")
         self._check_ranges()
         self._check_listen()
         if self.eviction not in EVICTIONS:
             raise InvalidArgumentError(
-                f"eviction is {shown(self.eviction)}",
+                f"unknown eviction policy {shown(self.eviction)}",
                 field="eviction",
                 limit="one of " + ", ".join(sorted(EVICTIONS)),
             )
         if self.pipe_compression not in COMPRESSIONS:
             raise InvalidArgumentError(
-                f"pipe_compression is {shown(self.pipe_compression)}",
+                f"invalid pipe_compression {shown(self.pipe_compression)}",
                 field="pipe_compression",
                 limit="one of " + ", ".join(COMPRESSIONS),
             )
@@ -276,33 +272,36 @@ class NodeConfig:
         given = [bool(path) for path in (self.tls_cert, self.tls_key, self.tls_ca)]
         if any(given) and not all(given):
             raise InvalidArgumentError(
-                "TLS needs a certificate, its key and an authority",
+                "incomplete TLS settings",
                 field=("tls_cert", "tls_key", "tls_ca")[given.index(False)],
-                limit="all of tls_cert, tls_key and tls_ca, or none",
+                hint="set all of tls_cert, tls_key and tls_ca, or none",
             )
 
     def _check_consensus(self) -> None:
         if self.consensus not in BACK_ENDS:
             raise InvalidArgumentError(
-                f"consensus is {shown(self.consensus)}",
+                f"unknown consensus backend {shown(self.consensus)}",
                 field="consensus",
                 limit="one of " + ", ".join(BACK_ENDS),
             )
         if (self.consensus == "etcd") != bool(self.etcd_endpoints):
             raise InvalidArgumentError(
-                "etcd's endpoints go with the back end etcd",
+                f"consensus is {self.consensus!r}, but etcd_endpoints is "
+                f"{shown(self.etcd_endpoints)}",
                 field="etcd_endpoints" if self.consensus == "etcd" else "consensus",
-                limit='etcd_endpoints with consensus = "etcd", and not without',
+                hint="set etcd_endpoints if and only if consensus is 'etcd'",
             )
         for one, other in (("etcd_cert", "etcd_key"), ("etcd_username", "etcd_password_file")):
             if bool(getattr(self, one)) != bool(getattr(self, other)):
                 missing = other if getattr(self, one) else one
                 raise InvalidArgumentError(
-                    f"{missing} is missing", field=missing, limit=f"both of {one} and {other}"
+                    f"{missing} is missing", field=missing, hint=f"set both {one} and {other}"
                 )
         if self.rejoin and self.consensus == "etcd":
             raise InvalidArgumentError(
-                "nothing of a log in etcd is lost with a node's disk", field="rejoin", limit="false"
+                "rejoin does not apply to the etcd backend, which keeps no log on the node's disk",
+                field="rejoin",
+                hint="unset rejoin",
             )
 
     def _check_flags(self) -> None:
@@ -317,21 +316,24 @@ class NodeConfig:
         room = UNIX_PATH_BYTES_MAX - len(f"/{self.name[:40]}-{_PID_MAX}.sock")
         if len(os.fsencode(self.unix_dir)) > room:
             raise InvalidArgumentError(
-                f"unix_dir has {len(os.fsencode(self.unix_dir))} bytes",
+                f"unix_dir is {len(os.fsencode(self.unix_dir))} bytes long",
                 field="unix_dir",
-                limit=f"{room} bytes: a socket's whole path has at most {UNIX_PATH_BYTES_MAX}",
+                limit=f"{room} bytes",
+                hint=f"a socket path is limited to {UNIX_PATH_BYTES_MAX} bytes",
             )
 
     def _check_cold(self) -> None:
         if bool(self.cold_dir) != bool(self.cold_max):
             raise InvalidArgumentError(
-                "a cold tier needs a folder and a size",
+                "incomplete cold tier settings",
                 field="cold_max" if self.cold_dir else "cold_dir",
-                limit="both of cold_dir and cold_max, or none",
+                hint="set both cold_dir and cold_max, or neither",
             )
         if self.cold_store and not self.cold_dir:
             raise InvalidArgumentError(
-                "a store stands behind a cold tier", field="cold_store", limit="with cold_dir only"
+                "cold_store requires a cold tier",
+                field="cold_store",
+                hint="set cold_dir and cold_max",
             )
 
     def _check_offload(self) -> None:
@@ -360,7 +362,7 @@ class NodeConfig:
             raise InvalidArgumentError(
                 f"down_after_s is {self.down_after_s}",
                 field="down_after_s",
-                limit=f"at least heartbeat_s + {HEARTBEAT_DEADLINE_S}: one heartbeat may be lost",
+                limit=f"at least heartbeat_s + {HEARTBEAT_DEADLINE_S}",
             )
         if self.pipe_bytes_max < self.window:
             raise InvalidArgumentError(
@@ -383,9 +385,9 @@ class NodeConfig:
         host, _ = split_address(self.listen)
         if not self.tls and not _is_loopback(host):
             raise InvalidArgumentError(
-                f"{self.listen} can be reached from other machines",
+                f"listen address {self.listen} is not loopback and TLS is off",
                 field="listen",
-                limit="a loopback address, or TLS",
+                hint="use a loopback address or enable TLS",
             )
 
 
@@ -406,23 +408,22 @@ def _is_loopback(host: str) -> bool:
 
 
 def parse_size(text: str, field: str = "size") -> int:
-    """Return the bytes that `text` names: "512MiB", "1.5 GB", "65536".
+    """Parse a size such as "512MiB", "1.5 GB" or "65536" into bytes.
 
     Raises:
-        InvalidArgumentError: not a number with one of the units B, kB, MB, GB, TB, KiB, MiB, GiB,
-            TiB, or not a whole number of bytes.
+        InvalidArgumentError: the unit is not one of B, kB, MB, GB, TB, KiB, MiB, GiB and TiB, or
+            the result is not a whole number of bytes.
     """
     match = _SIZE.fullmatch(text.strip())
     unit = _UNITS.get(match[2].lower()) if match else None
     if match is None or unit is None:
         raise InvalidArgumentError(
-            f"{text!r:.100} is no size", field=field, limit="a number with B, kB, KiB, MiB, GiB ..."
+            f"invalid size {text!r:.100}: expected a number and a unit, such as 512MiB",
+            field=field,
         )
     size = float(match[1]) * unit if "." in match[1] else int(match[1]) * unit
     if size != int(size):
-        raise InvalidArgumentError(
-            f"{text!r} is not a whole number of bytes", field=field, limit="whole bytes"
-        )
+        raise InvalidArgumentError(f"{text!r} is not a whole number of bytes", field=field)
     return int(size)
 
 
@@ -431,22 +432,21 @@ def load_config(
     environment: Mapping[str, str] | None = None,
     toml_text: str = "",
 ) -> NodeConfig:
-    """Return the configuration: a flag goes before the environment, that before the file.
+    """Build the configuration. Flags override the environment, which overrides the file.
 
     Args:
-        flags: settings by field name; those that are None were not given.
-        environment: all environment variables; only those with `ENVIRONMENT_PREFIX` count.
-        toml_text: text of a settings file; empty for none.
+        flags: settings by field name; None means not given.
+        environment: environment variables; only those with `ENVIRONMENT_PREFIX` are read.
+        toml_text: contents of a settings file; empty for none.
 
     Raises:
-        InvalidArgumentError: a name is unknown, a value is of another type, or see
-            `NodeConfig.validate`.
+        InvalidArgumentError: a name is unknown, a value has the wrong type, or validation fails.
     """
     given = {name: value for name, value in flags.items() if value is not None}
     merged = _known(_table(toml_text)) | _known(_named(environment or {})) | _known(given)
     missing = [f.name for f in fields(NodeConfig) if f.default is MISSING and f.name not in merged]
     for name in missing:
-        raise InvalidArgumentError(f"{name} is not set", field=name, limit="required")
+        raise InvalidArgumentError(f"{name} is not set", field=name)
     values = {name: _parse(name, value) for name, value in merged.items()}
     return NodeConfig(**values)  # type: ignore[arg-type]  # each parser returns its field's type
 
@@ -456,7 +456,7 @@ def _table(toml_text: str) -> Mapping[str, object]:
         return tomllib.loads(toml_text)
     except tomllib.TOMLDecodeError as error:
         raise InvalidArgumentError(
-            f"the settings file is not TOML: {error}", field="settings", limit="TOML 1.0"
+            f"the settings file is not valid TOML: {error}", field="settings"
         ) from error
 
 
@@ -473,7 +473,9 @@ def _known(values: Mapping[str, object]) -> dict[str, object]:
     for name in values:
         if name not in names:
             raise InvalidArgumentError(
-                f"there is no setting {name!r:.100}", field=name[:100], limit=", ".join(names)
+                f"unknown setting {name!r:.100}",
+                field=name[:100],
+                hint="known settings: " + ", ".join(sorted(names)),
             )
     return dict(values)
 
@@ -520,7 +522,7 @@ _FROM_TEXT: Final[Mapping[str, Callable[[str, str], object]]] = {
 
 def _wrong(name: str, kind: str) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"{name} is of another type",
+        f"{name} has the wrong type",
         field=name,
         limit={
             "str": "text",

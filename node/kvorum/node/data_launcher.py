@@ -1,7 +1,4 @@
-"""Launch: starts the data process with its settings, waits until it serves, sees to its end.
-
-Lagging: tells the data process how far this replica lags, for its answers to lookups.
-"""
+"""Starts, monitors and stops the data process, and reports replication lag to it."""
 
 from __future__ import annotations
 
@@ -30,30 +27,25 @@ from kvorum.placement import DEFAULT_TENANT, ClusterFile, SlotMap, split_address
 _LOG: Final = logging.getLogger(__name__)
 
 START_S: Final = 300.0
-"""Seconds that the data process may take to start; it reads the cold tier's footers meanwhile."""
+"""Startup timeout of the data process, which includes reading the cold tier's footers."""
 
 END_S: Final = 10.0
-"""Seconds that it may take to end before it is killed; what the cold tier took is safe by then."""
+"""Shutdown timeout before the data process is killed. The cold tier is synced by then."""
 
 _POLL_S: Final = 0.01
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 PAUSE_S: Final = 0.05
-"""Seconds at least between two tellings, so that a pipe full of news costs no more than that."""
+"""Minimum interval between lag reports, which bounds their cost under heavy replication."""
 
 
 class DataProcessHandle:
-    """The data process, from outside.
+    """The control process's handle on the data process.
 
     Attributes:
-        driver: this end of the port.
-        endpoints: where its bulk plane can be reached.
-
-    Args:
-        process: the process.
-        driver: see above.
-        endpoints: see above.
+        driver: the IPC client.
+        endpoints: addresses of the bulk plane.
     """
 
     def __init__(
@@ -65,38 +57,38 @@ class DataProcessHandle:
 
     @property
     def private_bytes(self) -> int:
-        """Memory that the process has to itself; the arena, which both share, is not in it."""
+        """Resident memory of the process, excluding the shared arena."""
         try:
             fields = Path(f"/proc/{self._process.pid}/statm").read_text().split()
         except OSError:
-            return 0  # gone, or not Linux
+            return 0  # exited, or not Linux
         return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES
 
     async def watch(self) -> None:
         """Wait until the process fails.
 
         Raises:
-            UnavailableError: it ended, or does not answer any more.
+            UnavailableError: it exited or stopped responding.
         """
         try:
             await self.driver.watch()
         except UnavailableError as error:
             status = await _ended(self._process, 1.0)
             how = "" if status is None else f" with status {status}"
-            raise UnavailableError(f"{error.message}{how}; the node ends, too") from error
+            raise UnavailableError(f"{error.message}{how}; stopping the node") from error
 
     async def end(self) -> None:
-        """Let the process end, and wait until it has."""
+        """Stop the process and wait for it to exit."""
         self.driver.close()
         await _reap(self._process)
 
 
 async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> DataProcessHandle:
-    """Start the data process, connect `driver` with it, and wait until it serves.
+    """Start the data process, connect `driver` to it and wait until it is serving.
 
     Raises:
-        InvalidArgumentError: it cannot follow its settings.
-        UnavailableError: it cannot be started, or ended at once.
+        InvalidArgumentError: it rejected its settings.
+        UnavailableError: it could not be started or exited during startup.
     """
     ours, theirs = socket.socketpair()
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -116,7 +108,7 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
                 f"the data process did not start in {START_S:.0f} s", field="node"
             ) from error
         if isinstance(error, UnavailableError) and error.message == ENDED:
-            raise UnavailableError(f"{ENDED} with status {status} before it served") from error
+            raise UnavailableError(f"{ENDED} with status {status} during startup") from error
         raise
     return DataProcessHandle(process, driver, endpoints)
 
@@ -124,7 +116,7 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
 def data_settings(
     config: NodeConfig, cluster: ClusterFile, identity: NodeIdentity, slots: SlotMap
 ) -> DataSettings:
-    """Return what the data process is told at its start."""
+    """Return the startup settings of the data process."""
     member = identity.member
     return DataSettings(
         name=member.name,
@@ -162,12 +154,12 @@ def data_settings(
 
 
 def runs_of(slots: SlotMap) -> tuple[tuple[int, int], ...]:
-    """Return who owns the slots as the data process is told it."""
+    """Return the slot owners as the (count, shard) runs that the data process expects."""
     return tuple((run.count, run.shard) for run in slots.runs())
 
 
 def _hearing_s(config: NodeConfig, cluster: ClusterFile) -> float:
-    """Return the seconds after which all others have been heard, or are not there."""
+    """Return the time by which every live peer has answered a first heartbeat."""
     if len(cluster.map.members) == 1:
         return 0.0
     return config.heartbeat_s + 2 * HEARTBEAT_DEADLINE_S
@@ -177,7 +169,7 @@ def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subproces
     descriptors = (port.fileno(), arena.file, aside.fileno())
     command = [sys.executable, "-m", "kvorum.node.data", *map(str, descriptors)]
     try:
-        # In our process group: whoever stops, resumes or kills the group means the whole node.
+        # Same process group, so that signals to the group reach the whole node.
         with _signals_blocked():
             return subprocess.Popen(  # noqa: S603  # our own command
                 command,
@@ -187,12 +179,12 @@ def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subproces
                 env={**os.environ, **runtime.environment()},
             )
     except OSError as error:
-        raise UnavailableError(f"the data process cannot be started: {error}") from error
+        raise UnavailableError(f"cannot start the data process: {error}") from error
 
 
 @contextmanager
 def _signals_blocked() -> Iterator[None]:
-    """Hold signals back; a child is born with them held back, too, until it ignores them."""
+    """Block termination signals. A child inherits the mask and keeps it until it ignores them."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         yield
@@ -201,31 +193,29 @@ def _signals_blocked() -> Iterator[None]:
 
 
 async def _reap(process: subprocess.Popen[bytes]) -> int | None:
-    """Wait for a process that was told to end; kill it when it takes too long."""
+    """Wait for a stopping process to exit, and kill it after `END_S`."""
     try:
         status = await _ended(process, END_S)
         if status is None:
-            _LOG.warning("the data process does not end: killing it")
+            _LOG.warning("data process did not exit, killing it")
     finally:
-        process.kill()  # nothing happens to one that has ended
+        process.kill()  # no effect if it has exited
     return status if status is not None else await _ended(process, END_S)
 
 
 async def _ended(process: subprocess.Popen[bytes], timeout_s: float) -> int | None:
-    """Return the exit status as `subprocess` gives it; None if the process still runs."""
+    """Return the exit status, or None if the process is still running after `timeout_s`."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
-    while process.poll() is None and loop.time() < deadline:  # noqa: ASYNC110  # nothing tells of it
+    while process.poll() is None and loop.time() < deadline:  # noqa: ASYNC110  # no event to await
         await asyncio.sleep(_POLL_S)
     return process.returncode
 
 
 class LagReporter:
-    """Watches a node's lag.
+    """Reports replication lag to the data process, which includes it in lookup responses.
 
-    Args:
-        lifecycle: knows the lag.
-        tell: is told since when this replica lags, in Unix milliseconds; 0 if it doesn't.
+    `report` receives `Lifecycle.behind_since_ms` whenever it changes.
     """
 
     def __init__(self, lifecycle: Lifecycle, tell: Callable[[int], Awaitable[None]]) -> None:
@@ -235,7 +225,7 @@ class LagReporter:
         lifecycle.on_lag = self._changed.set
 
     async def run(self) -> NoReturn:
-        """Tell of changes until cancelled."""
+        """Report changes until cancelled."""
         told = 0
         while True:
             await self._changed.wait()
@@ -245,6 +235,6 @@ class LagReporter:
                     await self._tell(since_ms)
                     told = since_ms
                 except KvorumError as error:
-                    _LOG.debug("lag not told: since_ms=%d: %s", since_ms, error)
+                    _LOG.debug("lag report failed: since_ms=%d: %s", since_ms, error)
                     self._changed.set()
                 await asyncio.sleep(PAUSE_S)

@@ -1,10 +1,8 @@
-"""Driver: where the pure engine meets its arena, the clock and the pipes.
+"""Connects the pure engine to the arena, the clock and the handlers of its effects.
 
-Everything that happens to blocks goes through `tell`, on the event loop's thread and without a
-pause, so that no two events ever interleave.
-
-The data process has the engine, and a `Driver`. The control process speaks with it over the port;
-what it needs of a driver is an `AsyncDriver`.
+Every engine event goes through `tell`, which runs on the event loop's thread without awaiting, so
+events never interleave. The data process owns the engine and its `Driver`. The control process
+reaches it over IPC through an `AsyncDriver`.
 """
 
 from __future__ import annotations
@@ -32,66 +30,66 @@ ReplyT = TypeVar("ReplyT")
 
 
 class AsyncDriver(Protocol):
-    """The engine, as whoever does not share its process sees it; see `RemoteDriver`.
+    """The engine's interface for code in another process; implemented by `RemoteDriver`.
 
-    Events are carried out in the order in which they were told and posted. A caller that is
-    cancelled while it waits for a reply need not fear for what the reply grants: it is given back.
+    Events are applied in the order of the `tell` and `post` calls. If a caller is cancelled while
+    it waits, any grant in the reply is released.
     """
 
     @property
     def clock(self) -> Clock:
-        """Time."""
+        """The node's clock."""
         ...
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
-        """Tell the engine what happened, and return its reply.
+        """Send an event to the engine and return its reply.
 
         Raises:
-            KvorumError: the engine refuses the event.
-            OverloadedError: too many requests wait for the engine.
-            UnavailableError: the engine is gone, or does not answer.
+            KvorumError: the engine rejected the event.
+            OverloadedError: too many requests are pending.
+            UnavailableError: the data process exited or is not responding.
         """
         ...
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
-        """Tell the engine of several things in one go; return the reply or the refusal of each.
+        """Send a batch of events and return the reply or error for each.
 
         Raises:
-            OverloadedError: see `tell`; the engine was told of none of them.
+            OverloadedError: see `tell`; no event was sent.
             UnavailableError: see `tell`.
         """
         ...
 
     def post(self, event: Event[Any]) -> None:
-        """Tell the engine what happened, and do not wait; a refusal is a defect, and logged."""
+        """Send an event without waiting. A rejection is a bug and is logged."""
         ...
 
     def view(self, extent: Extent) -> memoryview:
-        """Return the bytes of an extent, without a copy."""
+        """Return a zero-copy view of an extent."""
         ...
 
     def span(self, offset: int, size: int) -> memoryview:
-        """Return a run of the arena's bytes, without a copy."""
+        """Return a zero-copy view of a range of the arena."""
         ...
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
-        """Return a namespace.
+        """Return a live namespace.
 
         Raises:
-            NamespaceNotFoundError: there is none of that name, or it was deleted.
+            NamespaceNotFoundError: it does not exist or was deleted.
         """
         ...
 
     def record(self, identity: NamespaceId) -> NamespaceRecord | None:
-        """Return the latest record of a namespace, its tombstone if it was deleted."""
+        """Return a namespace's latest record, which is a tombstone if it was deleted."""
         ...
 
     def records(self) -> tuple[NamespaceRecord, ...]:
-        """Return all records, tombstones included."""
+        """Return all namespace records, including tombstones."""
         ...
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """Open a read of a whole block for a peer, until `EndRead`; else say why it is not here.
+        """Open a whole block for replication, or return the miss reason. Close with `EndRead`.
 
         Raises:
             OverloadedError: too many reads are open.
@@ -99,22 +97,16 @@ class AsyncDriver(Protocol):
         ...
 
     async def status(self) -> EngineStatus:
-        """Return the state and the counts of this moment."""
+        """Return the engine's current status and counters."""
         ...
 
 
 class Driver:
-    """The engine with what it acts on.
-
-    Args:
-        engine: decides.
-        arena: the bytes that the engine's extents name.
-        clock: time.
+    """Feeds events to the engine and dispatches its effects.
 
     Attributes:
-        engine: for questions about its state; events go through `tell`.
-        clock: time.
-        on_effect: carries out what the engine asks for; set before the first event that asks.
+        engine: for queries only; events go through `tell`.
+        on_effect: executes effects. Set it before the first event that produces one.
     """
 
     def __init__(self, engine: Engine, arena: Arena, clock: Clock) -> None:
@@ -124,10 +116,10 @@ class Driver:
         self._arena = arena
 
     def tell(self, event: Event[ReplyT]) -> ReplyT:
-        """Tell the engine what happened, carry out what it asks for, and return its reply.
+        """Apply an event, execute its effects and return its reply.
 
         Raises:
-            KvorumError: the engine refuses the event.
+            KvorumError: the engine rejected the event.
         """
         reply, effects = self.engine.handle(event, self.clock.now_ms())
         if effects:
@@ -136,60 +128,53 @@ class Driver:
         return reply
 
     def catch_up(self) -> None:
-        """Let the engine do what it left for later, now that the answer has been sent.
+        """Run the engine's deferred bookkeeping.
 
-        To be called after small requests, so that nobody waits for it; `tell` does it otherwise.
+        Call it after sending a small response, to keep this work off the request path. Otherwise
+        the next `tell` runs it.
         """
         self.engine.catch_up()
 
     def view(self, extent: Extent) -> memoryview:
-        """Return the bytes of an extent, without a copy."""
+        """Return a zero-copy view of an extent."""
         return self._arena.view(extent.offset, extent.size)
 
     def span(self, offset: int, size: int) -> memoryview:
-        """Return a run of the arena's bytes, without a copy."""
+        """Return a zero-copy view of a range of the arena."""
         return self._arena.view(offset, size)
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
-        """Return a namespace.
-
-        Raises:
-            NamespaceNotFoundError: there is none of that name, or it was deleted.
-        """
+        """See `AsyncDriver.namespace`."""
         return existing(identity, self.engine.namespace(identity))
 
     def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """Open a read of a whole block for a peer, until `EndRead`; else say why it is not here.
-
-        Raises:
-            OverloadedError: too many reads are open.
-        """
+        """See `AsyncDriver.snapshot`."""
         return self.engine.snapshot(namespace, key, self.clock.now_ms())
 
 
 def existing(identity: NamespaceId, record: NamespaceRecord | None) -> NamespaceRecord:
-    """Return the record of a namespace that must be there.
+    """Return `record` if it is a live namespace.
 
     Raises:
-        NamespaceNotFoundError: there is none of that name, or it was deleted.
+        NamespaceNotFoundError: it is None or a tombstone.
     """
     if record is None or record.deleted:
         raise NamespaceNotFoundError(
-            f"there is no namespace {identity.name}",
+            f"namespace {identity.name} not found",
             field="namespace.name",
-            limit="a namespace of the caller's tenant",
+            hint="namespaces are visible only to their own tenant",
         )
     return record
 
 
 def unheard(error: NamespaceNotFoundError) -> UnavailableError:
-    """Return what a node says in its place that has not heard yet which namespaces there are."""
+    """Return the retryable form of `error`, for a node that has no control state yet."""
     return UnavailableError(
-        f"{error.message}, as far as is known here: the control group was not heard yet",
+        f"{error.message}, but this node has not synced with the control group yet",
         field=error.field,
-        limit="a node that has",
+        hint="retry, or use another node",
     )
 
 
 def _refuse(effect: Effect) -> None:
-    raise InternalError(f"nobody carries out {type(effect).__name__}")
+    raise InternalError(f"no handler for effect {type(effect).__name__}")

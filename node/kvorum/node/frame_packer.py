@@ -1,4 +1,4 @@
-"""Packer: fills frames of at most 1 MiB with runs of arena bytes, without copying any."""
+"""Packs arena ranges into gRPC frames of at most 1 MiB without copying."""
 
 from __future__ import annotations
 
@@ -12,21 +12,18 @@ from kvorum.v1.frames import Frame
 HeadT = TypeVar("HeadT", bound=Message)
 
 CHUNK_HEAD_BYTES: Final = 32
-"""At least what one chunk takes in a frame's head."""
+"""Upper bound on the header bytes of one chunk."""
 
 FRAME_HEAD_BYTES: Final = 9
-"""At least what the size and the checksum of one layer frame take in a frame's head."""
+"""Upper bound on the header bytes for one layer frame's size and checksum."""
 
 
 class FramePacker(Generic[HeadT]):
-    """The frame that is being filled: at most 1 MiB of payload, and about as much of head.
+    """A frame under construction: at most 1 MiB of payload and about 1 MiB of header.
 
     Attributes:
-        head: the message; its chunks are added by whoever adds bytes.
-        room: bytes of payload that still fit in.
-
-    Args:
-        head: an empty message.
+        head: the header message, initially empty. The caller adds a chunk for each `add`.
+        room: payload bytes that still fit.
     """
 
     def __init__(self, head: HeadT) -> None:
@@ -37,7 +34,7 @@ class FramePacker(Generic[HeadT]):
 
     @property
     def full(self) -> bool:
-        """Whether nothing more fits in."""
+        """Whether the payload or header limit is reached."""
         return self.room <= 0 or self._head_room <= 0
 
     @property
@@ -46,11 +43,11 @@ class FramePacker(Generic[HeadT]):
         return self._head_room == limits.FRAME_BYTES
 
     def add(self, data: memoryview, head_bytes: int = CHUNK_HEAD_BYTES) -> None:
-        """Add bytes, which must stay as they are until the frame is encoded.
+        """Append payload, which must not change until the frame is encoded.
 
         Args:
             data: at most `room` bytes.
-            head_bytes: about what is added to the head along with them.
+            head_bytes: estimated growth of the header.
         """
         if data.nbytes:
             self._pieces.append(data)
@@ -58,5 +55,5 @@ class FramePacker(Generic[HeadT]):
         self._head_room -= head_bytes
 
     def frame(self) -> Frame[HeadT]:
-        """Return the frame."""
+        """Return the finished frame."""
         return Frame(self.head, pieces=self._pieces)

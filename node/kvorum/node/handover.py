@@ -1,8 +1,8 @@
-"""Handover: what the two processes of a node tell one another of stores on the strong tier.
+"""IPC messages that forward a strong-tier store from the data process to the control process.
 
-A client on this machine stages the bytes in an area of shared memory, which the data process made
-for it. The strong tier is in the control process: it is told where the bytes lie, and takes them
-from there. See `bulk.handing` for one end, and `service.handed` for the other.
+A local client stages the payload in a shared-memory area created by the data process. The strong
+tier runs in the control process, which reads the payload directly from that area; see
+`ForwardedPuts`.
 """
 
 from __future__ import annotations
@@ -15,22 +15,20 @@ from kvorum.node.engine.events import Event, NamespaceId
 from kvorum.v1.bulk import PutItem, PutResult
 
 AREA: Final = Struct("<Q")
-"""What comes with the descriptor of an area: its number."""
+"""The area number that accompanies an area's file descriptor."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A store whose bytes lie in a staging area.
+    """A store whose payload is in a staging area.
 
     Attributes:
-        number: of the store; its answer has the same.
-        area: number of the area.
-        namespace: where to store.
-        fingerprint_digest: the fingerprint under which the caller writes.
-        writer: name of the group of workers whose parts belong together.
-        condition: when to store, a number of `kvorum.v1.PutCondition`.
-        items: what is stored; `offset` is where in the area the bytes of each begin.
-        left_ms: milliseconds that it may take.
+        number: request ID, repeated in the result.
+        area: number of the staging area.
+        writer: name of the worker group whose parts form one block.
+        condition: a `kvorum.v1.PutCondition` value.
+        items: the parts; each `offset` is relative to the area.
+        left_ms: time remaining until the deadline.
     """
 
     number: int
@@ -45,7 +43,7 @@ class Handover:
 
 @dataclass(frozen=True, slots=True)
 class Handed(Event[None]):
-    """What became of the items of a store that was handed over."""
+    """The per-item results of a forwarded store."""
 
     number: int
     results: tuple[PutResult, ...]

@@ -1,4 +1,4 @@
-"""Lifecycle: who this node is, whether it takes new work, and how far it lags behind its peers."""
+"""A node's identity, draining state and replication lag."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from kvorum.v1 import common_pb2
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """Who this node is.
+    """Identifies one run of a node.
 
     Attributes:
-        member: its place in the cluster map.
-        incarnation: its birth number.
-        map_digest: digest of the cluster file, 32 bytes.
+        incarnation: increases with every restart.
+        map_digest: 32-byte digest of the cluster file.
     """
 
     member: Member
@@ -27,13 +26,12 @@ class NodeIdentity:
 
 
 class Lifecycle:
-    """The state of one node between birth and end.
+    """Mutable state of a running node.
 
     Attributes:
-        identity: who it is.
-        born_ms: Unix milliseconds of its birth.
-        draining: whether it refuses new work.
-        on_lag: is called when `behind_since_ms` may have changed.
+        started_ms: Unix time of startup.
+        draining: whether new writes are rejected.
+        on_lag: called when `behind_since_ms` may have changed.
     """
 
     def __init__(self, identity: NodeIdentity, clock: Clock) -> None:
@@ -45,36 +43,32 @@ class Lifecycle:
         self.on_lag: Callable[[], None] = lambda: None
 
     def require_serving(self) -> None:
-        """Check that new work is taken.
-
-        Raises:
-            DrainingError: the node is draining.
-        """
+        """Check that the node accepts new work."""
         if self.draining:
             raise DrainingError(
                 f"{self.identity.member.name} is draining",
                 field="node",
-                limit="another replica takes stores",
+                hint="store on another replica",
             )
 
     def announced(self, peer: str, happened_ms: int) -> None:
-        """Note that a peer began to send something that happened at `happened_ms`."""
+        """Record that `peer` started to replicate a write made at `happened_ms`."""
         self._announced_ms[peer] = happened_ms
         self.on_lag()
 
     def caught_up(self, peer: str) -> None:
-        """Note that all that a peer began to send is stored."""
+        """Record that everything `peer` started to replicate has been applied."""
         if self._announced_ms.pop(peer, None) is not None:
             self.on_lag()
 
     @property
     def behind_since_ms(self) -> int:
-        """When the oldest happened that a peer announced and this node has not; 0 for nothing."""
+        """Time of the oldest write that a peer announced and is not applied yet; 0 if none."""
         announced = self._announced_ms.values()
         return max(min(announced), 1) if announced else 0
 
     def answerer(self) -> common_pb2.Answerer:
-        """Return how this node names itself in answers."""
+        """Return the identity and staleness that this node puts in its responses."""
         now_ms = self._clock.now_ms()
         oldest_ms = min(self._announced_ms.values(), default=now_ms)
         return common_pb2.Answerer(

@@ -1,4 +1,4 @@
-"""Runs one node in this process until it is told to end: where time and births are drawn."""
+"""Entry point of a node's control process: creates the clock and incarnation, handles signals."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def run(
     *,
     ready: Callable[[str, str], None] | None = None,
 ) -> None:
-    """Serve until SIGTERM or SIGINT, then drain and end. A second signal ends it at once.
+    """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
     Args:
         config: the node's settings.
-        cluster_file_text: text of the cluster file.
-        ready: called with the node's name and address when it serves.
+        cluster_file_text: contents of the cluster file.
+        ready: called with the node's name and address once it is serving.
 
     Raises:
-        InvalidArgumentError: a setting or the cluster file is wrong.
-        UnavailableError: the address cannot be had.
+        InvalidArgumentError: a setting or the cluster file is invalid.
+        UnavailableError: the listen address cannot be bound.
     """
     cluster = ClusterFile.parse(cluster_file_text)
     runtime.prepare()
@@ -40,7 +40,7 @@ def run(
 
 
 def draw_incarnation(unix_ns: int) -> int:
-    """Return a birth number that is greater than that of any life born a millisecond before."""
+    """Return an incarnation number derived from the time, with about 1 ms resolution."""
     return unix_ns >> 20
 
 

@@ -1,17 +1,14 @@
-"""The event loop of a node's processes: uvloop, or asyncio's own where there is no such thing.
+"""Event loop and malloc setup for a node's two processes.
 
-Every message of gRPC is several turns of the loop, and asyncio makes each of them in Python.
+uvloop is preferred because each gRPC message costs several loop iterations.
 
-The heaps of a node's two processes outside the arena, each for what it allocates.
+The control process allocates megabyte frames on several gRPC threads and frees them on others.
+glibc's per-thread arenas would each retain freed frames (60 MB under 64 streams), so it uses a
+single arena that reuses them.
 
-The control process receives megabyte frames by gRPC, on several threads, and frees them on others.
-glibc gives each thread a heap of its own, and each would keep frames that are long gone: under 64
-streams that measured 60 MB. So it has one heap, which keeps freed frames for the next transfer.
-
-The data process has no gRPC; payloads go past its heap. What is large there are the columns of the
-index, which grow by a sixteenth at a time. From the heap each growth would leave a hole that
-hardly anything fits into; from the kernel it leaves nothing. At a million keys that measured 52 to
-59 bytes a key.
+The data process's large allocations are index columns, which grow by a sixteenth at a time. On the
+heap each growth would leave a hole (52 to 59 bytes per key at a million keys), so they are
+allocated with mmap.
 """
 
 from __future__ import annotations
@@ -28,13 +25,13 @@ _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8
 
 COLUMN_BYTES: Final = 256 << 10
-"""From this size on, the data process takes an allocation from the kernel and gives it back."""
+"""The data process's mmap threshold."""
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine to its end on a new loop, as `asyncio.run` does."""
+    """Like `asyncio.run`, but on uvloop if it is installed."""
     try:
-        import uvloop  # noqa: PLC0415  # not there on every system
+        import uvloop  # noqa: PLC0415  # not available on every platform
     except ImportError:
         asyncio.run(main)
     else:
@@ -42,28 +39,24 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
 
 def looked_at(done: asyncio.Future[Any]) -> None:
-    """Look at a failure that nobody may be left to hear of, or the loop logs it as a defect."""
+    """Mark a future's exception as retrieved, so that the loop does not log it."""
     if not done.cancelled():
         done.exception()
 
 
 def prepare() -> bool:
-    """Tune the allocator; to be called before the process has threads.
+    """Tune malloc for the control process and return whether that took effect.
 
-    Returns:
-        Whether it had an effect; see `set_option`.
+    Call it before any thread is started.
     """
     tuned = tune()
     single = set_option(_M_ARENA_MAX, 1)
-    _LOG.debug("heap prepared: tuned=%s single=%s", tuned, single)
+    _LOG.debug("malloc configured: tuned=%s single_arena=%s", tuned, single)
     return tuned and single
 
 
 def environment() -> Mapping[str, str]:
-    """Return the environment in which the data process starts with a heap of its own kind.
-
-    glibc reads it before anything else runs; other C libraries do not know these names.
-    """
+    """Return the glibc malloc variables for the data process. Other C libraries ignore them."""
     if os.environ.get(SWITCH) == "0":
         return {}
     return {

@@ -1,7 +1,4 @@
-"""Node: one cache node, put together from its configuration, and its life from start to end.
-
-Serving: the gRPC server of one node, with all services on it.
-"""
+"""Assembles a node from its configuration and runs its gRPC server and background tasks."""
 
 from __future__ import annotations
 
@@ -83,16 +80,16 @@ from kvorum.v1 import (
 _OPTIONS: Final = (
     *MESSAGE_OPTIONS,
     ("grpc.so_reuseport", 0),
-    # gRPC would widen each connection's window to what the network can hold, and keep as much in
-    # memory for every stream; a window that grows with the message being read is as fast.
+    # BDP probing would grow each stream's window, and its buffers, to the network's capacity. A
+    # window that grows with the message being read is just as fast.
     ("grpc.http2.bdp_probe", 0),
-    # What a caller may send of a message before the node has read how long it is. With the 64 KiB
-    # of HTTP/2 the caller stops at each message and waits for leave to go on.
+    # Bytes a caller may send before the node has read the message length. With HTTP/2's 64 KiB, the
+    # caller would stall for a window update on every message.
     ("grpc.http2.lookahead_bytes", 256 << 10),
     ("grpc.max_concurrent_streams", 1_024),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # replicas of groups ping each 2 s
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # Raft replicas ping every 2 s
     ("grpc.keepalive_permit_without_calls", 1),
 )
 SERVICES: Final = tuple(
@@ -110,39 +107,28 @@ SERVICES: Final = tuple(
     )
     for service in module.DESCRIPTOR.services_by_name.values()
 )
-"""Full names of the services whose health is told."""
+"""Full names of the services that report health."""
 
 _LOG: Final = logging.getLogger(__name__)
 
 STOP_GRACE_S: Final = 1.0
-"""Seconds that calls under way get when the server stops."""
+"""Grace period for in-flight RPCs at shutdown."""
 
 HEALTH_S: Final = 1.0
-"""Seconds that telling those who watch our health may take."""
+"""Timeout for notifying health watchers."""
 
 
 class StreamingService(Protocol):
-    """A service with calls that would never end by themselves."""
+    """A service with long-lived streams that must be closed at shutdown."""
 
     def end(self) -> None:
-        """End them."""
+        """Close all open streams."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ServerDependencies:
-    """What the services of a node stand on.
-
-    Attributes:
-        config: the node's settings.
-        desk: what the handlers share.
-        membership: what the node thinks of the others.
-        replicator: carries its history to its peers.
-        repairer: brings them what they lack.
-        strong: its strong tier.
-        moving: what moves slots.
-        drain: drains the node.
-    """
+    """The components that a node's gRPC services use."""
 
     config: NodeConfig
     desk: ServiceContext
@@ -160,17 +146,11 @@ def make_server(
     child: DataProcessHandle,
     checks: health.aio.HealthServicer,
 ) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
-    """Return a server that is ready to start, and the services to end before it is stopped.
-
-    Args:
-        offer: what the services stand on.
-        address: host:port to listen on.
-        child: the data process.
-        checks: tells whether the services work.
+    """Return an unstarted server and the services whose streams to close before stopping it.
 
     Raises:
         InvalidArgumentError: a TLS file cannot be read.
-        UnavailableError: the address cannot be had.
+        UnavailableError: `address` cannot be bound.
     """
     config, view = offer.config, offer.desk.groups.view
     guard = CallInterceptor(offer.desk.admission, config.call_s_max, lambda: view.revision > 0)
@@ -193,7 +173,7 @@ def make_server(
 def _add_services(
     offer: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
 ) -> tuple[StreamingService, ...]:
-    """Add every service; return those whose calls would never end by themselves."""
+    """Register every service and return those with long-lived streams."""
     config, desk = offer.config, offer.desk
     replication = ReplicationService(desk, offer.membership, offer.replicator.resend)
     groups = GroupService(desk.gatekeeper, desk.groups)
@@ -240,25 +220,19 @@ def _add_services(
 
 
 class Worker(Protocol):
-    """Does something by itself for as long as the node serves."""
+    """A background task that runs while the node serves."""
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Run until cancelled."""
         ...
 
 
 class Node:
-    """One cache node.
-
-    Args:
-        config: its settings.
-        cluster: what all members agree on.
-        clock: time.
-        incarnation: its birth number, greater than that of every life before.
+    """One cache node. `incarnation` must be greater than that of any previous run.
 
     Raises:
-        InvalidArgumentError: it is no member of the cluster, would listen beyond this machine
-            without TLS, or the arena does not fit the machine.
+        InvalidArgumentError: the node is not a member of the cluster, a non-loopback address is
+            used without TLS, or the arena does not fit in memory.
     """
 
     def __init__(
@@ -346,14 +320,14 @@ class Node:
         }
 
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
-        """Serve until `stop`.
+        """Serve until `stop` is called.
 
         Args:
-            ready: called with the node's name and address when it serves.
+            ready: called with the node's name and address once it is serving.
 
         Raises:
-            UnavailableError: the address cannot be had, or the data process failed.
-            InvalidArgumentError: the data process cannot follow the settings.
+            UnavailableError: the address cannot be bound, or the data process failed.
+            InvalidArgumentError: the data process rejected the settings.
         """
         name = self._lifecycle.identity.member.name
         try:
@@ -367,7 +341,7 @@ class Node:
                 await child.end()
         finally:
             self._arena.close()
-            _LOG.info("node ended: name=%s", name)
+            _LOG.info("node stopped: name=%s", name)
 
     async def _serve(
         self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
@@ -382,7 +356,7 @@ class Node:
             await server.start()
             await self._groups.open()
             await self._strong.open()
-            _LOG.info("node serves: name=%s address=%s", name, self.address)
+            _LOG.info("node serving: name=%s address=%s", name, self.address)
             if ready is not None:
                 ready(name, self.address)
             await self._run(child)
@@ -394,7 +368,7 @@ class Node:
             await server.stop(STOP_GRACE_S)
 
     async def _run(self, child: DataProcessHandle) -> None:
-        """Do what a node does by itself, until it is to stop or its data process fails."""
+        """Run the background tasks until the node stops or the data process fails."""
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(worker.run(), name=name) for name, worker in self._workers.items()
@@ -405,24 +379,24 @@ class Node:
             try:
                 await asyncio.wait((watching, stopping), return_when=asyncio.FIRST_COMPLETED)
             finally:
-                # Before the pipes end: what is kept after them would be acknowledged, and gone.
+                # Stop writes before replication: a later write would be acknowledged and lost.
                 await self._end_writes()
                 for task in (*tasks, watching, stopping):
                     task.cancel()
         if watching.done() and not watching.cancelled():
-            watching.result()  # raises why
+            watching.result()  # raises the failure
 
     async def _end_writes(self) -> None:
-        """Keep nothing more, and pass on what was kept until now."""
+        """Reject further writes and flush the replication queues."""
         try:
             async with asyncio.timeout(STOP_GRACE_S):
                 await self._driver.tell(EndWrites())
         except (KvorumError, TimeoutError) as error:
-            _LOG.warning("the data process was not told that the node ends: %s", error)
+            _LOG.warning("failed to stop writes in the data process: %s", error)
         await self._replicator.flush(STOP_GRACE_S)
 
     def _carry(self, effect: Effect) -> None:
-        """Have what the engine asks for carried to the peers, and to whoever gets the slot."""
+        """Route an engine effect to the pruner, the replicator and any migration targets."""
         # A remote store can bring an evicted segment back, so its successors stay useful.
         if isinstance(effect, SegmentEvicted) and not self._config.cold_store:
             self._pruner.offer(effect)
@@ -460,35 +434,35 @@ class Node:
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:
-        """Refuse stores from now on, serve reads on, and pass on what the peers lack.
+        """Reject new stores, keep serving reads and flush the replication queues.
 
         Args:
-            timeout_s: what passing on may take; None for the setting `drain_s`.
+            timeout_s: timeout for the flush; None for the `drain_s` setting.
 
         Returns:
-            Entries that peers still lack.
+            The number of entries that peers have not acknowledged.
         """
         if not self._lifecycle.draining:
             self._lifecycle.draining = True
-            _LOG.info("node drains: name=%s", self._lifecycle.identity.member.name)
+            _LOG.info("node draining: name=%s", self._lifecycle.identity.member.name)
             try:
-                # What was stored before comes ahead of the reply, and is in the pipes by then.
+                # Effects of earlier stores precede the reply, so they are queued when it arrives.
                 await self._driver.tell(SetDraining(draining=True))
             except KvorumError as error:
-                _LOG.warning("the bulk plane was not told to drain: %s", error)
+                _LOG.warning("failed to drain the bulk plane: %s", error)
         await self._groups.hand_over()
         try:
             async with asyncio.timeout(HEALTH_S):
                 await self._health.enter_graceful_shutdown()
         except TimeoutError:
-            # Its status is set one service after the other, each behind those who watch it.
-            _LOG.warning("a health watcher does not read: not every service says NOT_SERVING")
+            # Statuses are set one service at a time, and each waits for its watchers.
+            _LOG.warning("health watcher stalled: some services do not report NOT_SERVING")
         return await self._replicator.flush(
             self._config.drain_s if timeout_s is None else timeout_s
         )
 
     def shut_down(self) -> None:
-        """Drain, then make `serve` end; called again, make it end at once."""
+        """Drain, then stop. A second call stops immediately."""
         if self._ending.is_set():
             self.stop()
         self._ending.set()
@@ -499,7 +473,7 @@ class Node:
         self.stop()
 
     def stop(self) -> None:
-        """Make `serve` end; calls that are under way get a second, and so does what peers lack."""
+        """Make `serve` return. In-flight RPCs and replication each get one second to finish."""
         self._stopping.set()
 
 

@@ -1,4 +1,4 @@
-"""Ownership: which shard owns the blocks of a prompt, on every way into the node."""
+"""Maps a prompt's blocks to shards; shared by the gRPC service and the bulk plane."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from kvorum.core.keys import slot_of
 def block_shards(
     keys: Sequence[bytes], segment_blocks: int, shard_of: Callable[[int], int]
 ) -> list[int]:
-    """Return the shard of each block of a prompt: that of its segment's first block.
+    """Return each block's shard, which is that of the first block in its segment.
 
     Args:
-        keys: the keys of the prompt's blocks, from the first.
-        segment_blocks: blocks of one segment.
-        shard_of: the shard that owns a slot.
+        keys: the prompt's block keys, starting at its first block.
+        segment_blocks: blocks per segment.
+        shard_of: maps a slot to its owner.
     """
     heads = [shard_of(slot_of(key)) for key in keys[::segment_blocks]]
     if len(heads) == 1:

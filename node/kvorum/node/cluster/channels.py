@@ -1,7 +1,4 @@
-"""Channels: the gRPC connections to the other members, with our credentials on every call.
-
-And the thread that compresses what goes over them.
-"""
+"""gRPC channels to other members, and the credentials used on them."""
 
 from __future__ import annotations
 
@@ -27,13 +24,13 @@ MESSAGE_OPTIONS: Final = (
 )
 _OPTIONS: Final = (
     *MESSAGE_OPTIONS,
-    # Channels to one address would share a connection, and heartbeats would wait behind payload.
+    # Without this, channels to one address share a connection and payload delays heartbeats.
     ("grpc.use_local_subchannel_pool", 1),
     proxy_option(),
-    # The least is also what one attempt to connect may take: time for a handshake under load.
+    # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
-    # A member that has just started is heard by then, and gets what it should hold.
+    # Reconnect quickly, so that a restarted member soon receives replication again.
     ("grpc.max_reconnect_backoff_ms", 250),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
@@ -41,16 +38,12 @@ _OPTIONS: Final = (
 
 
 class PeerChannels:
-    """Opens channels, and closes them all in the end.
+    """Opens channels to peers and closes them all at shutdown.
 
     Attributes:
-        metadata: goes with every call.
-        credentials: of TLS; None without.
-        compressor: for blocks on their way to other members.
-
-    Args:
-        config: says whether there is TLS.
-        peer_token: what members show one another.
+        metadata: the peer token, to send with every RPC.
+        credentials: TLS credentials, or None without TLS.
+        compressor: shared by all replication streams.
 
     Raises:
         InvalidArgumentError: a TLS file cannot be read.
@@ -63,7 +56,7 @@ class PeerChannels:
         self._open: list[grpc.aio.Channel] = []
 
     def open(self, member: Member) -> grpc.aio.Channel:
-        """Return a new channel to `member`, which connects when it is used."""
+        """Return a new channel to `member`. It connects on first use."""
         if self.credentials is None:
             channel = grpc.aio.insecure_channel(member.address, options=_OPTIONS)
         else:
@@ -72,7 +65,7 @@ class PeerChannels:
         return channel
 
     async def close(self) -> None:
-        """Close every channel; calls that are under way end."""
+        """Close every channel, cancelling in-flight RPCs."""
         for channel in self._open:
             await channel.close()
         await self.compressor.close()
@@ -87,11 +80,7 @@ def _channel_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
 
 
 def server_credentials(config: NodeConfig) -> grpc.ServerCredentials:
-    """Return credentials that demand a certificate of the cluster's authority from every caller.
-
-    Raises:
-        InvalidArgumentError: a file cannot be read.
-    """
+    """Return server credentials that require a client certificate from the cluster's CA."""
     return grpc.ssl_server_credentials(
         [(_read(config, "tls_key"), _read(config, "tls_cert"))],
         root_certificates=_read(config, "tls_ca"),
@@ -105,5 +94,7 @@ def _read(config: NodeConfig, setting: str) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise InvalidArgumentError(
-            f"{path} cannot be read: {error.strerror}", field=setting, limit="a readable PEM file"
+            f"cannot read {path}: {error.strerror}",
+            field=setting,
+            hint="expected a readable PEM file",
         ) from error

@@ -1,10 +1,8 @@
-"""Heartbeats: every other member is asked each second whether it lives.
+"""Heartbeats to every other member, and the clock skew estimated from their responses.
 
-Timekeeping: what time it is, as far as the members of the cluster agree.
-
-Stores and deletes of different nodes are ordered by time. The clock of one machine may be wrong, at
-its start or by a sudden step; that of the median of three or more members is right as long as most
-are. A node that hears fewer than two others has only its own clock to go by.
+Stores and deletes on different nodes are ordered by time. One machine's clock may be wrong or may
+step, but the median of three or more is right as long as most are. A node with samples from fewer
+than two peers relies on its own clock.
 """
 
 from __future__ import annotations
@@ -32,28 +30,24 @@ from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
 _LOG: Final = logging.getLogger(__name__)
 
 PERIOD_S: Final = 1.0
-"""Seconds between two looks at the clocks."""
 
 RETELL: Final = 5
-"""Looks after which the engine is told again although nothing changed: it may have learned since of
-times from the future, from its disk."""
+"""Rounds after which an unchanged skew is sent again.
+
+The engine may have loaded future timestamps from disk since.
+"""
 
 CHANGE_MS: Final = 100
-"""Milliseconds of change that the engine is told of at once."""
+"""A change in skew of this size is sent to the engine immediately."""
 
 FRESH_MS: Final = 10_000
-"""Milliseconds that a member's word on the time counts."""
+"""How long a peer's clock sample is used."""
 
 _OTHERS_MIN: Final = 2
 
 
 class ClockSkewEstimator:
-    """Tells the engine by how much the time differs from this node's steady clock.
-
-    Args:
-        clock: time.
-        tell: tells the engine.
-    """
+    """Reports the offset between cluster time and this node's steady clock to the engine."""
 
     def __init__(self, clock: Clock, tell: Callable[[SetSkew], Awaitable[None]]) -> None:
         self._clock = clock
@@ -61,49 +55,40 @@ class ClockSkewEstimator:
         self._heard: dict[str, tuple[int, int]] = {}
 
     def heard(self, name: str, unix_ms: int, took_ms: float) -> None:
-        """Note what a member's clock said, in an answer that took so long."""
+        """Record a peer's wall-clock time, from a response with round-trip time `took_ms`."""
         now_ms = self._clock.now_ms()
         self._heard[name] = now_ms, unix_ms + round(took_ms / 2) - now_ms
 
     def skew(self) -> SetSkew:
-        """Return what the engine is to be told."""
+        """Return the current estimate."""
         now_ms = self._clock.now_ms()
         own_ms = self._clock.unix_ms() - now_ms
         others = [skew for at_ms, skew in self._heard.values() if now_ms - at_ms <= FRESH_MS]
         if len(others) < _OTHERS_MIN:
-            # A step forward that was undone is sure; of any other step nobody knows which is right.
+            # Without a majority, the wall clock is trusted only if it agrees with the steady clock.
             return SetSkew(own_ms, is_sure=abs(own_ms) <= AHEAD_MS_MAX)
         skew_ms = statistics.median_low([own_ms, *others])
         return SetSkew(skew_ms, is_sure=True)
 
     async def run(self) -> NoReturn:
-        """Watch the clocks until cancelled."""
+        """Update the estimate until cancelled."""
         told, looks = SetSkew(0, is_sure=False), 0
         while True:
             skew, looks = self.skew(), looks + 1
             is_news = abs(skew.skew_ms - told.skew_ms) >= CHANGE_MS or skew.is_sure != told.is_sure
             if is_news or looks >= RETELL:
                 if abs(skew.skew_ms - told.skew_ms) >= AHEAD_MS_MAX:
-                    _LOG.warning("the time changed by %d ms", skew.skew_ms - told.skew_ms)
+                    _LOG.warning("clock skew changed by %d ms", skew.skew_ms - told.skew_ms)
                 try:
                     await self._tell(skew)
                     told, looks = skew, 0
                 except KvorumError as error:
-                    _LOG.debug("time not told: %s", error)
+                    _LOG.debug("clock skew report failed: %s", error)
             await asyncio.sleep(PERIOD_S)
 
 
 class Heartbeats:
-    """Speaks with every other member.
-
-    Args:
-        members: the other members.
-        channels: opens connections.
-        lifecycle: who this node is.
-        membership: remembers who answered.
-        interval_s: seconds between two heartbeats to one member.
-        timekeeping: hears what the members' clocks say.
-    """
+    """Sends a heartbeat to each of `members` every `interval_s` and records the responses."""
 
     def __init__(
         self,
@@ -159,7 +144,9 @@ class Heartbeats:
         )
         answerer = response.answerer
         if answerer.node != member.name:
-            raise UnavailableError(f"{answerer.node} answers at {member.address}", field="address")
+            raise UnavailableError(
+                f"expected {member.name} at {member.address}, got {answerer.node}", field="address"
+            )
         self._membership.heard(member.name, answerer.incarnation, draining=response.draining)
         self._membership.hot.heard(member.name, response.hot_slots)
         if response.unix_ms:
@@ -173,12 +160,12 @@ class Heartbeats:
         )
 
     def _note(self, member: Member, error: KvorumError | None) -> None:
-        """Log what changed, not every lost heartbeat."""
+        """Log only changes of state, not every failed heartbeat."""
         text = "" if error is None else type(error).__name__
         if text == self._errors.get(member.name, ""):
             return
         self._errors[member.name] = text
         if error is None:
-            _LOG.info("member answers: name=%s", member.name)
+            _LOG.info("heartbeat recovered: name=%s", member.name)
         else:
-            _LOG.warning("member does not answer: name=%s: %s", member.name, error)
+            _LOG.warning("heartbeat failed: name=%s: %s", member.name, error)

@@ -1,20 +1,10 @@
-"""Membership: which members answer, and which life of each it is.
+"""State learned from heartbeats: member health, incarnations and hot slots.
 
-It remembers what heartbeats found; it sends none. A member that has not answered for
-`down_after_ms` is down; before that, one lost heartbeat changes nothing.
+A member is down after `down_after_ms` without a response, so one lost heartbeat changes nothing.
 
-HotSlots: which slots are read so much that every zone takes copies of what is read of them.
-
-A slot is hot as soon as one member finds so by its own reads, and until none does any more. Once
-every zone reads its own copies, each member sees a part of the reads only, and the one that should
-hold the blocks perhaps none. So a slot stays hot at a quarter of what makes it hot.
-
-Absences: which members of the shard are away for so long that others stand in for them.
-
-Spreading: finds out which slots are hot, and has the engine ask for what is read of them here.
-
-What the engine asks for comes by way of `Refetching`, and `Returning` lets it go when the slot has
-cooled. Clients hear of hot slots by `WatchTopology`.
+A slot is hot while any member measures it as hot. Every zone then keeps its own copies of the
+blocks read from it. That splits the reads among the members, so a hot slot stays hot down to a
+quarter of the threshold.
 """
 
 from __future__ import annotations
@@ -35,35 +25,31 @@ from kvorum.node.engine.events import HOT_MAX, SetHot
 from kvorum.placement import ClusterMap, Member
 
 OVER_MEAN: Final = 8
-"""Times the mean of all slots that are read, from which on a slot is hot: copies take room from
-blocks that are read as well."""
+"""A slot is hot at this multiple of the mean reads per slot. Extra copies displace other blocks."""
 
 SHARE_MIN: Final = 1 / 20
-"""Part of a node's reads that it has at least: `bench.load_planner` begins there, too."""
+"""Lower bound on the threshold, as a share of the node's reads."""
 
 SHARE_MAX: Final = 1 / 4
-"""Part of them that does whatever the mean is, as where there are few prompts."""
+"""Upper bound on the threshold, for workloads with few prompts."""
 
 READS_MIN: Final = 256
-"""Blocks read of it in about the last two minutes, below which it isn't: copies would not pay."""
+"""Minimum block reads in about two minutes; below it, extra copies cost more than they save."""
 
 _COOL: Final = 1 / 4
 _LOG: Final = logging.getLogger(__name__)
 
 LOOK_S: Final = 5.0
-"""Seconds between two looks at what is read."""
 
 
 class HotSlots:
-    """What the members say, put together.
-
-    Args:
-        enabled: whether this node takes part. If not, it neither says nor hears anything.
+    """The union of the hot slots that the members report.
 
     Attributes:
-        own: those that this node says are hot.
-        slots: those that any member does.
-        here: those of them that this node serves, as its engine was told.
+        enabled: if false, this node neither reports nor accepts hot slots.
+        own: slots that this node measured as hot.
+        slots: slots that any member reports.
+        served: the hot slots that this node serves, as last sent to the engine.
     """
 
     def __init__(self, *, enabled: bool = True) -> None:
@@ -74,12 +60,12 @@ class HotSlots:
         self._told: dict[str, frozenset[int]] = {}
 
     def measure(self, reads: Iterable[tuple[int, int]], total: int, slots: int) -> None:
-        """Judge by what was read here lately.
+        """Update `own` from recent local reads.
 
         Args:
-            reads: the slots that were read most, each with its blocks.
-            total: blocks of all slots together.
-            slots: how many slots were read.
+            reads: (slot, blocks read) for the most-read slots.
+            total: blocks read in all slots.
+            slots: number of slots that were read.
         """
         if self.enabled:
             share = min(max(OVER_MEAN / max(slots, 1), SHARE_MIN), SHARE_MAX)
@@ -92,7 +78,7 @@ class HotSlots:
             self._join()
 
     def heard(self, name: str, slots: Collection[int]) -> None:
-        """Hear which slots another member says are hot, all of them each time."""
+        """Replace the hot slots reported by another member."""
         if not self.enabled:
             return
         told = frozenset(slot for slot in list(slots)[:HOT_MAX] if slot < limits.SLOTS)
@@ -106,7 +92,7 @@ class HotSlots:
 
     @property
     def tellers(self) -> tuple[str, ...]:
-        """The other members that say so of any."""
+        """The other members that report any hot slot."""
         return tuple(self._told)
 
     def _join(self) -> None:
@@ -130,18 +116,7 @@ class _Member:
 
 
 class Membership:
-    """What this node thinks of the other members.
-
-    Args:
-        cluster_map: all members.
-        own_name: the member that this node is.
-        clock: time.
-        down_after_ms: how long a member may be silent.
-        hot: which slots the members say are read much.
-
-    Attributes:
-        hot: see above.
-    """
+    """This node's failure detector: the health and incarnation of every other member."""
 
     def __init__(
         self,
@@ -162,22 +137,22 @@ class Membership:
         }
 
     def heard(self, name: str, incarnation: int, *, draining: bool) -> bool:
-        """Note that a member answered; return whether it was born again since.
+        """Record a heartbeat response; return whether the member has restarted.
 
         Raises:
-            IncarnationError: a later life of that member was heard before; this one is a ghost.
+            IncarnationError: the incarnation is stale.
         """
         born_again = self.called(name, incarnation, draining=draining)
         self._members[name].heard_ms = self._clock.now_ms()
         return born_again
 
     def called(self, name: str, incarnation: int, *, draining: bool) -> bool:
-        """Note that a member called; return whether it was born again since.
+        """Record a request from a member; return whether it has restarted.
 
-        It does not count as an answer: a member that can call and cannot be called serves nobody.
+        This does not mark it up: a member that can send but cannot be reached is of no use.
 
         Raises:
-            IncarnationError: a later life of that member was heard before; this one is a ghost.
+            IncarnationError: the incarnation is stale.
         """
         self.require_current(name, incarnation)
         member = self._members[name]
@@ -187,21 +162,17 @@ class Membership:
         return born_again
 
     def require_current(self, name: str, incarnation: int) -> None:
-        """Check that a member speaks in its latest life.
-
-        Raises:
-            IncarnationError: a later life of it was heard before; this one is a ghost.
-        """
+        """Raise `IncarnationError` if a later incarnation of the member is known."""
         latest = self._members[name].incarnation
         if incarnation < latest:
             raise IncarnationError(
-                f"{name} has the incarnation {latest} by now",
+                f"stale incarnation of {name}: expected at least {latest}, got {incarnation}",
                 field="caller.incarnation",
                 limit=f"at least {latest}",
             )
 
     def silent_ms(self, name: str) -> int:
-        """Return for how long a member has not answered, since this node's birth at most."""
+        """Return the time since the member's last response, or since this node started."""
         return self._clock.now_ms() - self._members[name].heard_ms
 
     def knows(self, name: str) -> bool:
@@ -209,11 +180,11 @@ class Membership:
         return name in self._members
 
     def incarnation(self, name: str) -> int:
-        """Return a member's birth number; 0 if it was never heard."""
+        """Return a member's latest known incarnation; 0 if unknown."""
         return self._members[name].incarnation
 
     def state(self, name: str) -> MemberState:
-        """Return what this node thinks of a member; UNKNOWN until it could have answered."""
+        """Return a member's health. It is UNKNOWN until first contact or the first timeout."""
         member = self._members[name]
         if self.silent_ms(name) > self._down_after_ms:
             return MemberState.DOWN
@@ -223,18 +194,18 @@ class Membership:
 
 
 class AbsenceTracker:
-    """The members whose copies others hold meanwhile.
+    """Tracks shard members that are down long enough for others to hold their copies.
 
-    A member that is away for a moment comes back with what it has, and its pipe brings the rest.
-    One that stays away leaves blocks with a copy fewer: then the next zone takes one.
+    After a short outage, a member keeps its data and its replication queue delivers the rest. A
+    long outage leaves blocks under-replicated, so the next zone takes a copy.
+
+    Attributes:
+        names: the absent members as of the last `refresh`.
 
     Args:
         peers: the other members of this node's shard.
-        membership: when they answered last.
-        after_s: how long a member may be silent before others stand in; 0 for ever.
-
-    Attributes:
-        names: of those that are away, as of the last look.
+        membership: provides the time of their last response.
+        after_s: silence after which a member is absent; 0 for never.
     """
 
     def __init__(self, peers: Iterable[Member], membership: Membership, after_s: float) -> None:
@@ -244,7 +215,7 @@ class AbsenceTracker:
         self._after_ms = round(after_s * 1000)
 
     def look(self) -> frozenset[str]:
-        """Find out who is away now."""
+        """Recompute and return `names`."""
         self.names = frozenset(
             peer.name
             for peer in self._peers
@@ -254,12 +225,10 @@ class AbsenceTracker:
 
 
 class HotSlotMonitor:
-    """Keeps the hot slots of one node current.
+    """Measures hot slots periodically and has the engine request extra copies for them.
 
-    Args:
-        membership: knows what the other members say, and who is down.
-        standing: which slots this node serves.
-        driver: the engine.
+    `Refetcher` fetches the copies, and `Handoff` drops them once the slot has cooled. Clients learn
+    of hot slots through `WatchTopology`.
     """
 
     def __init__(self, membership: Membership, standing: ServedSlots, driver: AsyncDriver) -> None:
@@ -268,13 +237,13 @@ class HotSlotMonitor:
         self._driver = driver
 
     async def run(self) -> None:
-        """Go on until cancelled; not at all if this node takes no part."""
+        """Run until cancelled, or return immediately if hot slots are disabled."""
         while self._membership.hot.enabled:
             await asyncio.sleep(LOOK_S)
             try:
                 await self._look()
             except KvorumError as error:
-                _LOG.warning("hot slots are not known: %s", error)
+                _LOG.warning("hot slot update failed: %s", error)
 
     async def _look(self) -> None:
         hot, known = self._membership.hot, self._membership.hot.own

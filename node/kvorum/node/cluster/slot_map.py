@@ -1,11 +1,8 @@
-"""Atlas: the cluster map that this node goes by, and the file that keeps it.
+"""The node's cluster map, its copy on disk, and the slots that the node currently serves.
 
-The cluster file founds a cluster: who its members are, and who owns which slot at first. From then
-on the control group says who owns what. Its word is kept on disk before anybody here goes by it, so
-that a node which is started again while it can hear nobody goes by the newest map that it ever
-knew. It never goes back to an older one.
-
-Standing: which slots this node serves by now: those of its shard, and those on their way.
+The cluster file defines the members and the initial slot owners; after that the control group
+decides ownership. Each map is persisted before it is used, so a node that restarts without reaching
+the control group uses the newest map it has seen. The epoch never decreases.
 """
 
 from __future__ import annotations
@@ -27,27 +24,22 @@ from kvorum.placement.moves import COPYING, SWITCHED, served
 _LOG: Final = logging.getLogger(__name__)
 
 FILE: Final = "slots"
-"""Name of the file in the node's state folder."""
+"""File name in the state directory."""
 _MAGIC: Final = b"KVS1"
 _DIGEST_BYTES: Final = 32
 
 Tell: TypeAlias = Callable[[ClusterMap], Awaitable[None]]
-"""Makes the other half of the node go by a map."""
+"""Applies a map to the data process."""
 
 SlotsListener: TypeAlias = Callable[[SlotMap], Awaitable[None]]
-"""Makes the data process go by the owners of the slots, before anything in this process does."""
+"""Applies slot owners to the data process, before this process uses them."""
 
 
 class ClusterMapStore:
-    """The cluster map of one node.
-
-    Args:
-        cluster: what the cluster was founded with.
-        folder: where the node keeps its state.
-        tell: makes the data process go by a map, before anything in this process does.
+    """Holds and persists the newest cluster map. `listener` gets each map before it is used.
 
     Attributes:
-        map: members and slots at the newest epoch known. Look it up anew for each request.
+        map: the map with the newest known epoch. Read it again for each request.
     """
 
     def __init__(self, cluster: ClusterFile, folder: Path, tell: Tell) -> None:
@@ -59,53 +51,51 @@ class ClusterMapStore:
         self._recollect()
 
     async def adopt(self, epoch: int, slots: SlotMap) -> None:
-        """Go by what the control group says, unless that is old.
+        """Switch to a map from the control group, unless it is stale.
 
         Raises:
-            KvorumError: the data process was not told; this process goes by the old map still.
+            KvorumError: the listener failed; the old map stays in use.
         """
         if epoch <= self.map.epoch:
             if epoch < self.map.epoch:
-                _LOG.warning("an old map is not obeyed: epoch=%d known=%d", epoch, self.map.epoch)
+                _LOG.warning("ignoring stale cluster map: epoch=%d known=%d", epoch, self.map.epoch)
             return
         fresh = self._successor(epoch, slots)
         if fresh is None:
             return
         try:
             await asyncio.to_thread(self._keep, fresh)
-        except OSError as error:  # it is right even so, as long as this process lives
-            _LOG.warning("the map is not kept on disk: epoch=%d: %s", epoch, error)
+        except OSError as error:  # the map is still valid in memory
+            _LOG.warning("failed to persist cluster map: epoch=%d: %s", epoch, error)
         await self._tell(fresh)
         self.map = fresh
-        _LOG.info("map changed: epoch=%d", epoch)
+        _LOG.info("cluster map changed: epoch=%d", epoch)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
     async def after(self, epoch: int) -> ClusterMap:
-        """Return the map once it is newer than `epoch`; the caller bounds the wait."""
+        """Wait for a map newer than `epoch`. The caller sets the timeout."""
         while self.map.epoch <= epoch:
             await self._changed.wait()
         return self.map
 
     def _successor(self, epoch: int, slots: SlotMap) -> ClusterMap | None:
-        """Return the founding members with other slots; None if they do not fit together."""
+        """Return a map with the same members and new slots, or None if that is invalid."""
         try:
             return ClusterMap(self.map.cluster, epoch, self.map.members, slots)
         except InvalidArgumentError as error:
-            _LOG.error(
-                "a map does not fit the cluster file: epoch=%d: %s", epoch, error
-            )  # no defect of this place
+            _LOG.error("cluster map does not match the cluster file: epoch=%d: %s", epoch, error)
             return None
 
     def _recollect(self) -> None:
-        """Go by what was kept, if it is of this cluster and newer than its founding."""
+        """Load the persisted map if it belongs to this cluster and is newer."""
         try:
             data = read_checksummed(self._path, _MAGIC)
             if data is None or data[:_DIGEST_BYTES] != self._digest:
                 return
             epoch, slots = decode_slots(data[_DIGEST_BYTES:])
         except (OSError, MalformedError) as error:
-            _LOG.warning("the map of before is not known again: %s", error)
+            _LOG.warning("failed to load the persisted cluster map: %s", error)
             return
         if epoch > self.map.epoch:
             self.map = self._successor(epoch, slots) or self.map
@@ -116,18 +106,13 @@ class ClusterMapStore:
 
 
 class ServedSlots:
-    """What one node stands for.
-
-    Args:
-        shard: the node's.
-        cluster_map: members, and who owns which slot at first.
-        tell: see there.
+    """The slots that this node serves: those of its shard and those being migrated.
 
     Attributes:
-        map: the cluster's map.
-        slots: owners as this node goes by them; see `placement.moves.served`.
-        moves: batches from or to this node's shard as the control group has them, by number.
-        onward: which shard has to be told of what is stored here, by slot.
+        map: the cluster map.
+        slots: effective slot owners on this node; see `placement.moves.served`.
+        moves: migration batches from or to this shard, by number.
+        forward_targets: for each outgoing slot, the shard to which writes are forwarded.
     """
 
     def __init__(self, shard: int, cluster_map: ClusterMap, tell: SlotsListener) -> None:
@@ -145,16 +130,16 @@ class ServedSlots:
         return self.slots.owners[slot] == self._shard
 
     async def adopt(self, cluster_map: ClusterMap) -> None:
-        """Go by another map.
+        """Switch to a new cluster map.
 
         Raises:
-            KvorumError: the data process was not told; it is told with the next change.
+            KvorumError: the data process was not updated; the next change retries.
         """
         self.map = cluster_map
         await self._settle()
 
     async def shift(self, number: int, entry: MoveEntry | None) -> None:
-        """Go by what a batch is at; without an entry, it was forgotten.
+        """Apply the new state of a migration batch; None removes the batch.
 
         Raises:
             KvorumError: see `adopt`.
@@ -171,7 +156,7 @@ class ServedSlots:
         await self._settle()
 
     async def leave(self, number: int) -> None:
-        """Serve the slots of a batch no longer, but for those that this node's shard owns.
+        """Stop serving a batch's slots, except those that this shard owns.
 
         Raises:
             KvorumError: see `adopt`.
@@ -187,7 +172,7 @@ class ServedSlots:
             if slots != self.slots:
                 await self._tell(slots)
                 self.slots = slots
-            # A store that began before this node left the slots may end after it.
+            # Includes released batches: a store that began before the release may finish after it.
             self.onward = {
                 slot: batch.target
                 for batch, step in moving.values()

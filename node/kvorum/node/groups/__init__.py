@@ -1,4 +1,4 @@
-"""The consensus groups that this node is a member of, and how its services use them."""
+"""The node's consensus groups, and the clients through which its services use them."""
 
 from kvorum.node.groups.group import CONTROL, Group, shard_group
 from kvorum.node.groups.host import Groups

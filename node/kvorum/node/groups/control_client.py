@@ -1,4 +1,4 @@
-"""Control: has the control group decide, from any node, and waits until nodes obey."""
+"""Submits commands to the control group from any node and waits for nodes to apply them."""
 
 from __future__ import annotations
 
@@ -17,19 +17,14 @@ from kvorum.placement import ClusterMap
 _LOG: Final = logging.getLogger(__name__)
 
 SETTLE_S: Final = 1.0
-"""Seconds that other nodes get to obey before whoever asked is answered without them."""
+"""How long a response waits for other nodes to apply a change."""
 
 HEAR_S: Final = 3.0
-"""Seconds for which a node that was started just now is waited for to hear what there is."""
+"""How long a request waits for a newly started node to sync with the control group."""
 
 
 class ControlClient:
-    """The control group for the services of one node.
-
-    Args:
-        groups: this node's.
-        cluster_map: all members.
-        own_name: this node.
+    """Access to the control group, whether or not this node is a member.
 
     Attributes:
         others: names of all other nodes.
@@ -45,14 +40,11 @@ class ControlClient:
         self._own_shard = cluster_map.member(own_name).shard
 
     async def decide(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
-        """Carry a command out.
-
-        Returns:
-            Its result, and a revision of the control group's state that has it.
+        """Submit a command; return its result and a control revision that includes it.
 
         Raises:
-            UnavailableError: it took no effect.
-            OutcomeUnknownError: it may have taken effect.
+            UnavailableError: it was not applied.
+            OutcomeUnknownError: it may have been applied.
             KvorumError: see `Group.submit`.
         """
         control = self._groups.control
@@ -62,7 +54,7 @@ class ControlClient:
         return await self._far(self._controllers, CONTROL, (kind, body), deadline_s)
 
     async def heard(self, deadline_s: float) -> bool:
-        """Wait a moment until this node has heard what there is; return whether it has."""
+        """Wait briefly for the first sync with the control group; return whether it happened."""
         view = self._groups.view
         if not view.revision:
             with contextlib.suppress(TimeoutError):
@@ -71,14 +63,10 @@ class ControlClient:
         return view.revision > 0
 
     async def tell_shards(self, what: tuple[int, int, int], deadline_s: float) -> None:
-        """Make every shard's group obey a namespace's generation.
-
-        Args:
-            what: number of the namespace, its generation, its quota in bytes.
-            deadline_s: seconds from now, above 0.
+        """Apply a namespace's (number, generation, quota in bytes) in every shard's group.
 
         Raises:
-            KvorumError: a shard does not, yet: whoever leads it will see to it.
+            KvorumError: a shard has not applied it. Its leader's housekeeping will.
         """
         body = set_namespace(*what)
         await asyncio.gather(*(self._tell_shard(one, body, deadline_s) for one in self._shards))
@@ -89,17 +77,19 @@ class ControlClient:
         else:
             names, group = self._shards[shard], shard_group(shard)
             result, _ = await self._far(names, group, (Kind.SET_NAMESPACE, body), deadline_s)
-        if result.outcome not in (Outcome.OK, Outcome.STALE_GENERATION):  # a later one is obeyed
+        if result.outcome not in (Outcome.OK, Outcome.STALE_GENERATION):  # a later one applies
             raise UnavailableError(
-                f"shard {shard} refused: {result.outcome.name}", field="group", retry_after_s=0.5
+                f"shard {shard} rejected the namespace update: {result.outcome.name}",
+                field="group",
+                retry_after_s=0.5,
             )
 
     async def _far(
         self, names: list[str], group: str, what: tuple[Kind, bytes], deadline_s: float
     ) -> tuple[Result, int]:
-        """Have a member of a group that has no replica here carry a command out."""
+        """Submit a command through the members of a group that has no local replica."""
         ends_s = asyncio.get_running_loop().time() + deadline_s
-        last: KvorumError = UnavailableError("the deadline passed", field="group")
+        last: KvorumError = UnavailableError("deadline exceeded", field="group")
         for position, name in enumerate(tuple(names)):
             left_s = ends_s - asyncio.get_running_loop().time()
             if left_s <= 0:
@@ -108,7 +98,7 @@ class ControlClient:
             try:
                 result, revision = await self._groups.calls.submit(name, group, what, share_s)
             except OutcomeUnknownError:
-                names.append(names.pop(0))  # another one goes first the next time
+                names.append(names.pop(0))  # try another member first next time
                 raise
             except UnavailableError as error:
                 last = error
@@ -117,13 +107,13 @@ class ControlClient:
         raise last
 
     async def settle(self, revision: int, deadline_s: float) -> frozenset[str]:
-        """Wait until this node obeys a revision, and a little while for all others.
+        """Wait until this node has applied `revision`, and briefly for all others.
 
         Returns:
-            Names of the other nodes that obey it.
+            The names of the other nodes that have applied it.
 
         Raises:
-            UnavailableError: this node does not.
+            UnavailableError: this node did not apply it in time.
         """
         others = asyncio.gather(*(self._settled(name, revision) for name in self.others))
         try:
@@ -132,16 +122,20 @@ class ControlClient:
             return frozenset(filter(None, await others))
         except TimeoutError:
             raise UnavailableError(
-                "this node has not heard of the change yet", field="group", retry_after_s=0.5
+                f"this node has not applied control revision {revision} yet",
+                field="group",
+                retry_after_s=0.5,
             ) from None
         finally:
             others.cancel()
 
     async def _settled(self, name: str, revision: int) -> str:
-        """Return the node's name once it obeys; nothing if it does not in time."""
+        """Return `name` once that node has applied `revision`, or "" if it times out."""
         try:
             await self._groups.calls.settle(name, revision, SETTLE_S)
         except KvorumError as error:
-            _LOG.info("not settled: node=%s revision=%d: %s", name, revision, error)
+            _LOG.info(
+                "node has not applied revision: node=%s revision=%d: %s", name, revision, error
+            )
             return ""
         return name

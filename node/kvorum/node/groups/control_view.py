@@ -1,7 +1,4 @@
-"""ControlView: the control group's state as this node obeys it, whether or not it is a member.
-
-Feeding: tells whoever follows of the control group's state, and of every change of it.
-"""
+"""Streams the control group's state to every node, member or not, and applies it there."""
 
 from __future__ import annotations
 
@@ -32,22 +29,22 @@ _LOG: Final = logging.getLogger(__name__)
 
 _AGAIN_S: Final = 0.2
 SILENCE_S_MAX: Final = 5.0
-"""Seconds without a step after which another source is asked: one comes each second."""
+"""Timeout before switching to another source. A live source sends an update every second."""
 Adopt = Callable[[int, SlotMap], Awaitable[None]]
-"""Makes this node go by a slot map of an epoch; see `Atlas.adopt`."""
+"""Applies an epoch's slot map; see `ClusterMapStore.adopt`."""
 Shift = Callable[[int, MoveEntry | None], Awaitable[None]]
-"""Makes this node go by what a batch of slots is at, or forget it; see `Standing.shift`."""
+"""Applies or removes a migration batch; see `ServedSlots.update_move`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ControlUpdate:
-    """A step of the control group's state.
+    """A batch of changes to the control group's state.
 
     Attributes:
-        changes: in order; of the whole state if `whole`.
-        revision: of the state after them.
-        whole: whether what the changes don't name isn't there.
-        more: whether the step goes on with the next one; all have the revision of the last.
+        changes: in commit order.
+        revision: the revision after the changes.
+        whole: the changes are a full snapshot, so anything absent from them is deleted.
+        more: the snapshot continues in the next update. All its pages have the same revision.
     """
 
     changes: tuple[Change, ...]
@@ -57,20 +54,16 @@ class ControlUpdate:
 
 
 class ControlFeed:
-    """The state of this node's replica of the control group, step by step.
-
-    Args:
-        control: the replica.
-    """
+    """Produces updates from the local replica of the control group."""
 
     def __init__(self, control: Group[ControlMachine]) -> None:
         self._changes = ChangeNotifier(control)
 
     async def steps(self, revision: int) -> AsyncIterator[ControlUpdate]:
-        """Yield what happened after `revision`, then what happens, without an end.
+        """Yield the changes after `revision`, and then new ones indefinitely.
 
-        Who knows nothing, or is too far behind, is told of the whole state first. A step without
-        changes comes after a second in which nothing happened.
+        A follower at revision 0, or too far behind, first gets a full snapshot. An empty update is
+        sent after each idle second.
         """
         pace = KeepaliveTimer()
         async for machine in self._changes.rounds():
@@ -103,23 +96,17 @@ def _pages(changes: list[Change], revision: int) -> Iterator[ControlUpdate]:
 
 
 Source = Callable[[int], AsyncIterator[ControlUpdate]]
-"""Yields the steps after a revision."""
+"""Yields the updates after a revision."""
 
 
 class ControlView:
-    """What the control group decided, as far as this node has heard; it tells the engine.
-
-    Args:
-        source: where the steps come from.
-        driver: is told of namespaces.
-        adopt: is told of an epoch, and of who owns which slot at it.
-        shift: is told of slots on their way to another shard.
+    """This node's copy of the control state. Applies changes to the engine and the slot map.
 
     Attributes:
-        namespaces: entries of those that exist, by name.
-        nodes: entries of nodes by name.
-        leaders: who leads a shard's group, by its number.
-        quotas: bytes that a tenant may hold on one node, by its name.
+        namespaces: the live namespaces.
+        nodes: by name.
+        leaders: each shard's leader, by shard number.
+        quotas: bytes allowed per node, by tenant.
     """
 
     def __init__(self, source: Source, driver: AsyncDriver, adopt: Adopt, shift: Shift) -> None:
@@ -138,15 +125,15 @@ class ControlView:
 
     @property
     def revision(self) -> int:
-        """The revision that this node obeys; 0 before the first word."""
+        """The applied control revision; 0 before the first sync."""
         return self._applied.index
 
     async def reached(self, revision: int) -> None:
-        """Return once this node obeys the state as of `revision`; the caller bounds the wait."""
+        """Wait until `revision` is applied. The caller sets the timeout."""
         await self._applied.reached(revision)
 
     def numbered(self, number: int) -> NamespaceEntry | None:
-        """Return the namespace of a number, if it exists."""
+        """Return the live namespace with this number, if any."""
         for entry in self.namespaces.values():
             if entry.number == number:
                 return entry
@@ -168,7 +155,7 @@ class ControlView:
                 async with asyncio.timeout(SILENCE_S_MAX):
                     step = await anext(steps, None)
                 if step is None:
-                    raise UnavailableError("the control group's feed ended")
+                    raise UnavailableError("the control feed ended")
                 await self._take(step)
                 self._note("")
         finally:
@@ -177,9 +164,9 @@ class ControlView:
                 await close()
 
     def _note(self, failed: str) -> None:
-        """Log what changed, not every attempt."""
+        """Log only when the error changes, not on every attempt."""
         if failed and failed != self._failed:
-            _LOG.warning("the control group is not heard: %s", failed)
+            _LOG.warning("control feed failed: %s", failed)
         self._failed = failed
 
     async def _take(self, step: ControlUpdate) -> None:
@@ -213,8 +200,8 @@ class ControlView:
             elif change.kind == MOVE:
                 entry = MoveEntry.decode(change.value) if change.value else None
                 await self._take_move(int.from_bytes(change.name, "big"), entry)
-        except MalformedError as error:  # of a later release, which the machine let pass
-            _LOG.error("a change is not understood: kind=%d: %s", change.kind, error)
+        except MalformedError as error:  # written by a newer release
+            _LOG.error("cannot decode control change: kind=%d: %s", change.kind, error)
 
     def _take_node(self, change: Change) -> None:
         name = change.name.decode()
@@ -244,7 +231,7 @@ class ControlView:
             self.namespaces[record.id] = entry
 
     async def _end_the_unseen(self) -> None:
-        """End what the whole state does not have: not even tombstones are left."""
+        """Delete whatever a full snapshot did not contain, not even as a tombstone."""
         for tenant in list(self.quotas):
             if (QUOTA, tenant.encode()) not in self._seen:
                 await self._take_quota(tenant, 0)
@@ -258,11 +245,11 @@ class ControlView:
 
 
 def record_of(entry: NamespaceEntry) -> NamespaceRecord:
-    """Return a namespace as the engine knows it.
+    """Convert a control group entry to the engine's namespace record.
 
-    To the engine an invalidation is the end of the namespace and its creation anew: what was stored
-    before it is gone, and what still comes from before is refused. Creations and invalidations both
-    count revisions, so no two of one name have the same number.
+    The engine sees an invalidation as a delete and re-create: old blocks are dropped and late
+    writes rejected. Both creation and invalidation advance the revision, so `created + generation`
+    is unique for a name.
     """
     policy = entry.policy
     return NamespaceRecord(
@@ -285,7 +272,7 @@ def record_of(entry: NamespaceEntry) -> NamespaceRecord:
 
 
 def entry_policy(policy: Policy) -> NamespacePolicy:
-    """Return a policy as the control group keeps it."""
+    """Convert an engine policy to the control group's form."""
     return NamespacePolicy(
         replicas=policy.replicas,
         ttl_ms=policy.ttl_ms,

@@ -1,9 +1,4 @@
-"""Group: one consensus group as the services of a node use it, wherever its leader is.
-
-What the groups of a cluster are called, and who is in which.
-
-Changes: wakes whoever looks at a machine after each step of its group.
-"""
+"""The interface to a consensus group, the names and members of groups, and change notification."""
 
 from __future__ import annotations
 
@@ -19,82 +14,80 @@ from kvorum.placement import ClusterMap, Member
 M_co = TypeVar("M_co", bound=Machine, covariant=True)
 
 CONTROL: Final = "control"
-"""The group of shard 0's members that knows namespaces, nodes and the map."""
+"""The group, on shard 0's members, that stores namespaces, nodes and the cluster map."""
 
 CONTROL_SHARD: Final = 0
 
 M = TypeVar("M", bound=Machine)
 
 QUIET_S: Final = 1.0
-"""Seconds after which whoever waits looks even so."""
+"""Longest wait for a change, and the interval between keepalives."""
 
 
 class Group(Protocol, Generic[M_co]):
-    """This node's replica of a group. Its methods are called on the node's event loop."""
+    """The local replica of a consensus group. Call its methods on the node's event loop."""
 
     @property
     def name(self) -> str:
-        """Name of the group: "control", "shard-3"."""
+        """The group's name, such as "control" or "shard-3"."""
         ...
 
     @property
     def machine(self) -> M_co:
-        """This replica's state. Linearizable right after `barrier`, else as of some time ago."""
+        """The local state machine. Reads are linearizable right after `barrier`, else stale."""
         ...
 
     @property
     def now_ms(self) -> int:
-        """The log's clock as this replica reckons it: what deadlines of commands are counted by."""
+        """This replica's estimate of log time, in which command deadlines are expressed."""
         ...
 
     async def submit(
         self, kind: Kind, body: bytes, deadline_s: float, *, until_ms: int | None = None
     ) -> Result:
-        """Carry a command out exactly once, and return what it came to.
+        """Apply a command exactly once and return its result.
 
-        It is proposed at the leader, wherever that is, and again in the same session if the leader
-        changes or an answer is lost. When this returns, this replica has applied it too, unless
-        that took longer than the deadline.
+        The command is forwarded to the leader, and retried in the same session if the leader
+        changes or a response is lost. On return the local replica has applied it too, unless that
+        took longer than the deadline.
 
         Args:
-            kind: what the command does.
-            body: its body, as `kvorum.consensus.machines` writes it.
-            deadline_s: seconds from now, above 0.
-            until_ms: the last moment of the log's clock at which it may take effect; None for one
-                that follows from `deadline_s`.
+            kind: the command type.
+            body: the command body, encoded by `kvorum.consensus.machines`.
+            deadline_s: timeout in seconds, above 0.
+            until_ms: the last log time at which it may be applied; None derives it from
+                `deadline_s`.
 
         Raises:
-            UnavailableError: nobody led, or nobody could be reached: it took no effect.
-            OverloadedError: too much waits: it took no effect.
-            TooLargeError, InvalidArgumentError: it can never be proposed.
-            OutcomeUnknownError: it may have taken effect, or may still do so until `until_ms`.
+            UnavailableError: no leader was reachable; not applied.
+            OverloadedError: too many commands are pending; not applied.
+            TooLargeError, InvalidArgumentError: the command is invalid.
+            OutcomeUnknownError: it may have been applied, or may be until `until_ms`.
         """
         ...
 
     async def barrier(self, deadline_s: float) -> None:
-        """Return once this replica has applied all that was acknowledged before the call.
+        """Wait until this replica has applied everything acknowledged before the call.
 
-        A read of `machine` right after it, before the event loop does anything else, is
-        linearizable.
+        A read of `machine` is then linearizable, provided there is no `await` in between.
 
         Raises:
-            UnavailableError: nobody could confirm in time to lead the group, or this replica is
-                too far behind.
-            OverloadedError: too many barriers wait.
+            UnavailableError: no leader confirmed in time, or this replica is too far behind.
+            OverloadedError: too many barriers are pending.
         """
         ...
 
     def leader(self) -> str | None:
-        """Return which node leads as far as this replica knows."""
+        """Return the leader known to this replica, if any."""
         ...
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica takes itself for the leader."""
+        """Whether this replica believes that it is the leader."""
         ...
 
     def status(self) -> Status:
-        """Return what this replica knows of itself and of its group."""
+        """Return this replica's status."""
         ...
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
@@ -102,7 +95,7 @@ class Group(Protocol, Generic[M_co]):
         ...
 
     async def transfer(self, to: str, deadline_s: float) -> None:
-        """Hand leadership over; see `Consensus.transfer`."""
+        """Transfer leadership; see `Consensus.transfer`."""
         ...
 
 
@@ -112,20 +105,20 @@ def shard_group(shard: int) -> str:
 
 
 def members_of(cluster_map: ClusterMap, shard: int) -> tuple[Member, ...]:
-    """Return the members of a shard, by zone: bit i of a manifest's zones is the i-th of them."""
+    """Return a shard's members sorted by zone. Member i has bit i in a manifest's zones."""
     found = [member for member in cluster_map.members if member.shard == shard]
     return tuple(sorted(found, key=lambda member: member.zone))
 
 
 class KeepaliveTimer:
-    """Whether somebody who follows should hear something: news, or that there is none."""
+    """Decides when to send to a watcher: on every change, else once per `KEEPALIVE_S`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._due_s = self._loop.time()
 
     def is_due(self, *, has_news: bool) -> bool:
-        """Return whether to say something now: not of each step of the group that is no news."""
+        """Return whether to send now, and restart the timer if so."""
         now_s = self._loop.time()
         if not has_news and now_s < self._due_s:
             return False
@@ -134,11 +127,7 @@ class KeepaliveTimer:
 
 
 class ChangeNotifier(Generic[M]):
-    """The steps of one group.
-
-    Args:
-        group: whose.
-    """
+    """Wakes observers of a state machine after each event of its group."""
 
     def __init__(self, group: Group[M]) -> None:
         self._group = group
@@ -150,7 +139,7 @@ class ChangeNotifier(Generic[M]):
         self._changed = asyncio.Event()
 
     async def rounds(self) -> AsyncIterator[M]:
-        """Yield the machine now, then after each step, and each second, without an end."""
+        """Yield the machine now, after each event, and at least every `KEEPALIVE_S`."""
         while True:
             changed = self._changed
             yield self._group.machine

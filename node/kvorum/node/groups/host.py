@@ -1,7 +1,4 @@
-"""Groups: opens this node's replicas, and closes them.
-
-Backends: starts a replica on the back end that the node's settings name.
-"""
+"""Opens and closes this node's consensus replicas on the configured backend."""
 
 from __future__ import annotations
 
@@ -31,18 +28,11 @@ from kvorum.placement import ClusterFile, ClusterMap, Member
 _LOG: Final = logging.getLogger(__name__)
 
 HAND_OVER_S: Final = 2.0
-"""Seconds that handing one group over may take."""
+"""Timeout for one leadership transfer."""
 
 
 class Backends:
-    """Starts replicas of groups.
-
-    Args:
-        config: says on which back end, and where etcd is.
-        cluster_map: all members.
-        channels: opens connections.
-        raft: where other replicas' streams come in.
-    """
+    """Starts replicas on the embedded or the etcd backend."""
 
     def __init__(
         self, config: NodeConfig, cluster_map: ClusterMap, channels: PeerChannels, raft: RaftService
@@ -53,16 +43,16 @@ class Backends:
         self._raft = raft
 
     async def start(self, group: str, shard: int, folder: Path, machine: Machine) -> Consensus:
-        """Let this node's replica of a group take part.
+        """Start the local replica of a group.
 
         Args:
-            group: name of the group.
-            shard: whose members its voters are.
-            folder: where its log is, unless that is in etcd.
-            machine: a fresh state machine.
+            group: the group's name.
+            shard: the shard whose members are the voters.
+            folder: directory of the log; unused with etcd.
+            machine: an empty state machine.
 
         Raises:
-            InvalidArgumentError: a setting is out of its bounds, or the extra is not installed.
+            InvalidArgumentError: a setting is invalid, or the `etcd` extra is not installed.
             InternalError: see `kvorum.consensus.errors`.
         """
         members = members_of(self._map, shard)
@@ -108,26 +98,16 @@ def _read(path: str, field: str) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        raise InvalidArgumentError(
-            f"{path} cannot be read: {error.strerror}", field=field, limit="a file that can be read"
-        ) from error
+        raise InvalidArgumentError(f"cannot read {path}: {error.strerror}", field=field) from error
 
 
 class Groups:
-    """The groups that this node is a member of.
-
-    Args:
-        config: says where their state is.
-        cluster: says who their members are.
-        channels: opens connections.
-        driver: is told of namespaces.
-        atlas: is told who owns which slot.
-        standing: is told which slots are on their way.
+    """The consensus groups that this node is a member of.
 
     Attributes:
-        raft: where other replicas' streams come in; the node's server serves it.
-        calls: speaks with other members about groups.
-        view: what the control group decided, as far as this node has heard.
+        raft: accepts streams from other replicas; registered on the node's gRPC server.
+        client: calls the groups on other members.
+        view: this node's copy of the control state.
     """
 
     def __init__(
@@ -163,25 +143,25 @@ class Groups:
 
     @property
     def control(self) -> ReplicaGroup[ControlMachine] | None:
-        """The control group; None if this node is no member of it, or is starting."""
+        """The control group; None if this node is not a member or is starting."""
         return self._control
 
     @property
     def feeding(self) -> ControlFeed:
-        """What tells followers of the control group's state.
+        """The feed of control updates for other nodes.
 
         Raises:
-            UnavailableError: no replica of the control group is here.
+            UnavailableError: this node is not a member of the control group.
         """
         if self._feeding is None:
-            raise UnavailableError("no replica of the control group is here", field="group")
+            raise UnavailableError("this node is not a member of the control group", field="group")
         return self._feeding
 
     def _steps(self, revision: int) -> AsyncIterator[ControlUpdate]:
-        """Return the steps of the control group's state, from here if it has a replica here."""
+        """Return control updates from the local replica if there is one, else from a member."""
         if self._feeding is not None:
             return self._feeding.steps(revision)
-        self._controllers.append(self._controllers.pop(0))  # another one each time
+        self._controllers.append(self._controllers.pop(0))  # rotate on each attempt
         return self._far_steps(self._controllers[0], revision)
 
     async def _far_steps(self, name: str, revision: int) -> AsyncIterator[ControlUpdate]:
@@ -196,30 +176,30 @@ class Groups:
         return tuple(one for one in (self._shard, self._control) if one is not None)
 
     def named(self, name: str) -> ReplicaGroup[ShardMachine] | ReplicaGroup[ControlMachine]:
-        """Return a group by its name.
+        """Return a group by name.
 
         Raises:
-            UnavailableError: no replica of it is here.
+            UnavailableError: it has no replica on this node.
         """
         for group in self.all():
             if group.name == name:
                 return group
-        raise UnavailableError(f"no replica of {name!r:.140} is here", field="group")
+        raise UnavailableError(f"this node has no replica of group {name!r:.140}", field="group")
 
     async def open(self) -> None:
-        """Read the replicas back from their folders, and let them take part.
+        """Recover the replicas from disk and start them.
 
         Raises:
-            InvalidArgumentError: the folder cannot be made, or a setting is out of its bounds.
+            InvalidArgumentError: the directory cannot be created, or a setting is invalid.
             InternalError: see `kvorum.consensus.errors`.
         """
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise InvalidArgumentError(
-                f"{self._folder} cannot be made: {error.strerror}",
+                f"cannot create {self._folder}: {error.strerror}",
                 field="state_dir",
-                limit="a folder that can be written to",
+                hint="choose a writable directory",
             ) from error
         shard = self._member.shard
         self._shard = await self._opened(shard_group(shard), shard, "shard", ShardMachine())
@@ -233,7 +213,7 @@ class Groups:
         return ReplicaGroup(name, consensus, machine, self.calls)
 
     async def hand_over(self) -> None:
-        """Hand on what this node leads, each group to the peer that has the most of its log."""
+        """Transfer leadership of each group that this node leads to its most up-to-date peer."""
         for group in self.all():
             if not group.is_leader:
                 continue
@@ -247,9 +227,11 @@ class Groups:
             to = max(sorted(peers), key=peers.__getitem__)
             try:
                 await group.transfer(to, HAND_OVER_S)
-                _LOG.info("group handed over: group=%s to=%s", group.name, to)
+                _LOG.info("leadership transferred: group=%s to=%s", group.name, to)
             except KvorumError as error:
-                _LOG.warning("group not handed over: group=%s to=%s: %s", group.name, to, error)
+                _LOG.warning(
+                    "leadership transfer failed: group=%s to=%s: %s", group.name, to, error
+                )
 
     async def close(self) -> None:
         """Stop all replicas."""

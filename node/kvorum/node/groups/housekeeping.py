@@ -1,7 +1,8 @@
-"""Housekeeping: what goes on in a node's groups without anybody asking for it.
+"""Periodic maintenance of a node's consensus groups.
 
-A leader keeps its group's clock going, makes it what the map says, and removes what has ended.
-Each step may be repeated, by anybody, at any time: whoever leads next goes on from there.
+Every node registers itself with the control group. Leaders advance log time, reconcile their group
+with the cluster map and sweep expired entries. Each step is idempotent, so a new leader simply
+continues.
 """
 
 from __future__ import annotations
@@ -44,22 +45,17 @@ from kvorum.placement import ClusterMap, Member, NamespaceSpec
 _LOG: Final = logging.getLogger(__name__)
 
 LOOK_S: Final = 0.5
-"""Seconds between two looks at what is to be done."""
+"""Interval between runs of each step."""
 TICK_LOOKS: Final = 10
-"""Looks between two ticks of a group's clock: values may outlive their time by so much."""
+"""Rounds between log time ticks. Values may outlive their TTL by this long."""
 _CALL_S: Final = 5.0
 ZONES_MIN: Final = 2
-"""Zones that must hold a payload before its manifest is committed, if there are as many."""
+"""Zones that must hold a payload before its manifest is committed, if the shard has that many."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """Who this node is.
-
-    Attributes:
-        member: its place in the cluster file.
-        incarnation: its birth number.
-    """
+    """This node's member entry and incarnation."""
 
     member: Member
     incarnation: int
@@ -67,7 +63,7 @@ class LocalNode:
 
 @dataclass(slots=True)
 class _Done:
-    """What this node did as far as it need not be done again; by the term in which it leads."""
+    """Completed work that need not be repeated, mostly per leadership term."""
 
     joined: bool = False
     born_term: int = 0
@@ -78,16 +74,7 @@ class _Done:
 
 
 class Housekeeper:
-    """Keeps the groups of one node in order.
-
-    Args:
-        groups: this node's.
-        control: has the control group decide.
-        atlas: who owns which slot.
-        namespaces: those that the control group is born with.
-        own: this node.
-        membership: which members answer.
-    """
+    """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps."""
 
     def __init__(
         self,
@@ -121,32 +108,32 @@ class Housekeeper:
                 self._failed.pop(step.__name__, None)
             except KvorumError as error:
                 self._note(step.__name__, error)
-            with contextlib.suppress(TimeoutError):  # a new map is not waited with
+            with contextlib.suppress(TimeoutError):  # a new map ends the wait early
                 async with asyncio.timeout(LOOK_S):
                     await self._atlas.after(epoch)
 
     def _note(self, step: str, error: KvorumError) -> None:
-        """Log what changed, not every attempt."""
+        """Log only when the error changes, not on every attempt."""
         kind = type(error).__name__
         if self._failed.get(step) != kind:
             self._failed[step] = kind
             _LOG.info("groups: step=%s: %s", step, error)
 
-    # ---------------------------------------------------------- every node
+    # Every node
 
     async def _join(self) -> None:
-        """Tell the control group of this life of the node."""
+        """Register this incarnation with the control group."""
         if self._done.joined:
             return
         body = join_node(self._own.member, self._own.incarnation)
         result, _ = await self._control.decide(Kind.JOIN_NODE, body, _CALL_S)
         if result.outcome is Outcome.OK:
             self._done.joined = True
-        elif result.outcome is not Outcome.NOT_FOUND:  # it is before the cluster's birth
-            _LOG.error("the control group does not take this node in: %s", result.outcome.name)
+        elif result.outcome is not Outcome.NOT_FOUND:  # NOT_FOUND: not bootstrapped yet
+            _LOG.error("control group rejected this node: %s", result.outcome.name)
             self._done.joined = True
 
-    # ---------------------------------------------------------- the control group's leader
+    # The control group's leader
 
     async def _lead_control(self) -> None:
         control = self._groups.control
@@ -159,22 +146,22 @@ class Housekeeper:
         await self._mark()
 
     async def _bear(self) -> None:
-        """Make the control group what this node knows, where it says nothing yet."""
+        """Initialize the control group from the cluster file, where it has no state yet."""
         control = self._groups.control
-        assert control is not None  # noqa: S101  # its caller leads it
+        assert control is not None  # noqa: S101  # the caller is its leader
         cluster_map = self._atlas.map
         if control.machine.slots is None:
             body = Bootstrap(
                 cluster_map.cluster, cluster_map.epoch, cluster_map.slots, cluster_map.members
             ).encode()
             result = await control.submit(Kind.BOOTSTRAP, body, _CALL_S)
-            _LOG.info("control group born: outcome=%s", result.outcome.name)
+            _LOG.info("control group bootstrapped: outcome=%s", result.outcome.name)
         for spec in self._namespaces:
             if control.machine.namespaces.table.get(_key(spec)) is None:
                 await control.submit(Kind.CREATE_NAMESPACE, _created(spec), _CALL_S)
 
     async def _mark(self) -> None:
-        """Mark nodes as what they are taken for, step by step: nobody is down before suspected."""
+        """Record observed node health, one transition at a time: SUSPECT precedes DOWN."""
         control = self._groups.control
         if control is None:
             return
@@ -187,7 +174,7 @@ class Housekeeper:
                 body = mark_node(name, entry.incarnation, wanted)
                 await control.submit(Kind.MARK_NODE, body, _CALL_S)
 
-    # ---------------------------------------------------------- the shard's leader
+    # The shard's leader
 
     async def _lead_shard(self) -> None:
         shard = self._groups.shard
@@ -197,7 +184,7 @@ class Housekeeper:
         cluster_map = self._atlas.map
         if shard.machine.ownership.epoch < cluster_map.epoch:
             ownership = ownership_of(cluster_map, self._own.member.shard)
-            # Writes wait for those turns, and this commit would be ahead of them.
+            # During a switch, this commit would delay the transitions that blocked writes wait for.
             if not shard.machine.territory.is_switching_to(ownership):
                 await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
         await self._set_namespaces(shard)
@@ -205,7 +192,7 @@ class Housekeeper:
         await self._sweep(shard)
 
     async def _set_namespaces(self, shard: Group[ShardMachine]) -> None:
-        """Make the shard obey generations and quotas that it may have missed."""
+        """Apply any namespace generations and quotas that the shard has missed."""
         for entry in list(self._groups.view.namespaces.values()):
             wanted = entry.generation, entry.policy.quota_bytes
             machine = shard.machine
@@ -226,10 +213,10 @@ class Housekeeper:
             self._done.told_term = term
 
     async def _sweep(self, shard: Group[ShardMachine]) -> None:
-        """Remove what has ended from one part of each table.
+        """Remove expired entries from one partition of each table.
 
-        Each command costs every replica a sync of its disk: blocks are swept only where there is
-        something to remove. Of values it also keeps the clock going, by which they end.
+        Each command costs every replica an fsync, so blocks are swept only if some are dead. Named
+        values are always swept, which also advances the log time that expires them.
         """
         part, machine = self._done.part, shard.machine
         self._done.part = (part + 1) % manifests.PARTS
@@ -240,12 +227,12 @@ class Housekeeper:
                 Kind.SWEEP, sweep(NAMED_TABLE, part % named_values.NAMED_PARTS), _CALL_S
             )
 
-    # ---------------------------------------------------------- any leader
+    # Any leader
 
     async def _make_sure(self, group: Group[Any]) -> int:
-        """Return the term, once this replica has applied all that was decided before it.
+        """Return the term, once this replica has applied all entries from earlier terms.
 
-        What is decided later comes from this leader, so that one barrier does for the whole term.
+        Later entries come from this leader, so one barrier per term is enough.
         """
         term = group.status().term
         if self._done.sure_terms.get(group.name) != term:
@@ -254,7 +241,7 @@ class Housekeeper:
         return term
 
     async def _tick(self) -> None:
-        """Keep the clocks going while nobody proposes anything."""
+        """Advance log time in idle groups."""
         self._done.looks += 1
         if self._done.looks % TICK_LOOKS:
             return
@@ -264,7 +251,7 @@ class Housekeeper:
 
 
 def ownership_of(cluster_map: ClusterMap, shard: int) -> Ownership:
-    """Return what a shard's group is to own by a map."""
+    """Return the slots and zone counts that a map assigns to a shard's group."""
     bits = first = 0
     for run in cluster_map.slots.runs():
         if run.shard == shard:
@@ -286,7 +273,7 @@ def _created(spec: NamespaceSpec) -> bytes:
 
 
 def _wanted(state: NodeState, seen: MemberState) -> NodeState | None:
-    """Return what a node is to be marked as next; None for what it is."""
+    """Return the next state to record for a node, or None for no change."""
     if seen is MemberState.UNKNOWN:
         return None
     goal = {

@@ -1,4 +1,4 @@
-"""Calls: what one member asks of another's groups, over gRPC."""
+"""The gRPC client for the consensus groups on other members."""
 
 from __future__ import annotations
 
@@ -31,17 +31,11 @@ _DEFINITE = frozenset(
         ErrorCode.PROTOCOL_VERSION,
     }
 )
-"""What a member says only if it proposed nothing."""
+"""Errors that guarantee that the command was not proposed."""
 
 
 class GroupClient:
-    """Speaks with other members about their groups.
-
-    Args:
-        members: who may be asked; this node's own entry is harmless.
-        channels: opens connections.
-        map_digest: digest of the cluster file.
-    """
+    """Client of `GroupService`. `map_digest` is the digest of the cluster file."""
 
     def __init__(
         self, members: Iterable[Member], channels: PeerChannels, map_digest: bytes
@@ -52,16 +46,16 @@ class GroupClient:
         self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
 
     def knows(self, name: str) -> bool:
-        """Return whether a member can be asked."""
+        """Return whether `name` is a member of the cluster."""
         return name in self._members
 
     async def propose(
         self, name: str, group: str, command: bytes, timeout_s: float
     ) -> tuple[int, bytes]:
-        """Have the leader `name` propose a command; return its index and its result.
+        """Propose a command on the leader `name`; return its log index and result.
 
         Raises:
-            OutcomeUnknownError: no answer came, or one that says so.
+            OutcomeUnknownError: no response arrived, or the leader does not know the outcome.
             KvorumError: it was not proposed.
         """
         request = group_pb2.ProposeRequest(context=self._context(), group=group, command=command)
@@ -74,10 +68,10 @@ class GroupClient:
         return response.index, response.result
 
     async def barrier(self, name: str, group: str, timeout_s: float) -> int:
-        """Have the leader `name` confirm that it leads; return what a read has to see.
+        """Return a read index from the leader `name`.
 
         Raises:
-            KvorumError: it doesn't lead, or didn't answer.
+            KvorumError: it is not the leader or did not respond.
         """
         request = group_pb2.BarrierRequest(context=self._context(), group=group)
         try:
@@ -91,20 +85,14 @@ class GroupClient:
     async def submit(
         self, name: str, group: str, what: tuple[int, bytes], timeout_s: float
     ) -> tuple[bytes, int]:
-        """Have the member `name` of a group carry a command out.
-
-        Args:
-            name: the member.
-            group: name of the group.
-            what: kind and body of the command.
-            timeout_s: seconds that it may take.
+        """Submit a (kind, body) command through the group member `name`.
 
         Returns:
-            Its result, and the revision of the machine's state after it.
+            The result, and the state machine's revision after it.
 
         Raises:
-            OutcomeUnknownError: no answer came, or one that says so.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: no response arrived, or the member does not know the outcome.
+            KvorumError: it was not applied.
         """
         kind, body = what
         request = group_pb2.SubmitRequest(
@@ -119,10 +107,10 @@ class GroupClient:
         return response.result, response.revision
 
     async def settle(self, name: str, revision: int, timeout_s: float) -> None:
-        """Wait until a node obeys the control group's state as of a revision.
+        """Wait until the node `name` has applied a control revision.
 
         Raises:
-            KvorumError: it does not, yet, or did not answer.
+            KvorumError: it timed out or did not respond.
         """
         request = group_pb2.SettleRequest(context=self._context(), revision=revision)
         try:
@@ -133,10 +121,10 @@ class GroupClient:
             raise status.from_rpc_error(error, name) from error
 
     async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
-        """Yield the steps of the control group's state after `revision`, as `name` applies them.
+        """Yield the control updates after `revision` as `name` applies them.
 
         Raises:
-            KvorumError: the member is no member of the control group, or cannot be reached.
+            KvorumError: `name` is unreachable or not in the control group.
         """
         request = group_pb2.FollowRequest(context=self._context(), revision=revision)
         call = self._stub(name).Follow(request, metadata=self._channels.metadata)
@@ -158,23 +146,25 @@ class GroupClient:
         if stub is None:
             member = self._members.get(name)
             if member is None:
-                raise UnavailableError(f"{name} is no member of the cluster file")
+                raise UnavailableError(f"{name} is not in the cluster file")
             stub = group_pb2_grpc.GroupServiceStub(self._channels.open(member))
             self._stubs[name] = stub
         return stub
 
 
 def _outcome(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
-    """Return what a failed proposal came to: unless the member says otherwise, nobody knows."""
+    """Convert a failed proposal to an error. The outcome is unknown unless the member says so."""
     found = status.from_rpc_error(error, name)
     has_detail = any(key == status.DETAILS_KEY for key, _ in error.trailing_metadata() or ())
     if isinstance(found, OutcomeUnknownError):
         return found
     if has_detail and (found.code in _DEFINITE or _was_refused(found)):
         return found
-    return OutcomeUnknownError(f"{name} did not say what became of the command: {found}")
+    return OutcomeUnknownError(
+        f"no result from {name}, so the command may have been applied: {found}"
+    )
 
 
 def _was_refused(error: KvorumError) -> bool:
-    """Whether a member said that it proposed nothing: it has no such group, or no time was left."""
+    """Whether the member proposed nothing, as it lacks the group or had no time left."""
     return type(error) in (UnavailableError, DeadlineError) and error.field == "group"

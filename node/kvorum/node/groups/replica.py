@@ -1,8 +1,7 @@
-"""ReplicaGroup: a group with a replica on this node, which hands on what only a leader can do.
+"""The `Group` implementation: a local replica that forwards leader-only work to the leader.
 
-Session: this node's commands in one group, each of which takes effect once.
-
-Waiting: who waits until a replica has applied an index, and read barriers that are shared.
+Commands are submitted in a client session, so that each is applied once despite retries. Concurrent
+read barriers on a follower share one request to the leader.
 """
 
 from __future__ import annotations
@@ -41,32 +40,30 @@ from kvorum.node.groups.peer_client import GroupClient
 from kvorum.node.runtime import looked_at
 
 DEADLINE_MS_MAX: Final = 110_000
-"""How far ahead a deadline may lie: a little less than machines allow, as clocks differ."""
+"""Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""
 OPENING_MS: Final = 60_000
-"""Deadline of a session's opening: as far from too late as from too far.
+"""Deadline for opening a session, halfway between too late and too far ahead.
 
-A node that has just started is behind the log's clock until it has caught up; and who leads a young
-group may have counted its time for less long than a follower.
+A node that has just started underestimates log time until it catches up, and the leader of a new
+group may be behind a follower.
 """
 
 Propose: TypeAlias = "Callable[[bytes, float], Awaitable[bytes]]"
-"""Has a command applied until a moment of the loop's clock; returns its result."""
+"""Applies a command before a deadline in event loop time, and returns its result."""
 
 M = TypeVar("M", bound=Machine)
 
 ATTEMPT_S: Final = 2.0
-"""Seconds of one attempt at a leader, which may be stopped, or none any more."""
+"""Timeout for one proposal attempt; the leader may be stalled or deposed."""
 
 ROUND_S: Final = 1.0
-"""Seconds of one attempt to have a barrier confirmed."""
+"""Timeout for one read index request."""
 
 
 class Session:
-    """Numbers commands, and opens a session anew when the group has forgotten it.
+    """Assigns sequence numbers to commands, and opens a new session when the old one expires.
 
-    Args:
-        propose: has a command applied; may propose it several times.
-        now_ms: the log's clock.
+    `now_ms` returns log time.
     """
 
     def __init__(self, propose: Propose, now_ms: Callable[[], int]) -> None:
@@ -76,27 +73,20 @@ class Session:
         self._opening = asyncio.Lock()
 
     async def submit(self, kind: Kind, body: bytes, ends_s: float, until_ms: int | None) -> Result:
-        """Carry a command out once; see `Group.submit`.
-
-        Args:
-            kind: what it does.
-            body: its body.
-            ends_s: when to give up, by the loop's clock.
-            until_ms: the last moment of the log's clock at which it may take effect.
-        """
-        for _ in range(2):  # the second time with a session that was just opened
+        """Apply a command once; see `Group.submit`. `ends_s` is in event loop time."""
+        for _ in range(2):  # the second attempt uses a new session
             sequencer = self._sequencer or await self._opened(ends_s)
             result = await self._in_session(sequencer, (kind, body), ends_s, until_ms)
             if result is not None:
                 return result
             if self._sequencer is sequencer:
                 self._sequencer = None
-        raise UnavailableError("the group forgets sessions at once", field="group")
+        raise UnavailableError("a new session expired before its first command", field="group")
 
     async def _in_session(
         self, sequencer: Sequencer, what: tuple[Kind, bytes], ends_s: float, until_ms: int | None
     ) -> Result | None:
-        """Return the result; None if the session had ended before the command was proposed."""
+        """Return the result, or None if the session expired before the command was proposed."""
         if until_ms is None:
             left_s = ends_s - asyncio.get_running_loop().time()
             until_ms = self._now_ms() + min(max(round(left_s * 1000), 1), DEADLINE_MS_MAX)
@@ -110,7 +100,9 @@ class Session:
             sequencer.end(proposal.sequence)
         if result.outcome is Outcome.SESSION_EXPIRED:
             if attempts.is_open:
-                raise OutcomeUnknownError("the session ended before the outcome was learnt")
+                raise OutcomeUnknownError(
+                    "the session expired before the command's outcome was known"
+                )
             return None
         return _checked(result)
 
@@ -126,21 +118,23 @@ class Session:
                         proposal.command(Kind.OPEN_SESSION), ends_s
                     )
                 )
-            except OutcomeUnknownError as error:  # an open session that nobody uses does no harm
-                raise UnavailableError("no session could be opened", field="group") from error
+            except OutcomeUnknownError as error:  # an unused session is harmless
+                raise UnavailableError("cannot open a session", field="group") from error
             if result.outcome is not Outcome.OK:
                 raise OverloadedError(
-                    f"no session: {result.outcome.name}", field="session", retry_after_s=1.0
+                    f"cannot open a session: {result.outcome.name}",
+                    field="session",
+                    retry_after_s=1.0,
                 )
             self._sequencer = Sequencer(client)
             return self._sequencer
 
 
 class ProposalRetrier:
-    """Proposes one command until its outcome is known.
+    """Retries one command until its outcome is known.
 
     Attributes:
-        is_open: whether what became of an attempt is not known.
+        in_doubt: whether any attempt had an unknown outcome.
     """
 
     def __init__(self, propose: Propose) -> None:
@@ -148,11 +142,11 @@ class ProposalRetrier:
         self._propose = propose
 
     async def run(self, command: bytes, ends_s: float) -> bytes:
-        """Return the result.
+        """Return the command's result.
 
         Raises:
-            OutcomeUnknownError: the time ran out, and an attempt may have taken effect.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: the deadline passed and an attempt may have been applied.
+            KvorumError: it was not applied.
         """
         wait_s = 0.02
         loop = asyncio.get_running_loop()
@@ -173,39 +167,39 @@ class ProposalRetrier:
 
     def _gave_up(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
         if self.is_open:
-            return OutcomeUnknownError(f"what became of the command is not known: {last}")
-        return UnavailableError(f"nothing was agreed on: {last}", field="group", retry_after_s=0.5)
+            return OutcomeUnknownError(f"the command's outcome is unknown: {last}")
+        return UnavailableError(
+            f"the command was not committed: {last}", field="group", retry_after_s=0.5
+        )
 
 
 def _checked(result: Result) -> Result:
-    """Return a result of the command itself.
+    """Return `result`, unless the session layer rejected the command.
 
     Raises:
-        OverloadedError: too much is outstanding in the session.
-        UnavailableError: the deadline passed before it could take effect.
-        InvalidArgumentError: the machine does not know the command.
+        OverloadedError: the session's window is full.
+        UnavailableError: the command's deadline was out of range.
+        InvalidArgumentError: the command is malformed.
     """
     match result.outcome:
         case Outcome.WINDOW:
             raise OverloadedError("too many commands are outstanding", field="session")
         case Outcome.LATE | Outcome.DEADLINE_FAR:
             raise UnavailableError(
-                "the command came too late to take effect", field="group", retry_after_s=0.5
+                f"the command's deadline was out of range: {result.outcome.name}",
+                field="group",
+                retry_after_s=0.5,
             )
         case Outcome.MALFORMED | Outcome.SEQUENCE_OLD:
             raise InvalidArgumentError(
-                f"the group refused the command: {result.outcome.name}", field="command"
+                f"the group rejected the command: {result.outcome.name}", field="command"
             )
         case _:
             return result
 
 
 class AppliedIndex:
-    """How far a replica has applied its log, and who waits for more.
-
-    Args:
-        index: what it has applied by now.
-    """
+    """A replica's applied index, and the tasks that wait for it to advance."""
 
     def __init__(self, index: int) -> None:
         self.index = index
@@ -213,7 +207,7 @@ class AppliedIndex:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
 
     def advance(self, index: int) -> None:
-        """Note that everything up to `index` is applied."""
+        """Record that everything up to `index` is applied."""
         self.index = max(self.index, index)
         while self._waiting and self._waiting[0][0] <= self.index:
             _, _, future = heapq.heappop(self._waiting)
@@ -221,7 +215,7 @@ class AppliedIndex:
                 future.set_result(None)
 
     async def reached(self, index: int) -> None:
-        """Return once everything up to `index` is applied; the caller bounds the wait."""
+        """Wait until `index` is applied. The caller sets the timeout."""
         if index <= self.index:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -230,13 +224,10 @@ class AppliedIndex:
 
 
 class CoalescedCall:
-    """Shares one question among all who ask it while an earlier one is under way.
+    """Shares one call among all callers that arrive while the previous call is in flight.
 
-    A question that was asked before somebody came does not answer them: it may have been answered
-    by what was true before. So all who come during one wait for the next.
-
-    Args:
-        ask: asks the question; bounded in time by itself.
+    A call that started before a caller arrived could return a stale result, so callers always wait
+    for the next one. `call` must have its own timeout.
     """
 
     def __init__(self, ask: Callable[[], Awaitable[int]]) -> None:
@@ -245,11 +236,7 @@ class CoalescedCall:
         self._next: asyncio.Task[int] | None = None
 
     async def join(self) -> int:
-        """Return the answer of a question that is asked after this call.
-
-        Raises:
-            KvorumError: what the question raised.
-        """
+        """Return the result, or raise the error, of a call that starts after this one."""
         if self._next is None:
             self._next = asyncio.ensure_future(self._run(self._current))
             self._next.add_done_callback(looked_at)
@@ -263,14 +250,7 @@ class CoalescedCall:
 
 
 class ReplicaGroup(Generic[M]):
-    """See `Group`.
-
-    Args:
-        name: of the group.
-        consensus: this node's replica.
-        machine: its state machine.
-        calls: speaks with the other members.
-    """
+    """Implements `Group` on top of a `Consensus` replica."""
 
     def __init__(self, name: str, consensus: Consensus, machine: M, calls: GroupClient) -> None:
         self.name = name
@@ -315,23 +295,24 @@ class ReplicaGroup(Generic[M]):
         await self._consensus.transfer(to, deadline_s)
 
     async def readmit(self, node: str, incarnation: int, deadline_s: float) -> None:
-        """Let the group know a voter that lost its disk by its new incarnation.
+        """Readmit a voter that lost its disk, under its new incarnation.
 
         Raises:
-            InvalidArgumentError: `node` isn't another voter, or the log is not this node's own.
-            NotLeaderError: another replica leads.
+            InvalidArgumentError: `node` is not another voter, or the backend is etcd.
+            NotLeaderError: this replica is not the leader.
             KvorumError: see `Consensus.propose`.
         """
         if not isinstance(self._consensus, EmbeddedConsensus):
             raise InvalidArgumentError(
-                f"the log of {self.name} is not on the disks of its members",
+                f"group {self.name} uses the etcd backend, which needs no readmission",
                 field="group",
-                limit="a group of the embedded back end",
             )
         if not self.is_leader:
             leader = self.leader()
             raise NotLeaderError(
-                f"{leader or 'nobody'} leads {self.name}", field="group", leader=leader
+                f"not the leader of {self.name}: the leader is {leader or 'unknown'}",
+                field="group",
+                leader=leader,
             )
         await self._consensus.readmit(node, incarnation, deadline_s)
 
@@ -362,7 +343,7 @@ class ReplicaGroup(Generic[M]):
                         return
         except TimeoutError:
             raise UnavailableError(
-                f"no read of {self.name} was confirmed in time: {last or 'it is behind'}",
+                f"read barrier on {self.name} timed out: {last or 'this replica is behind'}",
                 field="group",
                 retry_after_s=0.5,
             ) from last
@@ -373,16 +354,16 @@ class ReplicaGroup(Generic[M]):
         return await self._rounds.join()
 
     async def _confirmed(self) -> int:
-        """Ask the leader once, whoever it is."""
+        """Request a read index from the current leader, once."""
         leader = self.leader()
         if self.is_leader:
             return await self.confirm(ROUND_S)
         return await self._calls.barrier(self._other(leader), self.name, ROUND_S)
 
-    # ------------------------------------------------------------------ what only a leader can do
+    # Leader-only operations
 
     async def confirm(self, deadline_s: float) -> int:
-        """Return what a read has to see, once it is confirmed that this replica leads.
+        """Confirm leadership and return the index that a linearizable read must see.
 
         Raises:
             KvorumError: see `Consensus.read_barrier`.
@@ -390,10 +371,10 @@ class ReplicaGroup(Generic[M]):
         return await self._consensus.read_barrier(max(deadline_s, 1e-3))
 
     async def propose(self, command: bytes, deadline_s: float) -> tuple[int, int, bytes]:
-        """Stamp a command and propose it here; return its index, its term and its result.
+        """Timestamp a command and propose it locally; return its index, term and result.
 
         Raises:
-            KvorumError: see `Consensus.propose`; the field of what is definite is "group".
+            KvorumError: see `Consensus.propose`. Definite failures have the field "group".
         """
         check_command(command)
         try:
@@ -403,16 +384,16 @@ class ReplicaGroup(Generic[M]):
         return applied.index, applied.term, applied.result
 
     def spread(self) -> None:
-        """Have the other replicas apply soon what was committed; see `Consensus.spread`."""
+        """Send the commit index to followers promptly; see `Consensus.spread`."""
         self._consensus.spread()
 
-    # ------------------------------------------------------------------ handing on
+    # Forwarding
 
     async def _propose(self, command: bytes, ends_s: float) -> bytes:
-        """Propose a command at the leader once, and wait until it is applied here, too."""
+        """Propose a command on the leader once, and wait until it is applied locally."""
         left_s = ends_s - self._loop.time()
         if left_s <= 0:
-            raise UnavailableError("the deadline passed", field="group")
+            raise UnavailableError("deadline exceeded", field="group")
         attempt_s = min(left_s, ATTEMPT_S)
         if self.is_leader:
             _, _, result = await self.propose(command, attempt_s)
@@ -428,21 +409,17 @@ class ReplicaGroup(Generic[M]):
             async with asyncio.timeout_at(ends_s):
                 await self._applied.reached(index)
         except TimeoutError:
-            pass  # it is agreed on, whether or not this replica has come so far
+            pass  # committed, although this replica has not applied it yet
         return result
 
     def _other(self, leader: str | None) -> str:
-        """Return the leader if it is another member.
-
-        Raises:
-            NotLeaderError: nobody leads, as far as this replica knows, or it does itself by now.
-        """
+        """Return `leader` if it is a known member, else raise `NotLeaderError`."""
         if leader is None or not self._calls.knows(leader):
             raise NotLeaderError(f"{self.name} has no leader", field="group", leader=leader)
         return leader
 
     async def _wait_led(self, timeout_s: float = 0.1) -> None:
-        """Wait a little for somebody to lead; return at once after each change."""
+        """Wait up to 0.1 s for a leader to be elected."""
         self._led.clear()
         try:
             async with asyncio.timeout(min(timeout_s, 0.1)):

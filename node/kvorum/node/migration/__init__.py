@@ -1,4 +1,4 @@
-"""Moving slots between shards while the cluster serves: what the decisions of `placement` cause."""
+"""Online slot migration between shards. Executes the decisions of `kvorum.placement`."""
 
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, TierMigrator

@@ -1,7 +1,4 @@
-"""Ground: what the parts that move slots stand on.
-
-The throttle of all copying that moves cause: a policy of the control group, for all to see.
-"""
+"""Dependencies shared by the migration components, and the cluster-wide migration rate limit."""
 
 from __future__ import annotations
 
@@ -20,22 +17,12 @@ from kvorum.node.lifecycle import Lifecycle
 
 POLICY: Final = "moves.bytes_per_s"
 BYTES_PER_S: Final = 128 << 20
-"""What holds while nobody has set another one."""
+"""The default rate limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class MigrationContext:
-    """What the parts that move slots stand on.
-
-    Attributes:
-        config: the node's settings.
-        groups: the node's consensus groups, and what they decided.
-        standing: which slots the node serves.
-        driver: the engine.
-        channels: opens connections.
-        lifecycle: who the node is, and whether it drains.
-        membership: who is up.
-    """
+    """The node components that migration uses. `standing` is the node's `ServedSlots`."""
 
     config: NodeConfig
     groups: Groups
@@ -47,11 +34,11 @@ class MigrationContext:
 
 
 def throttle_of(machine: ControlMachine) -> int:
-    """Return the bytes that may be copied in a second, for all moves together."""
+    """Return the rate limit in bytes per second, shared by all migrations."""
     entry = machine.values.policies.get(POLICY.encode())
     return BYTES_PER_S if entry is None else int.from_bytes(entry.value, "little")
 
 
 def set_throttle(bytes_per_s: int) -> bytes:
-    """Return the body of a `SET_POLICY` that sets the throttle, which is above 0."""
+    """Return the body of a `SET_POLICY` command that sets the rate limit, which must be above 0."""
     return set_policy(POLICY, bytes_per_s.to_bytes(8, "little"))

@@ -1,12 +1,9 @@
-"""Mover: drives the moves of slots, whenever it is this node that has the lease for it.
+"""Plans slot migrations and coordinates them under a lease.
 
-`placement.driving` decides what is to be done next. Here it is carried out, and steps are committed
-to the control group. A mover has no state of its own: whoever gets the lease next begins each batch
-at the step that the control group knows.
-
-MoveLease: at most one node drives moves, and whoever did so before is fenced.
-
-Rebalancing: what operators ask of moves: a plan, how far it is, and its end.
+`Rebalancer` serves operator requests by proposing plans to the control group. The node that holds
+the `MigrationLease` runs them: a pure driver in `kvorum.placement` picks each next action, and
+`MigrationCoordinator` executes it and commits each step. The coordinator has no durable state, so
+the next lease holder resumes every batch from its last committed step.
 """
 
 from __future__ import annotations
@@ -42,39 +39,35 @@ from kvorum.placement.moves import batches
 
 NAME: Final = "moves"
 TTL_S: Final = 5.0
-"""Seconds after which somebody else goes on when a driver has died."""
+"""Time after which another node takes over from a failed coordinator."""
 RENEW_S: Final = 1.0
 PATIENCE_MS: Final = 1_500
-"""Milliseconds for which who does not lead the control group leaves the lease to who does.
+"""How long control group followers leave a free lease to the leader.
 
-The leader commits faster, and strong writes wait for one commit of each batch.
+The leader commits faster, and strong writes are blocked during one commit per batch.
 """
 _CALL_S: Final = 2.0
 
 _LOG: Final = logging.getLogger(__name__)
 
 COMMIT_S: Final = 2.0
-"""Seconds that committing a step may take before it is asked for again."""
+"""Timeout for committing a step before it is retried."""
 _BARRIER_S: Final = 5.0
 _LOOK_S: Final = 1.0
 
 
 EVENTUAL: Final = frozenset({Action.SETTLE, Action.CARRY, Action.COMPARE, Action.REST, Action.DROP})
-"""Actions that blocks of the eventual tier need."""
+"""Actions that apply to the eventual tier."""
 STRONG: Final = frozenset(Action) - {Action.SETTLE, Action.CARRY, Action.DROP}
-"""Actions that blocks and values of the strong tier need."""
+"""Actions that apply to the strong tier."""
 _ATTEMPTS: Final = 3
 
 
 class MigrationLease:
-    """The lease for moves, as one node has it.
-
-    Args:
-        control: this node's replica of the control group.
-        holder: this node's name.
+    """This node's handle on the migration lease.
 
     Attributes:
-        token: fences whoever had the lease before; 0 while this node doesn't have it.
+        token: the fencing token; 0 while this node does not hold the lease.
     """
 
     def __init__(self, control: Group[ControlMachine], holder: str) -> None:
@@ -84,11 +77,11 @@ class MigrationLease:
 
     @property
     def guard(self) -> LeaseGuard:
-        """What a command names that may take effect under this lease alone."""
+        """The guard for commands that are valid only under this lease."""
         return LeaseGuard(NAME, self.token)
 
     def is_wanted(self) -> bool:
-        """Whether there is something to drive, nobody seems to, and it is this node's turn."""
+        """Whether migrations are active and the lease has been free long enough to try for it."""
         machine = self._control.machine
         begun = [entry.changed_ms for entry in machine.moves.active()]
         if not begun:
@@ -99,10 +92,10 @@ class MigrationLease:
         return self._control.now_ms >= free_ms + patience_ms
 
     async def acquire(self) -> bool:
-        """Ask for the lease; return whether this node has it.
+        """Try to acquire the lease and return whether this node holds it.
 
         Raises:
-            KvorumError: it is not known, or nobody could be asked.
+            KvorumError: the proposal failed or its outcome is unknown.
         """
         body = acquire_lease(NAME, self._holder, round(TTL_S * 1000))
         result = await self._control.submit(Kind.ACQUIRE_LEASE, body, _CALL_S)
@@ -112,11 +105,7 @@ class MigrationLease:
         return True
 
     async def keep(self) -> None:
-        """Renew the lease until that fails for too long.
-
-        Raises:
-            UnavailableError: this node must count as having lost it.
-        """
+        """Renew the lease until it is lost, then raise `UnavailableError`."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + TTL_S
         while loop.time() < ends_s:
@@ -126,17 +115,17 @@ class MigrationLease:
             try:
                 result = await self._control.submit(Kind.RENEW_LEASE, body, _CALL_S)
             except KvorumError:
-                continue  # until it has run out, the next attempt may come through
+                continue  # retry until the lease expires
             if result.outcome is not Outcome.OK:
                 break
             ends_s = asked_s + TTL_S
-        raise UnavailableError("another node drives moves by now", field="lease")
+        raise UnavailableError("lost the migration lease", field="lease")
 
     async def release(self) -> None:
-        """Let somebody else have it at once.
+        """Release the lease early.
 
         Raises:
-            KvorumError: it may last until its end.
+            KvorumError: the lease may remain held until it expires.
         """
         token, self.token = self.token, 0
         if token:
@@ -148,27 +137,23 @@ def _token(result: Result) -> int:
 
 
 class TierMigrator(Protocol):
-    """Carries out the actions of one tier."""
+    """Executes migration actions for one tier."""
 
     async def carry_out(self, order: Order) -> bool:
-        """Carry an action out; return whether it is sure to be done, completely.
+        """Execute an action and return whether it definitely completed.
 
-        It is cancelled when the order does not stand any more, and may be given again at any time.
+        It is cancelled when the order is withdrawn, and must be idempotent.
 
         Raises:
-            KvorumError: it is not done, or that is not known.
+            KvorumError: it failed or its outcome is unknown.
         """
         ...
 
 
 class MigrationCoordinator:
-    """Drives moves.
+    """Executes active migrations whenever this node can acquire the lease.
 
-    Args:
-        groups: this node's; if it is no member of the control group, it drives nothing.
-        lifecycle: who this node is, and whether it drains.
-        eventual: carries out the actions `EVENTUAL`.
-        strong: carries out the actions `STRONG`, behind those of the eventual tier.
+    An action that applies to both tiers runs on the eventual tier first.
     """
 
     def __init__(
@@ -181,7 +166,7 @@ class MigrationCoordinator:
         self._frozen_ms: dict[int, int] = {}
 
     async def run(self) -> None:
-        """Drive whatever there is to drive until cancelled; at once over if that is never us."""
+        """Run until cancelled, or return immediately on a node outside the control group."""
         control = self._groups.control
         if control is None:
             return
@@ -191,13 +176,13 @@ class MigrationCoordinator:
                 continue
             try:
                 if await lease.acquire():
-                    _LOG.info("drives moves: token=%d", lease.token)
+                    _LOG.info("migration lease acquired: token=%d", lease.token)
                     await self._lead(control, lease)
             except KvorumError as error:
-                _LOG.info("does not drive moves: %s", error)
+                _LOG.info("not coordinating migrations: %s", error)
 
     async def _lead(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
-        """Drive until all is over or the lease is lost."""
+        """Coordinate until all migrations finish or the lease is lost."""
         keeping = asyncio.ensure_future(lease.keep())
         driving = asyncio.ensure_future(self._drive(control, lease))
         try:
@@ -207,7 +192,7 @@ class MigrationCoordinator:
                 task.cancel()
             await asyncio.gather(keeping, driving, return_exceptions=True)
         if driving.cancelled():
-            keeping.result()  # raises why
+            keeping.result()  # raises the failure
         driving.result()
         await lease.release()
 
@@ -237,7 +222,7 @@ class MigrationCoordinator:
     async def _do(
         self, control: Group[ControlMachine], lease: MigrationLease, order: Order
     ) -> bool:
-        """Do what is ordered; return whether it is sure to be done."""
+        """Execute an order and return whether it definitely completed."""
         ends_s = None if order.deadline_ms is None else order.deadline_ms / 1000
         if order.todo is Action.FREEZE:
             self._frozen_ms[order.number] = _now_ms()
@@ -250,21 +235,23 @@ class MigrationCoordinator:
         except (KvorumError, TimeoutError) as error:
             self._note(order, f"{type(error).__name__}: {error}")
             return False
-        except Exception:  # noqa: BLE001  # a defect must end neither this node nor its successor
-            _LOG.exception("a move failed: batch=%d todo=%s", order.number, order.todo.name)
+        except Exception:  # noqa: BLE001  # a bug here must not crash each lease holder in turn
+            _LOG.exception(
+                "migration action crashed: batch=%d todo=%s", order.number, order.todo.name
+            )
             return False
         if is_done:
             self._failed.pop(order.number, None)
-            _LOG.debug("done: batch=%d todo=%s", order.number, order.todo.name)
+            _LOG.debug("migration action done: batch=%d todo=%s", order.number, order.todo.name)
             if order.todo in (Action.OPEN, Action.RESUME) and order.number in self._frozen_ms:
                 waited_ms = _now_ms() - self._frozen_ms.pop(order.number)
-                _LOG.info("writes waited: batch=%d ms=%d", order.number, waited_ms)
+                _LOG.info("strong writes resumed: batch=%d ms=%d", order.number, waited_ms)
         return is_done
 
     async def _act(self, order: Order, action: Action) -> bool:
         for carrier, actions in self._carriers:
             if action in actions and not await carrier.carry_out(order):
-                self._note(order, "it takes longer")
+                self._note(order, "not finished yet")
                 return False
         return True
 
@@ -274,21 +261,21 @@ class MigrationCoordinator:
         body = StepMove(order.number, order.step, after, lease.guard).encode()
         result = await control.submit(Kind.STEP_MOVE, body, COMMIT_S)
         if result.outcome in (Outcome.OK, Outcome.ALREADY_STORED):
-            _LOG.info("slots move: batch=%d step=%s", order.number, after.name)
+            _LOG.info("migration step committed: batch=%d step=%s", order.number, after.name)
             return True
-        self._note(order, result.outcome.name)  # it was cancelled, or another node drives
+        self._note(order, result.outcome.name)  # cancelled, or the lease was lost
         return False
 
     def _note(self, order: Order, why: str) -> None:
-        """Log what changed, not every attempt."""
+        """Log only when the reason changes, not on every attempt."""
         text = f"{order.todo.name}: {why}"
         if self._failed.get(order.number) != text:
             self._failed[order.number] = text
-            _LOG.info("a move waits: batch=%d todo=%s", order.number, text)
+            _LOG.info("migration delayed: batch=%d todo=%s", order.number, text)
 
 
 def _collect(driver: Driver, under_way: dict[asyncio.Task[bool], Order]) -> None:
-    """Report what has ended, and break off what is not wanted any more."""
+    """Report finished tasks to the driver and cancel those whose order was withdrawn."""
     for task, order in list(under_way.items()):
         if task.done():
             del under_way[task]
@@ -299,7 +286,7 @@ def _collect(driver: Driver, under_way: dict[asyncio.Task[bool], Order]) -> None
 
 
 async def _rest(wake: asyncio.Event, until_ms: int | None) -> None:
-    """Wait until something happens, or it is time."""
+    """Wait for `wake`, until `until_ms` at the latest."""
     until_s = asyncio.get_running_loop().time() + _LOOK_S
     try:
         async with asyncio.timeout_at(
@@ -316,13 +303,13 @@ def _now_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceTarget:
-    """Who shall own slots.
+    """The desired slot distribution.
 
     Attributes:
-        add: shards that shall, besides those that do.
-        remove: shards that shall not any more.
-        weights: share of a shard; 1 where absent.
-        bytes_per_s: what copies may take; 0 for what they may already.
+        add: shards that should own slots, in addition to the current owners.
+        remove: shards that should own none.
+        weights: relative share per shard; 1 if absent.
+        bytes_per_s: new rate limit; 0 keeps the current one.
     """
 
     add: Collection[int] = ()
@@ -332,14 +319,12 @@ class RebalanceTarget:
 
 
 class RebalanceStatus(NamedTuple):
-    """How far the latest plan is.
+    """Progress of the latest migration plan.
 
     Attributes:
-        entries: its batches.
-        progress: all of them together.
-        bytes_per_s: what copies may take.
-        driver: the node that drives it; empty if none does.
-        now_ms: the log's clock.
+        entries: the plan's batches.
+        driver: the coordinating node; empty if there is none.
+        now_ms: the control group's log time.
     """
 
     entries: Sequence[MoveEntry]
@@ -350,26 +335,24 @@ class RebalanceStatus(NamedTuple):
 
 
 class Rebalancer:
-    """Has the control group decide about moves.
+    """Starts, inspects, throttles and cancels migrations through the control group.
 
-    Args:
-        ground: what it stands on.
+    Every method raises `KvorumError` if the control group fails or the outcome is unknown.
     """
 
-    def __init__(self, ground: MigrationContext) -> None:
-        self._groups = ground.groups
+    def __init__(self, context: MigrationContext) -> None:
+        self._groups = context.groups
 
     async def rebalance(
         self, wish: RebalanceTarget, deadline_s: float, *, dry_run: bool = False
     ) -> Sequence[Batch]:
-        """Plan the fewest moves that balance the slots, and have them begin; return the plan.
+        """Plan and start the fewest moves that balance the slots; return the plan.
 
         Raises:
-            InvalidArgumentError: it cannot be, or slots move already.
-            KvorumError: nothing was agreed on, or that is not known.
+            InvalidArgumentError: the target is invalid, or a migration is in progress.
         """
         control = self._control()
-        for _ in range(_ATTEMPTS):  # the map may change between reading it and planning
+        for _ in range(_ATTEMPTS):  # the map may change before the plan commits
             await control.barrier(deadline_s)
             cluster_map = control.machine.cluster_map()
             if cluster_map is None:
@@ -379,7 +362,7 @@ class Rebalancer:
                 return planned
             if any(control.machine.moves.active()):
                 raise InvalidArgumentError(
-                    "slots move already", field="moves", limit="one plan at a time"
+                    "a migration is already in progress", field="moves", limit="one plan at a time"
                 )
             if dry_run:
                 return planned
@@ -389,14 +372,14 @@ class Rebalancer:
             result = await control.submit(Kind.PLAN_MOVES, body, deadline_s)
             if result.outcome is Outcome.OK:
                 return planned
-        raise UnavailableError("the map keeps changing", field="moves", retry_after_s=1.0)
+        raise UnavailableError(
+            f"the cluster map was missing or changed during {_ATTEMPTS} planning attempts",
+            field="moves",
+            retry_after_s=1.0,
+        )
 
     async def state(self, deadline_s: float) -> RebalanceStatus:
-        """Return how far the latest plan is.
-
-        Raises:
-            KvorumError: nobody could say.
-        """
+        """Return the progress of the latest plan."""
         control = self._control()
         await control.barrier(deadline_s)
         machine, now_ms = control.machine, control.machine.clock_ms
@@ -412,22 +395,16 @@ class Rebalancer:
         )
 
     async def throttle(self, bytes_per_s: int, deadline_s: float) -> None:
-        """Let all copies together take so many bytes a second from now on.
-
-        Raises:
-            KvorumError: nothing was agreed on, or that is not known.
-        """
+        """Set the rate limit that all migrations share."""
         body = set_throttle(bytes_per_s)
         result = await self._control().submit(Kind.SET_POLICY, body, deadline_s)
         if result.outcome is not Outcome.OK:
-            raise UnavailableError(f"the throttle was refused: {result.outcome.name}")
+            raise UnavailableError(
+                f"setting the migration rate limit failed: {result.outcome.name}"
+            )
 
     async def cancel(self, numbers: Sequence[int], deadline_s: float) -> int:
-        """Send batches back, all that can be if there are no numbers; return how many go.
-
-        Raises:
-            KvorumError: nothing was agreed on, or that is not known.
-        """
+        """Roll back the given batches, or all that can be if none is given; return the count."""
         result = await self._control().submit(Kind.CANCEL_MOVES, cancel_moves(numbers), deadline_s)
         return int.from_bytes(result.body, "little")
 
@@ -435,22 +412,24 @@ class Rebalancer:
         control = self._groups.control
         if control is None:
             raise UnavailableError(
-                "no replica of the control group is here", field="group", limit="a node of shard 0"
+                "this node is not a member of the control group",
+                field="group",
+                hint="use a node of shard 0",
             )
         return control
 
 
 def planned_moves(cluster_map: ClusterMap, wish: RebalanceTarget) -> Sequence[Move]:
-    """Return what has to move.
+    """Return the slot moves that reach `target`.
 
     Raises:
-        InvalidArgumentError: a shard has no member, or too few, or the plan is none.
+        InvalidArgumentError: a shard is unknown or lacks a zone, or no valid plan exists.
     """
     owners = cluster_map.slots.counts().keys()
     for shard in (*wish.add, *wish.remove):
         if shard not in cluster_map.shards:
             raise InvalidArgumentError(
-                f"there is no shard {shard}",
+                f"unknown shard {shard}",
                 field="shards",
                 limit="one of " + ", ".join(map(str, cluster_map.shards[:32])),
             )
@@ -459,8 +438,8 @@ def planned_moves(cluster_map: ClusterMap, wish: RebalanceTarget) -> Sequence[Mo
         zones = [{one.zone for one in cluster_map.shard_members(at)} for at in (source, target)]
         if not zones[0] <= zones[1]:
             raise InvalidArgumentError(
-                f"shard {target} has nobody in {', '.join(sorted(zones[0] - zones[1]))}",
+                f"shard {target} has no member in {', '.join(sorted(zones[0] - zones[1]))}",
                 field="shards",
-                limit="a member in each zone of the shard whose slots it gets",
+                hint="a target shard needs a member in every zone of the source shard",
             )
     return moves

@@ -1,7 +1,4 @@
-"""EventualMover: what moves need of the eventual tier, asked of the members of both shards.
-
-MoveCalls: asks the members of shards to carry out what moves need, this node included.
-"""
+"""The coordinator's side of eventual-tier migration: sends each action to the shards' members."""
 
 from __future__ import annotations
 
@@ -20,19 +17,19 @@ from kvorum.placement.move_driver import Order
 from kvorum.v1 import common_pb2, shard_pb2, shard_pb2_grpc, status
 
 CALL_S: Final = 50.0
-"""Seconds that one call may take: a few for the work, the rest for what is in the pipes."""
+"""RPC timeout: a few seconds of work, and the rest for the replication queues to drain."""
 
 AnswerT = TypeVar("AnswerT")
 
 HEAR_S: Final = 5.0
-"""Seconds that a node may take to hear of a step."""
+"""Timeout for a node to apply a committed step."""
 REST_S: Final = 35.0
-"""Seconds for which the old owner serves on, once every node knows the new one.
+"""How long the old owner keeps serving after every node knows the new one.
 
-Clients hear from a node at once, and one that cannot be told asks every 30 seconds.
+Clients that watch the topology are notified immediately; others poll every 30 seconds.
 """
 FEW: Final = 16
-"""Blocks that may seem to be lacking because they were stored just now."""
+"""Number of missing blocks that is attributed to concurrent writes."""
 
 _DELETES: Final = shard_pb2.BringScope.BRING_SCOPE_DELETES
 _ZONE: Final = shard_pb2.BringScope.BRING_SCOPE_ZONE
@@ -40,36 +37,24 @@ _ALL: Final = shard_pb2.BringScope.BRING_SCOPE_ALL
 
 
 class MoveClient:
-    """Calls of `MoveService`.
+    """Client of `MoveService`. A failed RPC raises `KvorumError`."""
 
-    Args:
-        ground: what it stands on.
-    """
-
-    def __init__(self, ground: MigrationContext) -> None:
-        self._channels = ground.channels
-        self._identity = ground.lifecycle.identity
+    def __init__(self, context: MigrationContext) -> None:
+        self._channels = context.channels
+        self._identity = context.lifecycle.identity
         self._stubs: dict[str, shard_pb2_grpc.MoveServiceAsyncStub] = {}
 
     async def bring(
         self, member: Member, order: Order, scope: shard_pb2.BringScope.ValueType, share: int = 1
     ) -> shard_pb2.BringResponse:
-        """Have a member bring what the other shard lacks, with one of `share` shares of the rate.
-
-        Raises:
-            KvorumError: it does not, or not all of it.
-        """
+        """Have a member backfill the other shard, at 1/`share` of the rate limit."""
         request = shard_pb2.BringRequest(
             context=self._context(), order=_order(order, share), scope=scope
         )
         return await self._call(member, self._stub(member).Bring, request)
 
     async def leave(self, member: Member, order: Order, share: int = 1) -> shard_pb2.LeaveResponse:
-        """Have a member let slots go.
-
-        Raises:
-            KvorumError: it does not.
-        """
+        """Have a member drop a batch's slots."""
         request = shard_pb2.LeaveRequest(context=self._context(), order=_order(order, share))
         return await self._call(member, self._stub(member).Leave, request)
 
@@ -77,7 +62,7 @@ class MoveClient:
         self,
         member: Member,
         method: Callable[..., Awaitable[AnswerT]],
-        request: Any,  # noqa: ANN401  # the method's
+        request: Any,  # noqa: ANN401  # depends on the method
     ) -> AnswerT:
         try:
             return await method(request, timeout=CALL_S, metadata=self._channels.metadata)
@@ -109,31 +94,26 @@ def _order(order: Order, share: int) -> shard_pb2.MoveOrder:
 
 
 class EventualMigrator:
-    """Carries out the actions of the eventual tier, on the node that drives; see `Carrier`.
+    """The `TierMigrator` of the eventual tier."""
 
-    Args:
-        ground: what it stands on.
-        calls: asks members.
-    """
-
-    def __init__(self, ground: MigrationContext, calls: MoveClient) -> None:
-        self._map = ground.standing.map
-        self._groups = ground.groups
-        self._own = ground.lifecycle.identity.member
-        self._membership = ground.membership
+    def __init__(self, context: MigrationContext, calls: MoveClient) -> None:
+        self._map = context.standing.map
+        self._groups = context.groups
+        self._own = context.lifecycle.identity.member
+        self._membership = context.membership
         self._calls = calls
 
     async def carry_out(self, order: Order) -> bool:
-        """See `Carrier`."""
+        """See `TierMigrator.carry_out`."""
         source, target, _ = order.batch
         match order.todo:
             case Action.SETTLE:
                 await self._heard([*self._up(source), *self._up(target)])
             case Action.CARRY:
-                self._up(target)  # somebody must be there to take it
+                self._up(target)  # raises if no target member is up
                 await self._carry(order)
             case Action.COMPARE:
-                self._up(target)  # somebody must be there to take it
+                self._up(target)  # raises if no target member is up
                 await self._compare(order)
             case Action.REST:
                 await self._heard([one for one in self._map.members if self._is_up(one)])
@@ -145,19 +125,15 @@ class EventualMigrator:
         return True
 
     async def _heard(self, members: Sequence[Member]) -> None:
-        """Wait until members act by what the control group has decided so far.
-
-        Raises:
-            KvorumError: one does not.
-        """
+        """Wait until `members` have applied the control group's current revision."""
         control = self._groups.control
         if control is None:
-            raise UnavailableError("no replica of the control group is here", field="group")
+            raise UnavailableError("this node is not a member of the control group", field="group")
         settle, revision = self._groups.calls.settle, control.machine.revision
         await asyncio.gather(*(settle(one.name, revision, HEAR_S) for one in members))
 
     async def _carry(self, order: Order) -> None:
-        """Bring deletes to all, and each zone its blocks, all zones at once."""
+        """Send tombstones to all targets and blocks within each zone, with zones in parallel."""
         members = self._up(order.batch.source)
 
         async def carry(member: Member) -> None:
@@ -173,11 +149,10 @@ class EventualMigrator:
                 task.cancel()
 
     async def _compare(self, order: Order) -> None:
-        """Bring what is still lacking, one member after the other, so that none comes twice.
+        """Backfill what is still missing, one member at a time so that no block is sent twice.
 
-        What a round finds has arrived when the round is over; another one sees whether it stayed.
-        A few are on their way at any time. If a round finds no less than the one before, the target
-        doesn't want them.
+        Each round verifies the previous one. Rounds stop when only a few blocks are missing, or
+        when their number stops falling because the target rejects them.
         """
         before: int | None = None
         while True:
@@ -192,20 +167,16 @@ class EventualMigrator:
             before = lacking
 
     async def _drop(self, order: Order, shard: int) -> None:
-        """Have the members of a shard let go of what they hold, one after the other."""
+        """Have the members of a shard drop the batch's blocks, one member at a time."""
         for member in self._up(shard):
             while (await self._calls.leave(member, order)).more:
                 pass
 
     def _up(self, shard: int) -> list[Member]:
-        """Return the members of a shard that answer, as far as is known.
-
-        Raises:
-            UnavailableError: there is none.
-        """
+        """Return the members of a shard that are not known to be down."""
         found = [one for one in self._map.shard_members(shard) if self._is_up(one)]
         if not found:
-            raise UnavailableError(f"nobody of shard {shard} answers", field="shard")
+            raise UnavailableError(f"all members of shard {shard} are down", field="shard")
         return found
 
     def _is_up(self, member: Member) -> bool:

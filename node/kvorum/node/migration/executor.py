@@ -1,18 +1,13 @@
-"""Bringing: finds out what another shard lacks of slots that go there, and puts it into pipes.
+"""The member's side of eventual-tier migration: forwarding, backfill and cleanup.
 
-All of it may be cut off and begun again: what has arrived is not lacking any more.
+While a slot migrates, `MigrationStreams` forwards new writes to the target shard and `Backfill`
+sends the existing blocks that it lacks. Backfill is based on comparison, so it can be interrupted
+and restarted at any point. `MigrationExecutor` runs the coordinator's orders and rejects stale
+ones.
 
-Bridges: links to members of other shards, for as long as slots are on their way there.
-
-Departing: what a member does with slots at a driver's order: brings them away, lets them go.
-
-Fences: an order that was given earlier takes no effect after a later one.
-
-Tidying: lets go of blocks whose slots another shard has, however they came to be here.
-
-A node that was away while its slots moved still has what was in them, and a store that had begun
-before may end after its slot was left. Whatever it is, the owner gets it if it lacks it, and hears
-of what was deleted here.
+A node can still hold blocks of another shard if it was down during a migration, or if a store
+finished after its slot was released. `OrphanCleanup` sends such blocks and tombstones to the owner,
+then drops them.
 """
 
 from __future__ import annotations
@@ -45,49 +40,45 @@ from kvorum.placement.moves import Fence
 from kvorum.v1 import shard_pb2
 
 IDLE_S: Final = 30.0
-"""Seconds without use after which a link ends."""
+"""Idle time after which a stream is closed."""
 _LOOK_S: Final = 0.2
 
 WORK_S: Final = 5.0
-"""Seconds after which bringing stops, so that whoever asked for it hears how far it is."""
+"""Time after which a backfill call returns, so that the coordinator sees progress."""
 ARRIVE_S: Final = 20.0
-"""Seconds that a pipe may take to bring what is in it."""
+"""Timeout for the target to acknowledge the queued entries."""
 
 PASSES_MAX: Final = 16
-"""Passes that were cut short and may go on: those that began last."""
+"""Unfinished backfill passes that are kept for resuming; the oldest is discarded first."""
 
 _EVENTUAL: Final = 1
 _POLL_S: Final = 0.01
 
 
 _Lacking: TypeAlias = "AsyncGenerator[tuple[Member, Replicate], None]"
-"""What members lack, each block once: some may never keep it, because they are full."""
+"""Yields each missing block once per member, since a full member may never keep it."""
 BATCHES_MAX: Final = 1_024
-"""Batches whose latest order is remembered: those that a node saw last."""
+"""Batches whose latest fence is kept; the least recently seen is discarded first."""
 
 _SCOPES: Final = shard_pb2.BringScope
 
 DROP_S: Final = 5.0
-"""Seconds after which dropping stops, so that whoever asked for it hears how far it is."""
+"""Time after which a drop call returns, so that the coordinator sees progress."""
 
 _LOG: Final = logging.getLogger(__name__)
 
 
 class MigrationStreams:
-    """Carries to other shards what is stored and deleted here, while its slots go there.
+    """Replication streams that forward stores and deletes in migrating slots to the target."""
 
-    Args:
-        ground: what it stands on.
-    """
-
-    def __init__(self, ground: MigrationContext) -> None:
-        self._ground = ground
-        self._standing = ground.standing
+    def __init__(self, context: MigrationContext) -> None:
+        self._context = context
+        self._standing = context.standing
         self._links: dict[str, ReplicationStream] = {}
         self._used_s: dict[str, float] = {}
 
     def offer(self, effect: Effect) -> None:
-        """Queue what the engine asks to be carried, if its slot goes to another shard."""
+        """Forward an engine effect if its slot is migrating to another shard."""
         if not isinstance(effect, Replicate | ReplicateTombstone):
             return
         shard = self._standing.onward.get(effect.slot)
@@ -103,40 +94,40 @@ class MigrationStreams:
             self.link(member).offer(effect)
 
     def counters(self) -> dict[str, int]:
-        """Return the payload that went to other shards, by name."""
+        """Return the migration traffic counters."""
         return {"moved_bytes": sum(link.traffic.payload_bytes for link in self._links.values())}
 
     def takers(self, shard: int, slot: int, replicas: int) -> tuple[Member, ...]:
-        """Return who takes a slot's blocks now: its members of a shard, or who stands in for them.
+        """Return a slot's replicas in `shard`, with substitutes for members that are down.
 
-        They hand back what is others' when those are there again; see `Returning`.
+        A substitute hands its copies off later; see `Handoff`.
         """
         members = self._standing.map.shard_members(shard)
         away = [member.name for member in members if not self.is_up(member)]
         return self._standing.map.homes(shard, slot, replicas, away)
 
     def is_up(self, member: Member) -> bool:
-        """Return whether a member answers heartbeats, as far as is known."""
-        return self._ground.membership.state(member.name) is not MemberState.DOWN
+        """Return whether a member is not known to be down."""
+        return self._context.membership.state(member.name) is not MemberState.DOWN
 
     def link(self, member: Member) -> ReplicationStream:
-        """Return the link to a member, which begins to work soon."""
+        """Return the stream to a member, creating it if needed. `run` connects it shortly."""
         self._used_s[member.name] = asyncio.get_running_loop().time()
         link = self._links.get(member.name)
         if link is None:
-            ground = self._ground
+            context = self._context
             link = self._links[member.name] = ReplicationStream(
                 member,
-                pipe_of(ground.config),
-                ground.channels,
-                ground.driver,
-                ground.lifecycle,
-                ground.membership,
+                pipe_of(context.config),
+                context.channels,
+                context.driver,
+                context.lifecycle,
+                context.membership,
             )
         return link
 
     async def run(self) -> None:
-        """Keep those links going that are in use, until cancelled."""
+        """Start streams that are in use and stop idle ones, until cancelled."""
         working: dict[str, asyncio.Task[None]] = {}
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
@@ -144,24 +135,23 @@ class MigrationStreams:
                 for name, link in self._links.items():
                     is_used = bool(len(link.pipe)) or loop.time() < self._used_s[name] + IDLE_S
                     if is_used and name not in working:
-                        working[name] = group.create_task(link.run(), name=f"bridge {name}")
+                        working[name] = group.create_task(
+                            link.run(), name=f"migration stream to {name}"
+                        )
                     elif not is_used and name in working:
                         working.pop(name).cancel()
                 await asyncio.sleep(_LOOK_S)
 
 
 class BackfillRequest(NamedTuple):
-    """What is to be brought.
+    """The slots to backfill and their target shard.
 
     Attributes:
-        slots: whose blocks.
-        shard: to whom.
-        bytes_per_s: how fast.
-        check: raises when it is not to go on.
-        for_good: whether this node's shard still owns the slots. Else the others had all there was,
-            and get what came late: nothing that they may have evicted, nor what is so old that
-            nobody would know of its delete.
-        order: names what it is brought for; the same cargo goes on where it was cut short.
+        check: raises if the backfill must stop.
+        releasing: true while this shard still owns the slots, so that everything is sent. Otherwise
+            only late writes are: not blocks that the target may have evicted, nor blocks older than
+            the tombstone lifetime.
+        order: identifies the order, so that an equal request resumes an unfinished pass.
     """
 
     slots: Sequence[int]
@@ -173,36 +163,31 @@ class BackfillRequest(NamedTuple):
 
 
 class BackfillResult(NamedTuple):
-    """What was brought: entries that were lacking, and whether there is more to look at."""
+    """The number of entries sent, and whether the pass is unfinished."""
 
     entries: int
     more: bool
 
 
 class Backfill:
-    """Brings what this node has.
+    """Sends another shard the blocks and tombstones that it lacks."""
 
-    Args:
-        ground: what it stands on.
-        bridges: to the members of other shards.
-    """
-
-    def __init__(self, ground: MigrationContext, bridges: MigrationStreams) -> None:
-        self._ground = ground
-        self._map = ground.standing.map
-        self._driver = ground.driver
+    def __init__(self, context: MigrationContext, bridges: MigrationStreams) -> None:
+        self._context = context
+        self._map = context.standing.map
+        self._driver = context.driver
         self._bridges = bridges
         self._comparers: dict[str, ReplicaComparer] = {}
         self._passes: dict[Hashable, _Lacking] = {}
 
     async def deletes(self, cargo: BackfillRequest) -> int:
-        """Tell every member of a shard what is remembered of deletes; return of how many.
+        """Queue the slots' tombstones for every live target member and return their number.
 
         Raises:
-            KvorumError: the engine does not answer, or `cargo` was called back.
+            KvorumError: the engine or a target failed, or `request.check` raised.
         """
         deletes = await self._driver.tell(AskDeletes(tuple(cargo.slots)))
-        ration = BackfillThrottle(self._ground.config, cargo.bytes_per_s)
+        ration = BackfillThrottle(self._context.config, cargo.bytes_per_s)
         for member in self._members(cargo.shard):
             for delete in deletes:
                 cargo.check()
@@ -210,17 +195,16 @@ class Backfill:
         return len(deletes)
 
     async def blocks(self, cargo: BackfillRequest, *, zone_only: bool = False) -> BackfillResult:
-        """Bring the members of a shard the blocks that they lack, or the one in this zone.
+        """Send missing blocks to the target shard's members, or only to the one in this zone.
 
-        They have all that was put into their pipes when this returns. If there is more, the next
-        call goes on behind that.
+        Returns once they have acknowledged the blocks. If `more` is set, the next call resumes.
 
         Raises:
-            KvorumError: a member cannot be reached, or `cargo` was called back.
+            KvorumError: a member is unreachable, or `request.check` raised.
         """
-        own, entries = self._ground.lifecycle.identity.member, 0
+        own, entries = self._context.lifecycle.identity.member, 0
         ration, loop = (
-            BackfillThrottle(self._ground.config, cargo.bytes_per_s),
+            BackfillThrottle(self._context.config, cargo.bytes_per_s),
             asyncio.get_running_loop(),
         )
         ends_s = loop.time() + WORK_S
@@ -239,7 +223,7 @@ class Backfill:
             for member in members:
                 await self._arrived(self._bridges.link(member), cargo)
         except BaseException:
-            await lacking.aclose()  # who tries again begins anew
+            await lacking.aclose()  # a retry starts from the beginning
             raise
         if more:
             self._passes[name] = lacking
@@ -248,17 +232,16 @@ class Backfill:
         return BackfillResult(entries, more)
 
     async def _arrived(self, link: ReplicationStream, cargo: BackfillRequest) -> None:
-        """Wait until a member has what is in its pipe by now.
-
-        Raises:
-            UnavailableError: it takes too long.
-        """
+        """Wait until a member has acknowledged the entries queued so far."""
         last, loop = link.pipe.last, asyncio.get_running_loop()
         ends_s = loop.time() + ARRIVE_S
         while len(link.pipe) and link.pipe.acknowledged < last:
             cargo.check()
             if loop.time() >= ends_s:
-                raise UnavailableError(f"{link.peer.name} takes nothing in", field="order")
+                raise UnavailableError(
+                    f"{link.peer.name} did not acknowledge the backfill within {ARRIVE_S:g} s",
+                    field="order",
+                )
             await asyncio.sleep(_POLL_S)
 
     async def _pass(self, members: Sequence[Member], cargo: BackfillRequest) -> _Lacking:
@@ -270,7 +253,7 @@ class Backfill:
     def _comparer(self, member: Member) -> ReplicaComparer:
         comparer = self._comparers.get(member.name)
         if comparer is None:
-            channels, lifecycle = self._ground.channels, self._ground.lifecycle
+            channels, lifecycle = self._context.channels, self._context.lifecycle
             comparer = ReplicaComparer(member, channels, self._driver, lifecycle)
             self._comparers[member.name] = comparer
         return comparer
@@ -283,7 +266,7 @@ class Backfill:
             if record.deleted or record.policy.tier != _EVENTUAL:
                 continue
             replicas, takers = record.policy.replicas, self._bridges.takers
-            zones = len(self._map.shard_members(cargo.shard))  # who takes a slot repeats with them
+            zones = len(self._map.shard_members(cargo.shard))  # placement repeats with this period
             takes = [member in takers(cargo.shard, first, replicas) for first in range(zones)]
             slots = [slot for slot in cargo.slots if takes[slot % zones]]
             async for found in comparer.missing(record.id, slots, for_good=cargo.for_good):
@@ -293,11 +276,12 @@ class Backfill:
     async def _undisputed(
         self, record: NamespaceRecord, blocks: Sequence[Replicate]
     ) -> list[Replicate]:
-        """Return the blocks of which no other home in this shard knows or suspects a delete.
+        """Return the blocks that no other replica in this shard reports as possibly deleted.
 
-        This node may have missed one that they have forgotten, so that the other shard never hears.
+        This node may have missed a delete whose tombstone has expired, and must not resurrect the
+        block on the target.
         """
-        own, suspect = self._ground.lifecycle.identity.member, set[bytes]()
+        own, suspect = self._context.lifecycle.identity.member, set[bytes]()
         homes, replicas = self._map.homes, record.policy.replicas
         for member in self._map.shard_members(own.shard):
             if member != own and self._bridges.is_up(member):
@@ -308,29 +292,29 @@ class Backfill:
         return [one for one in blocks if one.key not in suspect]
 
     def _members(self, shard: int) -> tuple[Member, ...]:
-        """Return the members of a shard that can be brought something now.
+        """Return the live members of a shard.
 
         Raises:
-            UnavailableError: there is none, so that nothing may be let go here.
+            UnavailableError: there is none, so nothing may be dropped here.
         """
         members = self._map.shard_members(shard)
         found = tuple(one for one in members if self._bridges.is_up(one))
         if not found:
-            raise UnavailableError(f"nobody of shard {shard} answers", field="shard")
+            raise UnavailableError(f"all members of shard {shard} are down", field="shard")
         return found
 
 
 class Fences:
-    """The latest order of each batch that this node has seen."""
+    """Tracks the latest order of each batch, so that older orders are rejected."""
 
     def __init__(self) -> None:
         self._latest: dict[int, Fence] = {}
 
     def check(self, batch: int, fence: Fence) -> None:
-        """Note an order, or see whether one still stands.
+        """Record an order's fence.
 
         Raises:
-            InvalidArgumentError: there was a later one.
+            InvalidArgumentError: a later order has been seen.
         """
         latest = self._latest.pop(batch, fence)
         self._latest[batch] = max(latest, fence)
@@ -338,35 +322,30 @@ class Fences:
             del self._latest[next(iter(self._latest))]
         if fence < latest:
             raise InvalidArgumentError(
-                f"batch {batch} has had a later order",
+                f"stale order for batch {batch}: token {fence.token}, serial {fence.serial}",
                 field="order.serial",
-                limit=f"token {latest.token}, serial {latest.serial}",
+                limit=f"at least token {latest.token}, serial {latest.serial}",
             )
 
 
 class MigrationExecutor:
-    """Carries out what the driver of moves asks of this node.
+    """Executes the coordinator's orders on this node."""
 
-    Args:
-        ground: what it stands on.
-        bringing: brings other shards what they lack.
-    """
-
-    def __init__(self, ground: MigrationContext, bringing: Backfill) -> None:
-        self._standing = ground.standing
-        self._driver = ground.driver
-        self._shard = ground.lifecycle.identity.member.shard
+    def __init__(self, context: MigrationContext, bringing: Backfill) -> None:
+        self._standing = context.standing
+        self._driver = context.driver
+        self._shard = context.lifecycle.identity.member.shard
         self._bringing = bringing
         self._fences = Fences()
 
     async def bring(
         self, order: shard_pb2.MoveOrder, scope: shard_pb2.BringScope.ValueType
     ) -> BackfillResult:
-        """Bring the other shard what it lacks; see `BringScope`.
+        """Backfill the other shard; see `BringScope`.
 
         Raises:
-            InvalidArgumentError: there was a later order.
-            KvorumError: not all of it could be brought.
+            InvalidArgumentError: the order is stale.
+            KvorumError: the backfill failed.
         """
         cargo = self._cargo(order, self._batch(order))._replace(for_good=True)
         if scope == _SCOPES.BRING_SCOPE_DELETES:
@@ -375,19 +354,22 @@ class MigrationExecutor:
         return await self._bringing.blocks(cargo, zone_only=zone_only)
 
     async def leave(self, order: shard_pb2.MoveOrder) -> bool:
-        """Let slots go that another shard owns; return whether something of them is left.
+        """Drop slots that another shard owns; return whether blocks remain.
 
-        What came here late, by an old map, is handed on first.
+        Late writes from clients with an old map are sent to the owner first.
 
         Raises:
-            InvalidArgumentError: there was a later order.
-            UnavailableError: the slots are this shard's, as far as this node has heard.
-            KvorumError: something could not be handed on.
+            InvalidArgumentError: the order is stale.
+            UnavailableError: by this node's state, this shard still owns the slots.
+            KvorumError: the backfill failed.
         """
         batch = self._batch(order)
         owner = batch.source if order.step == MoveStep.CANCEL else batch.target
         if owner == self._shard or order.step not in (MoveStep.CANCEL, MoveStep.CLEAN):
-            raise UnavailableError(f"shard {owner} owns the slots", field="order.step")
+            raise UnavailableError(
+                f"cannot drop batch {order.batch} at step {order.step}: its owner is shard {owner}",
+                field="order.step",
+            )
         await self._standing.leave(order.batch)
         cargo = self._cargo(order, batch)
         if (await self._bringing.blocks(cargo)).more:
@@ -395,23 +377,23 @@ class MigrationExecutor:
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + DROP_S
         while loop.time() < ends_s:
-            self._batch(order)  # the slots may come back as soon as the batch is over
+            self._batch(order)  # the slots may migrate back as soon as the batch ends
             if not await self._driver.tell(DropSlots(batch.slots)):
                 return False
         return True
 
     def _batch(self, order: shard_pb2.MoveOrder) -> Batch:
-        """Return the slots that an order is about.
+        """Return an order's batch.
 
         Raises:
-            InvalidArgumentError: there was a later order.
-            UnavailableError: this node has not heard that the batch is at that step.
+            InvalidArgumentError: the order is stale.
+            UnavailableError: this node has not applied the order's step.
         """
         self._check(order)
         entry = self._standing.moves.get(order.batch)
         if entry is None or entry.step != order.step:
             raise UnavailableError(
-                f"batch {order.batch} is at another step, as far as is known here",
+                f"batch {order.batch} is not at step {order.step} on this node",
                 field="order.step",
                 retry_after_s=0.1,
             )
@@ -428,50 +410,45 @@ class MigrationExecutor:
 
 
 class OrphanCleanup:
-    """Looks for such blocks as often as the node compares itself with others.
+    """Moves blocks in other shards' slots to their owners, every `repair_s`."""
 
-    Args:
-        ground: what it stands on.
-        bringing: brings other shards what they lack.
-    """
-
-    def __init__(self, ground: MigrationContext, bringing: Backfill) -> None:
-        self._interval_s = ground.config.repair_s
-        self._bytes_per_s = ground.config.repair_max
-        self._standing = ground.standing
-        self._view = ground.groups.view
-        self._driver = ground.driver
-        self._lifecycle = ground.lifecycle
+    def __init__(self, context: MigrationContext, bringing: Backfill) -> None:
+        self._interval_s = context.config.repair_s
+        self._bytes_per_s = context.config.repair_max
+        self._standing = context.standing
+        self._view = context.groups.view
+        self._driver = context.driver
+        self._lifecycle = context.lifecycle
         self._bringing = bringing
-        self._told: set[int] = set()  # strange slots whose owners know of all deletes
+        self._told: set[int] = set()  # foreign slots whose tombstones were sent to the owner
 
     async def run(self) -> NoReturn:
         """Go on until cancelled."""
         while True:
             await asyncio.sleep(self._interval_s)
-            # Who has not heard the control group may go by a map that is long out of date.
+            # Until the node has synced with the control group, its map may be far out of date.
             if not self._bytes_per_s or self._lifecycle.draining or not self._view.revision:
                 continue
             try:
                 await self.tidy()
             except KvorumError as error:
-                _LOG.info("blocks of other shards stay: %s", error)
+                _LOG.info("orphan cleanup failed: %s", error)
 
     async def tidy(self) -> None:
-        """Hand on and drop what is not this node's to serve.
+        """Send orphaned blocks to their owners, then drop them.
 
         Raises:
-            KvorumError: an owner cannot be reached, or the engine.
+            KvorumError: an owner or the engine is unreachable.
         """
         await self._tell_deletes()
         for cargo in self._cargoes(await self._driver.tell(AskHeld(self._strange()))):
             while (await self._bringing.blocks(cargo)).more:
                 pass
             count = await self._drop(cargo.slots)
-            _LOG.info("blocks go home: shard=%d blocks=%d", cargo.shard, count)
+            _LOG.info("orphaned blocks returned: shard=%d blocks=%d", cargo.shard, count)
 
     async def _tell_deletes(self) -> None:
-        """Tell owners what is remembered of deletes, once for each slot that became theirs."""
+        """Send tombstones to the owner, once for each slot that has become foreign."""
         strange = set(self._strange())
         if fresh := strange - self._told:
             deletes = await self._driver.tell(AskDeletes(tuple(fresh)))
@@ -480,7 +457,7 @@ class OrphanCleanup:
         self._told = strange
 
     def _cargoes(self, slots: Iterable[int]) -> list[BackfillRequest]:
-        """Return what goes to each owner of some slots."""
+        """Group slots into one backfill request per owner."""
         by_owner: dict[int, list[int]] = {}
         for slot in slots:
             by_owner.setdefault(self._standing.map.shard_of(slot), []).append(slot)
@@ -490,11 +467,11 @@ class OrphanCleanup:
         ]
 
     async def _drop(self, slots: Sequence[int]) -> int:
-        """Let go of what another shard has; return how many blocks went."""
+        """Drop the blocks of foreign slots and return their number."""
         count = 0
         while True:
-            # Looked up each time: blocks of a slot that comes back are brought once this node has
-            # heard of that, and the engine is told of things in order.
+            # Recomputed each time, as a slot may migrate back. Its backfill starts only after this
+            # node has applied that step, and the engine receives events in order.
             left = tuple(set(slots) & set(self._strange()))
             dropped = await self._driver.tell(DropSlots(left))
             if not dropped:
@@ -502,7 +479,7 @@ class OrphanCleanup:
             count += dropped
 
     def _strange(self) -> tuple[int, ...]:
-        """Return the slots that are another shard's, and not on their way from or to this one."""
+        """Return the slots that another shard owns and that are not migrating from or to here."""
         standing = self._standing
         moving = {
             slot

@@ -1,4 +1,4 @@
-"""Moving: all parts of one node that move slots, put together."""
+"""Assembles and runs the migration components of one node."""
 
 from __future__ import annotations
 
@@ -17,29 +17,20 @@ from kvorum.node.migration.strong import RemoteShards, StrongMigrator
 
 
 class MigrationHost:
-    """What one node does for moves.
+    """Owns a node's migration components."""
 
-    Args:
-        ground: what its parts stand on.
-
-    Attributes:
-        bridges: carry to other shards what is stored here while slots go there.
-        departing: carries out what the driver of moves asks of this node.
-        rebalancing: for operators.
-    """
-
-    def __init__(self, ground: MigrationContext) -> None:
-        self.bridges = MigrationStreams(ground)
-        bringing = Backfill(ground, self.bridges)
-        self.departing = MigrationExecutor(ground, bringing)
-        self._tidying = OrphanCleanup(ground, bringing)
-        self.rebalancing = Rebalancer(ground)
-        eventual = EventualMigrator(ground, MoveClient(ground))
-        strong = StrongMigrator(RemoteShards(ground), ground.groups)
-        self._mover = MigrationCoordinator(ground.groups, ground.lifecycle, eventual, strong)
+    def __init__(self, context: MigrationContext) -> None:
+        self.bridges = MigrationStreams(context)
+        bringing = Backfill(context, self.bridges)
+        self.departing = MigrationExecutor(context, bringing)
+        self._tidying = OrphanCleanup(context, bringing)
+        self.rebalancing = Rebalancer(context)
+        eventual = EventualMigrator(context, MoveClient(context))
+        strong = StrongMigrator(RemoteShards(context), context.groups)
+        self._mover = MigrationCoordinator(context.groups, context.lifecycle, eventual, strong)
 
     async def run(self) -> None:
-        """Do what this node does for moves by itself, until cancelled."""
+        """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.bridges.run(), name="bridges")
             group.create_task(self._mover.run(), name="mover")

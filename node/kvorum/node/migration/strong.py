@@ -1,10 +1,8 @@
-"""StrongMover: brings what one shard's group knows of some slots to another one's, and hands over.
+"""The coordinator's side of strong-tier migration: copies entries and transfers ownership.
 
-It stands between the two groups and keeps nothing that matters: every turn of a slot, and every
-entry that comes, is a command of one of them. Payloads follow by themselves: the target's members
-fetch them from the source's (`strong/arrivals.py`).
-
-Shards: what whoever moves slots asks of the two shards' groups, and of their members.
+Every slot transition and every imported page is a command in the source's or the target's consensus
+group, so the migrator needs no durable state. Payloads do not pass through it: the target's members
+fetch them from the source's; see `MigrationFetcher`.
 """
 
 from __future__ import annotations
@@ -31,59 +29,55 @@ from kvorum.placement.moves import ACTIVE_MAX
 from kvorum.v1 import common_pb2, status, strong_pb2, strong_pb2_grpc
 
 CALL_S: Final = 5.0
-"""Seconds that a command may take."""
+"""Timeout for one command."""
 EXPORT_S: Final = 600.0
-"""Seconds that reading all entries of a batch may take, at the pace of its move."""
+"""Timeout for exporting a whole batch at the migration's rate limit."""
 FETCH_S: Final = 20.0
-"""Seconds for which a member fetches payloads before it says what is missing."""
+"""How long a member fetches payloads before it reports the number still missing."""
 
 MISSING_MAX: Final = 16
-"""Payloads that a member may lack when slots change hands: it hands out what it gets from afar."""
+"""Payloads that a member may lack at the switch. It reads those from the source on demand."""
 
 
 class ShardAccess(Protocol):
-    """The shards that slots go between."""
+    """The operations that migration needs from the source and target shards."""
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
-        """Have a shard's group carry out a command.
+        """Submit a command to a shard's group.
 
         Raises:
-            OutcomeUnknownError: it may have taken effect, or may still do so.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: it may have been applied, or may be later.
+            KvorumError: it was not applied.
         """
         ...
 
     def export(
         self, shard: int, slots: Sequence[int], after: int
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
-        """Yield what a shard has of some slots; see `PassageService.ExportSlots`.
+        """Yield a shard's entries for `slots`; see `PassageService.ExportSlots`.
 
         Raises:
-            KvorumError: no member could be read to the end.
+            KvorumError: no member completed the export.
         """
         ...
 
     async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
-        """Have the members of a shard fetch the payloads of some slots.
+        """Have a shard's members fetch the payloads of `slots`.
 
         Returns:
-            How many entries lack one at each member, None for a member that did not answer.
+            Per member, the number of entries whose payload is missing, or None if it failed.
         """
         ...
 
 
 class RemoteShards:
-    """Shards as a node of the control group reaches them.
+    """`ShardAccess` over gRPC, from a member of the control group."""
 
-    Args:
-        ground: what it stands on.
-    """
-
-    def __init__(self, ground: MigrationContext) -> None:
-        self._groups = ground.groups
-        self._map = ground.standing.map
-        self._identity = ground.lifecycle.identity
-        self._channels = ground.channels
+    def __init__(self, context: MigrationContext) -> None:
+        self._groups = context.groups
+        self._map = context.standing.map
+        self._identity = context.lifecycle.identity
+        self._channels = context.channels
         self._stubs: dict[str, strong_pb2_grpc.PassageServiceAsyncStub] = {}
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
@@ -145,11 +139,11 @@ class RemoteShards:
                 request, timeout=FETCH_S, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError:
-            return None  # it is away, or too slow: the others count
+            return None  # down or too slow; the other members may suffice
         return answer.missing
 
     def _members(self, shard: int) -> list[Member]:
-        """Return the members of a shard, its leader first if it is known."""
+        """Return the members of a shard, with the known leader first."""
         entry = self._groups.view.leaders.get(shard)
         leader = "" if entry is None else entry.node
         return sorted(members_of(self._map, shard), key=lambda member: member.name != leader)
@@ -168,7 +162,7 @@ class RemoteShards:
 
 
 class _GroupPosition(NamedTuple):
-    """What a group says of itself behind a turn: its revision, and its log's clock."""
+    """A transition's outcome, with the group's revision and log time after it."""
 
     outcome: Outcome
     revision: int
@@ -176,12 +170,12 @@ class _GroupPosition(NamedTuple):
 
 
 class _CopyProgress(NamedTuple):
-    """How far a target is.
+    """How much of a batch the target has.
 
     Attributes:
-        token: of the lease under which this node has been at it.
-        revision: of the source, up to which the target has everything.
-        held: what the source said when writes began to wait there; None while they don't.
+        token: the lease under which this node made the copy.
+        revision: the source revision up to which the copy is complete.
+        held: the source's position when writes were blocked; None while they are not.
     """
 
     token: int
@@ -190,12 +184,7 @@ class _CopyProgress(NamedTuple):
 
 
 class StrongMigrator:
-    """Carries out what the strong tier needs of a move.
-
-    Args:
-        shards: the shards that slots go between.
-        groups: this node's; it has a replica of the control group if it moves anything.
-    """
+    """The `TierMigrator` of the strong tier."""
 
     def __init__(self, shards: ShardAccess, groups: Groups) -> None:
         self._shards = shards
@@ -203,13 +192,7 @@ class StrongMigrator:
         self._brought: dict[int, _CopyProgress] = {}
 
     async def carry_out(self, order: Order) -> bool:
-        """Carry an action out; return whether it is sure to be done, completely.
-
-        It may be cancelled at any point, and given again at any time.
-
-        Raises:
-            KvorumError: it is not done, or that is not known.
-        """
+        """See `TierMigrator.carry_out`."""
         steps: Mapping[Action | MoveStep, Callable[[Order], Awaitable[bool]]] = {
             Action.IMPORT: self._import,
             Action.RESUME: self._resume,
@@ -227,20 +210,20 @@ class StrongMigrator:
 
     @property
     def _control(self) -> ControlMachine:
-        """The control group's state, which has the step of each order."""
+        """The local replica of the control group's state."""
         control = self._groups.control
         if control is None:
-            raise UnavailableError("no replica of the control group is here", field="group")
+            raise UnavailableError("this node is not a member of the control group", field="group")
         return control.machine
 
-    # ------------------------------------------------------------ bringing
+    # Copying
 
     async def _import(self, order: Order) -> bool:
-        """Bring the target everything."""
+        """Copy all entries to the target."""
         source, target = order.batch[:2]
         self._brought.pop(order.number, None)
-        # Clocks are read in this order, and close to one another: what is to end does so some
-        # milliseconds early at the target, and never after it was seen to have ended.
+        # Read the target's clock first and the source's right after it. Entries then expire a few
+        # milliseconds early on the target, and never after they expired on the source.
         here_ms = await self._discard(target, order)
         there_ms = (await self._turn(source, order, Transition.FREE)).clock_ms
         await self._turn(
@@ -249,23 +232,23 @@ class StrongMigrator:
         return await self._carry(order, 0)
 
     async def _catch_up(self, order: Order) -> bool:
-        """Bring the target what changed since; return False if it has to begin anew."""
+        """Copy the changes since the last copy; return False if a full import is needed."""
         known = self._known(order)
         return known is not None and await self._carry(order, known.revision)
 
     def _known(self, order: Order) -> _CopyProgress | None:
-        """Return how far the target is; None if another node may have been at it since."""
+        """Return the batch's progress, or None if another coordinator may have changed it."""
         known = self._brought.get(order.number)
         return None if known is None or known.token != order.fence.token else known
 
     async def _approach(self, order: Order) -> bool:
-        """Bring the target so close that next to nothing is left to do while writes wait."""
-        # Another node may have driven it before, or too much has changed.
+        """Bring the target up to date, so that little remains to copy while writes are blocked."""
+        # Catching up fails after a change of coordinator or too many writes.
         is_near = await self._catch_up(order) or await self._import(order)
         return is_near and await self._fetched(order, MISSING_MAX) and await self._catch_up(order)
 
     async def _carry(self, order: Order, after: int) -> bool:
-        """Bring what changed after a revision, 0 for all; return False if nobody knows any more."""
+        """Copy changes after a revision, 0 for all; return False if the feed has dropped them."""
         source, target, slots = order.batch
         loop, revision = asyncio.get_running_loop(), 0
         async for answer in self._shards.export(source, slots, after):
@@ -283,16 +266,16 @@ class StrongMigrator:
         return True
 
     async def _fetched(self, order: Order, missing_max: int) -> bool:
-        """Have the target's members fetch payloads; return whether enough zones have enough."""
+        """Have the target's members fetch payloads; return whether a quorum of zones has them."""
         rate = order.bytes_per_s or max(throttle_of(self._control) // ACTIVE_MAX, 1)
         found = await self._shards.fetch(order.batch.target, order.batch.slots, rate)
         have = sum(missing is not None and missing <= missing_max for missing in found)
         return have >= min(ZONES_MIN, len(found))
 
-    # ------------------------------------------------------------ handing over
+    # Switching ownership
 
     async def _resume(self, order: Order) -> bool:
-        """Let writes go on at the source."""
+        """Unblock writes on the source."""
         known = self._known(order)
         if known is not None:
             self._brought[order.number] = known._replace(held=None)
@@ -300,7 +283,7 @@ class StrongMigrator:
         return True
 
     async def _freeze(self, order: Order) -> bool:
-        """Let writes wait at the source."""
+        """Block writes on the source."""
         held = await self._turn(order.batch.source, order, Transition.HOLD)
         known = self._known(order)
         if known is not None:
@@ -308,20 +291,20 @@ class StrongMigrator:
         return known is not None
 
     async def _complete(self, order: Order) -> bool:
-        """Bring the target the last changes, if there are any."""
+        """Copy the last changes, if any."""
         known = self._known(order)
         if known is None or known.held is None:
             return False
-        if known.held.revision == known.revision + 1:  # that writes wait is the only news
+        if known.held.revision == known.revision + 1:  # the freeze was the only change
             return True
         return await self._carry(order, known.revision)
 
     async def _leave(self, order: Order) -> bool:
-        """Have the target answer reads, then the source no more. Writes wait all the time."""
+        """Enable reads on the target, then disable them on the source. Writes stay blocked."""
         (source, target), epoch = order.batch[:2], self._epoch(order)
         known = self._known(order)
         held = None if known is None else known.held
-        if held is None:  # another node drove it; the source may even have left already
+        if held is None:  # another coordinator froze the batch; the source may already have left
             held = await self._told(source, order, Transition.HOLD)
         await self._turn(
             target, order, Transition.SHOW, revision=held.revision, clock_ms=held.clock_ms
@@ -331,16 +314,16 @@ class StrongMigrator:
         return True
 
     async def _open(self, order: Order) -> bool:
-        """Let writes begin at the target."""
+        """Enable writes on the target."""
         await self._turn(order.batch.target, order, Transition.OPEN, epoch=self._epoch(order))
         return True
 
     def _epoch(self, order: Order) -> int:
-        """Return an epoch at which the slots are the target's.
+        """Return a map epoch at which the target owns the slots.
 
         Raises:
-            UnavailableError: that is agreed on, and has not been applied here: by an earlier epoch
-                the target would let a map take the slots away again.
+            UnavailableError: the switch is not applied locally yet. With an earlier epoch, a stale
+                map could take the slots from the target again.
         """
         control, (_, target, moved) = self._control, order.batch
         if control.slots is None or control.slots.owners[moved[0]] != target:
@@ -348,22 +331,22 @@ class StrongMigrator:
         return control.epoch
 
     async def _rest(self, order: Order) -> bool:
-        """Wait until the target needs the source's payloads no more."""
+        """Return whether the target no longer needs the source's payloads."""
         return await self._fetched(order, 0)
 
     async def _forget(self, order: Order) -> bool:
-        """Have the source forget what it gave up."""
+        """Discard the migrated entries on the source."""
         await self._discard(order.batch.source, order)
         return True
 
     async def _withdraw(self, order: Order) -> bool:
-        """Have the target forget what it was brought."""
+        """Discard the imported entries on the target."""
         await self._discard(order.batch.target, order)
         self._brought.pop(order.number, None)
         return True
 
     async def _discard(self, shard: int, order: Order) -> int:
-        """Have a shard that does not own the slots forget them; return its log's clock then."""
+        """Discard the batch's entries on a shard that does not own them; return its log time."""
         await self._turn(shard, order, Transition.LEAVE)
         section = 0
         while True:
@@ -376,11 +359,11 @@ class StrongMigrator:
     async def _turn(
         self, shard: int, order: Order, turn: Transition, **more: int
     ) -> _GroupPosition:
-        """Have a shard take a turn.
+        """Submit a slot transition.
 
         Raises:
-            UnavailableError: it refuses.
-            KvorumError: it is not known whether it has.
+            UnavailableError: the shard rejected it.
+            KvorumError: its outcome is unknown.
         """
         told = await self._told(shard, order, turn, **more)
         _check(Result(told.outcome), shard)
@@ -396,11 +379,9 @@ class StrongMigrator:
 
 
 def _check(result: Result, shard: int) -> bytes:
-    """Return the body of a result that is OK.
-
-    Raises:
-        UnavailableError: the shard refused.
-    """
+    """Return the body of a successful result, or raise `UnavailableError`."""
     if result.outcome is not Outcome.OK:
-        raise UnavailableError(f"shard {shard} refuses: {result.outcome.name}", field="group")
+        raise UnavailableError(
+            f"shard {shard} rejected the command: {result.outcome.name}", field="group"
+        )
     return result.body

@@ -1,9 +1,8 @@
-"""Repairer: brings the other members of the shard the blocks that they should have and lack.
+"""Anti-entropy repair between the members of a shard.
 
-A pipe that was full let the oldest go, and a member that was started again has an empty memory;
-nobody else knows what is missing there. So this node compares itself with each of them from time to
-time, and offers their pipes what only it has. They do the same. Deletes and conflicts are settled
-by audits, also with a member that is too full to be brought what it lacks.
+A member misses blocks when a replication queue overflows or when it restarts. Each node therefore
+compares its contents with every peer periodically and sends what the peer lacks. Audits resolve
+missed deletes and conflicts, even with a peer that is too full to accept repairs.
 """
 
 from __future__ import annotations
@@ -32,20 +31,11 @@ _LOG: Final = logging.getLogger(__name__)
 
 _EVENTUAL: Final = 1
 _LOOK_S: Final = 0.5
-"""Seconds between two looks at who is away, at most."""
+"""Longest interval between checks for absent members."""
 
 
 class AntiEntropy:
-    """Compares this node with the other members of its shard.
-
-    Args:
-        config: how often, and how fast blocks are brought.
-        standing: which slots this node serves, and which member should hold what.
-        replicator: has the links to the other members, and knows in whose place others stand in.
-        driver: the engine.
-        channels: opens connections.
-        lifecycle: who this node is.
-    """
+    """Runs repair, audit and handoff rounds against the other members of the shard."""
 
     def __init__(
         self,
@@ -68,7 +58,7 @@ class AntiEntropy:
             (link, ReplicaComparer(link.peer, channels, driver, lifecycle))
             for link in replicator.links.values()
         ]
-        # Hot slots have one of their own: they don't wait for a pass over all blocks.
+        # Hot slots get a second auditor, so that they do not wait for a full pass.
         self._auditors = {
             link.peer.name: (DeleteAuditor(comparer, driver), DeleteAuditor(comparer, driver))
             for link, comparer in self._peers
@@ -81,11 +71,11 @@ class AntiEntropy:
         )
 
     def counters(self) -> dict[str, int]:
-        """Return what became of blocks that belong to others, by name."""
+        """Return the handoff counters."""
         return {"unreturned_blocks": 0 if self._returning is None else self._returning.kept_blocks}
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Run until cancelled, or return immediately if repair is disabled."""
         if self._ration is None:
             return
         async with asyncio.TaskGroup() as group:
@@ -93,19 +83,19 @@ class AntiEntropy:
             group.create_task(self._compare(self._ration), name="comparisons")
 
     async def _watch(self) -> NoReturn:
-        """Look who is away, however long it takes to bring others what they lack."""
+        """Detect absent members, independently of how long a repair round takes."""
         known: frozenset[str] = frozenset()
         while True:
             await asyncio.sleep(min(self._interval_s, _LOOK_S))
             away = self._absences.look()
             if away and away != known:
-                _LOG.info("others stand in: away=%s", ", ".join(sorted(away)))
+                _LOG.info("re-replicating for absent members: %s", ", ".join(sorted(away)))
                 self._gone.set()
             known = away
 
     async def _compare(self, ration: BackfillThrottle) -> NoReturn:
         while True:
-            with contextlib.suppress(TimeoutError):  # blocks with one copy left wait for no round
+            with contextlib.suppress(TimeoutError):  # a new absence starts a round early
                 async with asyncio.timeout(self._interval_s):
                     await self._gone.wait()
             self._gone.clear()
@@ -116,12 +106,12 @@ class AntiEntropy:
                     await self._repair(link, comparer, ration)
                     await self._audit(link, ration)
                 except KvorumError as error:
-                    _LOG.info("not compared: peer=%s: %s", link.peer.name, error)
+                    _LOG.info("anti-entropy round failed: peer=%s: %s", link.peer.name, error)
             if not self._absences.names:
                 await self._hand_back()
 
     async def _hand_back(self) -> None:
-        """Let go of what this node took in others' place."""
+        """Hand off the blocks that this node holds on behalf of other members."""
         if self._returning is None:
             return
         records = [record for record in self._driver.records() if _is_spread(record)]
@@ -130,18 +120,18 @@ class AntiEntropy:
             for record in records:
                 await self._returning.run_once(self._driver, record)
         except KvorumError as error:
-            _LOG.info("not handed back: %s", error)
+            _LOG.info("handoff failed: %s", error)
 
     async def _repair(
         self, link: ReplicationStream, comparer: ReplicaComparer, ration: BackfillThrottle
     ) -> None:
-        """Bring one member what it lacks."""
+        """Send one peer the blocks that it lacks."""
         for record in self._driver.records():
             if not _is_spread(record):
                 continue
             if not link.connected or ration.is_used_up(link):
                 return
-            # What is on its way seems to be missing: it is as young as what the pipe holds.
+            # Queued blocks also look missing, so skip anything newer than the oldest entry.
             now_ms = self._driver.clock.now_ms()
             young_ms = now_ms - link.pipe.lag(now_ms).ms
             count = 0
@@ -155,7 +145,7 @@ class AntiEntropy:
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
 
     async def _audit(self, link: ReplicationStream, ration: BackfillThrottle) -> None:
-        """Hear of deletes from one member, and bring it the groups that win over its own."""
+        """Apply a peer's deletes, and send it the part groups that win over its own."""
         records = [record for record in self._driver.records() if _is_spread(record)]
         shared, hot = self._auditors[link.peer.name]
         for auditor in (hot, shared):
@@ -171,21 +161,21 @@ class AntiEntropy:
     def _is_ours(self, slot: int) -> bool:
         """Whether this shard owns a slot.
 
-        One that is still coming is brought to each member by its move, and would come twice. One
-        that another shard has by now is about to leave: nobody here needs it.
+        Incoming slots are backfilled by the migration and would be sent twice. Slots that another
+        shard now owns are about to be dropped.
         """
         return self._standing.map.shard_of(slot) == self._lifecycle.identity.member.shard
 
     def _shared(self, link: ReplicationStream, record: NamespaceRecord) -> Collection[int]:
-        """Return the slots that the peer should hold and this node holds, or has copies of.
+        """Return the slots that the peer should hold and this node holds or has extra copies of.
 
-        A copy in a hot slot may have missed its delete. Who is offered it tells of that.
+        An extra copy in a hot slot may have missed a delete, which the peer then reports.
         """
         own, homes = self._lifecycle.identity.member, self._standing.map.homes
         replicas, away = record.policy.replicas, self._absences.names
         members = len(self._standing.map.shard_members(own.shard))
         slots = list[int]()
-        for first in range(members):  # who holds a slot repeats with the number of zones
+        for first in range(members):  # placement repeats every `members` slots
             holders = homes(own.shard, first, replicas, away)
             if link.peer not in holders:
                 continue
@@ -197,6 +187,6 @@ class AntiEntropy:
 
 
 def _is_spread(record: NamespaceRecord) -> bool:
-    """Whether it is known, without asking, who should hold which block of a namespace."""
+    """Whether a namespace is live and its replicas are placed by slot alone."""
     policy = record.policy
     return not record.deleted and policy.tier == _EVENTUAL and not policy.at_writer

@@ -1,12 +1,11 @@
-"""Comparer: finds out which blocks of a namespace another node lacks, with few bytes.
+"""Compares this node's blocks with a peer's, for repair, handoff and migration.
 
-Both nodes keep sums of what they hold (`engine/comparison.py`). Of slots whose sums differ, the
-other node sends a sketch, from which this one's engine tells which of its own blocks are missing.
+`ReplicaComparer` finds the blocks that a peer lacks. Both engines keep a checksum per bucket of
+slots. For buckets that differ, the peer sends a sketch from which the local engine decodes the
+difference.
 
-Auditor: has another member check what this node holds, so that deletes and conflicts settle.
-
-Members that evict differ in many blocks, and a sketch doesn't tell an evicted block from a deleted
-one. So this node names its blocks, a bounded number at a time; see `engine/audit.py`.
+A sketch cannot distinguish an evicted block from a deleted one, so `DeleteAuditor` also sends pages
+of block keys for the peer to check against its tombstones.
 """
 
 from __future__ import annotations
@@ -44,18 +43,17 @@ from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
 
 CALL_S: Final = 5.0
-"""Seconds that the other node may take to answer."""
 
 _WIDTH_MIN: Final = 8
 _WIDTH_MAX: Final = COMPARED_MAX
 _WIDTH_BYTES: Final = 36
 
 PAGES_MAX: Final = 8
-"""Pages of one namespace in one turn."""
+"""Pages per namespace in one audit round."""
 
 
 class SketchRequest(NamedTuple):
-    """Slots whose blocks differ, and the width of a sketch that probably says how."""
+    """Slots that differ, and a sketch width that is likely to decode the difference."""
 
     slots: Sequence[int]
     width: int
@@ -64,14 +62,9 @@ class SketchRequest(NamedTuple):
 def plan_sketches(
     ours: Contents, theirs: Contents, slots: Collection[int]
 ) -> Iterator[SketchRequest]:
-    """Return what is to be asked to find out which blocks of some slots are here and not there.
+    """Yield the sketches needed to find the blocks in `slots` that only this node has.
 
-    That is nothing where their blocks are alike, or none is here.
-
-    Args:
-        ours: what this node holds.
-        theirs: what the other one holds.
-        slots: those that both nodes should hold.
+    Buckets that are equal on both nodes, or empty here, need none.
     """
     buckets: dict[int, list[int]] = {}
     for slot in slots:
@@ -80,16 +73,16 @@ def plan_sketches(
         members
         for bucket, members in sorted(buckets.items())
         if ours.sums[bucket]
-        # The sum of a bucket says nothing of a part of it.
+        # Equal bucket sums prove nothing about a subset of the bucket.
         and (ours.sums[bucket] != theirs.sums[bucket] or len(members) < len(slots_of(bucket)))
     ]
     if not unlike:
         return
-    # So many differences leave so many buckets alike, if they fall anywhere; half a bucket more,
-    # because none that is alike may mean any number.
+    # Estimate the differences from the number of equal buckets (linear counting). The extra half
+    # bucket keeps the estimate finite when none is equal.
     alike = len(buckets) - len(unlike) + 0.5
     unknown = len(buckets) * math.log(len(buckets) / alike) if alike < len(buckets) else 1.0
-    # A move asks for a few slots of each bucket, and so for as few of the blocks.
+    # A migration compares only some slots of each bucket.
     share = len(slots) / sum(len(slots_of(bucket)) for bucket in buckets)
     likely = (abs(ours.blocks - theirs.blocks) + unknown) * share
     blocks = max(ours.blocks, theirs.blocks) * share
@@ -102,14 +95,7 @@ def plan_sketches(
 
 
 class ReplicaComparer:
-    """Compares this node with one other.
-
-    Args:
-        peer: the other node.
-        channels: opens a connection for this alone.
-        driver: the engine.
-        lifecycle: who this node is.
-    """
+    """Compares this node with one peer, over a dedicated channel."""
 
     def __init__(
         self, peer: Member, channels: PeerChannels, driver: AsyncDriver, lifecycle: Lifecycle
@@ -125,16 +111,13 @@ class ReplicaComparer:
     async def missing(
         self, namespace: NamespaceId, slots: Collection[int], *, for_good: bool = False
     ) -> AsyncIterator[tuple[Replicate, ...]]:
-        """Yield the blocks of some slots that are here and not there; none if it has no room.
+        """Yield the blocks in `slots` that the peer lacks; nothing if the peer is full.
 
-        Args:
-            namespace: whose blocks.
-            slots: those that both nodes should hold.
-            for_good: whether this node is about to lose the slots: then neither a block's age nor
-                the other node's lack of room counts.
+        Set `releasing` if this node is about to drop the slots. Block age and the peer's free space
+        are then ignored.
 
         Raises:
-            KvorumError: the other node does not answer, or refuses.
+            KvorumError: an RPC failed.
         """
         theirs = await self._digest(namespace)
         if not theirs.has_room and not for_good:
@@ -162,10 +145,10 @@ class ReplicaComparer:
                 )
 
     async def unlike(self, namespace: NamespaceId, slots: Collection[int]) -> tuple[int, ...]:
-        """Return those of some slots in which this node may hold what the other one doesn't.
+        """Return the slots in which this node may hold blocks that the peer lacks.
 
         Raises:
-            KvorumError: the other node does not answer, or refuses.
+            KvorumError: the RPC failed.
         """
         theirs = (await self._digest(namespace)).sums
         ours = (await self._driver.tell(AskDigest(namespace))).sums
@@ -173,10 +156,10 @@ class ReplicaComparer:
         return tuple(slot for slot in slots if slot % BUCKETS in buckets)
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> Findings:
-        """Return what the other node says to some blocks; one of an earlier release says nothing.
+        """Return the peer's findings on `claims`; none if it does not implement audits.
 
         Raises:
-            KvorumError: it does not answer, or refuses.
+            KvorumError: the RPC failed.
         """
         request = replication_pb2.AuditRequest(
             context=self._context(),
@@ -193,7 +176,9 @@ class ReplicaComparer:
         found = Findings(dict(answer.deleted), list(answer.doubtful), list(answer.better))
         if any(at >= len(claims) for positions in found for at in positions):
             raise InvalidArgumentError(
-                f"{self._peer.name} answered what was not asked", field="claims"
+                f"audit response from {self._peer.name} has an index beyond the {len(claims)} "
+                "claims",
+                field="claims",
             )
         return found
 
@@ -208,7 +193,9 @@ class ReplicaComparer:
         sums = tuple(answer.sums)
         if len(sums) != BUCKETS:
             raise InvalidArgumentError(
-                f"{self._peer.name} sent {len(sums)} sums", field="sums", limit=f"{BUCKETS}"
+                f"digest from {self._peer.name} has {len(sums)} sums, expected {BUCKETS}",
+                field="sums",
+                limit=f"{BUCKETS}",
             )
         return Contents(sums, answer.blocks, answer.has_room)
 
@@ -237,18 +224,13 @@ class ReplicaComparer:
 
 
 def _width(differences: float) -> int:
-    """Return the width of a sketch that tells so many differences: two for each unit of it."""
+    """Return the sketch width for `differences`. Each unit of width decodes two."""
     wanted = max(_WIDTH_MIN, min(differences / 2, _WIDTH_MAX))
     return 1 << math.ceil(math.log2(wanted))
 
 
 class DeleteAuditor:
-    """Asks one other member. What that one knows to be deleted is deleted here.
-
-    Args:
-        comparer: calls the member.
-        driver: the engine.
-    """
+    """Checks local blocks against one peer and applies the deletes that the peer knows of."""
 
     def __init__(self, comparer: ReplicaComparer, driver: AsyncDriver) -> None:
         self._comparer = comparer
@@ -258,17 +240,17 @@ class DeleteAuditor:
     async def turn(
         self, namespace: NamespaceId, slots: Collection[int]
     ) -> AsyncIterator[Replicate]:
-        """Go on through the blocks of some slots; yield those of which it holds a losing group.
+        """Audit the next pages of `slots`; yield blocks for which the peer holds a losing group.
 
         Raises:
-            KvorumError: the member does not answer, or refuses.
+            KvorumError: an RPC failed.
         """
         if not slots or not (unlike := await self._comparer.unlike(namespace, slots)):
             return
         for _ in range(PAGES_MAX):
             start = self._starts.pop(namespace, 0)
             page = await self._driver.tell(AskPage(namespace, unlike, start))
-            if page.following:  # first, so that a page that always fails holds up no other
+            if page.following:  # advance first, so that a failing page does not block the rest
                 self._starts[namespace] = page.following
             if page.blocks:
                 for at in (await self._check(namespace, page.blocks, page.groups)).better:
@@ -277,14 +259,14 @@ class DeleteAuditor:
                 return
 
     def keep_only(self, namespaces: Collection[NamespaceId]) -> None:
-        """Forget how far all other namespaces have come."""
+        """Drop the cursors of all other namespaces."""
         self._starts = {name: self._starts[name] for name in namespaces if name in self._starts}
 
     async def suspect(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> set[bytes]:
-        """Return the keys of those blocks that were deleted, or may be, for all the member knows.
+        """Return the keys of the blocks that the peer reports as deleted or possibly deleted.
 
         Raises:
-            KvorumError: it does not answer, or refuses.
+            KvorumError: an RPC failed.
         """
         suspect = set[bytes]()
         for start in range(0, len(blocks), CLAIMS_MAX):

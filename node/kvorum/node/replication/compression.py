@@ -1,15 +1,10 @@
-"""Thrift: whether compressing a namespace's blocks for the way to a peer pays. Pure.
+"""Compression of replicated blocks, applied per namespace while it is cost-effective.
 
-Two things are measured on the blocks themselves: the share of their bytes that is saved, and what a
-second of processor time saves. Bytes between zones are dear: at one cent for a gigabyte in each
-direction and four for an hour of a core, compressing and expanding pay from 1 MB a second on. The
-bound is far above that, since the processor has other things to do.
+Two things are measured: the share of bytes saved, and the bytes saved per CPU second. At one cent
+per gigabyte in each direction between zones and four cents per core-hour, compression breaks even
+at 1 MB/s. The threshold is much higher because the CPU has other work.
 
-Compressor: has blocks compressed for the pipes, in one thread, for as long as it pays.
-
-Whoever bounds a processor's time bounds it here: all pipes of a node share the thread, which leaves
-the interpreter's lock alone most of the time. What is compressed at once is what a pipe reads at
-once.
+All streams share one thread, which bounds CPU use and mostly runs without the GIL.
 """
 
 from __future__ import annotations
@@ -32,28 +27,28 @@ if TYPE_CHECKING:
     from kvorum.node.replication.wire_codec import CodedPart
 
 SHARE_MIN: Final = 0.05
-"""Share of its bytes that compression must save of a namespace, and of a part."""
+"""Minimum share of bytes saved, for a namespace and for a single part."""
 SAVED_PER_S_MIN: Final = 16 << 20
-"""Bytes that a second of processor time must save."""
+"""Minimum bytes saved per CPU second."""
 SAMPLE_BYTES: Final = 4 << 20
-"""Payload after which a namespace is judged."""
+"""Payload between two evaluations of a namespace."""
 REST_S_MIN: Final = 30.0
 REST_S_MAX: Final = 1_800.0
 Coded: TypeAlias = "tuple[CodedPart | None, ...]"
-"""The parts of a block as they travel; None for one that travels as it is."""
+"""A block's compressed parts; None for a part that is sent uncompressed."""
 
 WIRE_CODECS: Final = (replication_pb2.WIRE_CODEC_ZSTD, replication_pb2.WIRE_CODEC_LOSSLESS)
-"""What this release compresses by, and expands."""
+"""The codecs that this release can encode and decode."""
 
 _BLOCK_BYTES_MIN: Final = 4 << 10
-"""Smaller blocks cost more than they save: it takes some 50 µs to hand one to a thread."""
+"""Smaller blocks are not worth the 50 µs that it takes to pass one to the thread."""
 _BLOCK_BYTES_MAX: Final = 64 << 20
 
 
 class CompressionPolicy:
-    """What compression came to for one namespace, and whether to go on.
+    """Decides whether to keep compressing one namespace. Pure.
 
-    One that does not pay is left alone, and tried again after a time that doubles.
+    After a poor sample, compression is suspended with exponential backoff.
     """
 
     __slots__ = ("_payload_bytes", "_rest_s", "_resting_until_s", "_saved_bytes", "_took_s")
@@ -66,18 +61,11 @@ class CompressionPolicy:
         self._resting_until_s = 0.0
 
     def is_worth(self, now_s: float) -> bool:
-        """Return whether to compress the next blocks."""
+        """Return whether compression is currently enabled."""
         return now_s >= self._resting_until_s
 
     def note(self, now_s: float, payload_bytes: int, saved_bytes: int, took_s: float) -> None:
-        """Take in what became of some blocks, and judge once there is enough of them.
-
-        Args:
-            now_s: the time.
-            payload_bytes: their size.
-            saved_bytes: how much smaller they became.
-            took_s: processor time that it took.
-        """
+        """Record the result for a block, which took `took_s` of CPU time."""
         self._payload_bytes += payload_bytes
         self._saved_bytes += saved_bytes
         self._took_s += took_s
@@ -109,12 +97,7 @@ class _Made(NamedTuple):
 
 
 class Compressor:
-    """Compresses for all pipes of a node.
-
-    Args:
-        mode: a value of the setting `pipe_compression`.
-        now_s: seconds of a clock that never runs backwards.
-    """
+    """Compresses blocks for all replication streams. `mode` is the `pipe_compression` setting."""
 
     def __init__(self, mode: str, now_s: Callable[[], float] = time.monotonic) -> None:
         self._mode = mode
@@ -123,9 +106,9 @@ class Compressor:
         self._pool: ThreadPoolExecutor | None = None
 
     def serves(self, own: Member, peer: Member) -> bool:
-        """Return whether the pipe from one member to another is to carry compressed blocks.
+        """Return whether the stream from `own` to `peer` should be compressed.
 
-        Between zones bytes cost money; on one machine they cost less than compressing them.
+        Cross-zone traffic costs money, but on one machine compression costs more than it saves.
         """
         if self._mode != "auto":
             return self._mode == "on"
@@ -135,10 +118,7 @@ class Compressor:
     async def compress(
         self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]
     ) -> dict[int, Coded]:
-        """Return those blocks that became smaller, by the key that they have in `snapshots`.
-
-        The reads must stay open until then.
-        """
+        """Return the blocks that shrank, keyed like `snapshots`. The reads must stay open."""
         blocks = self._chosen(driver, snapshots)
         if not blocks:
             return {}
@@ -162,12 +142,12 @@ class Compressor:
         }
 
     async def close(self) -> None:
-        """Wait for what is under way: it reads the arena."""
+        """Wait for running compressions, which read the arena."""
         if self._pool is not None:
             await asyncio.to_thread(self._pool.shutdown)
 
     def _chosen(self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]) -> list[_Block]:
-        """Return what is worth trying: raw blocks of some size, of namespaces where it pays."""
+        """Select raw blocks of a suitable size from namespaces that compress well."""
         now_s, chosen = self._now_s(), []
         for sequence, snapshot in snapshots.items():
             namespace, extents = snapshot.block.namespace, snapshot.extents
@@ -185,7 +165,7 @@ class Compressor:
 
 
 def _compress(blocks: Sequence[_Block]) -> list[_Made]:
-    """Compress blocks; takes the thread that it is called in."""
+    """Runs on the compression thread."""
     coding: Any = importlib.import_module("kvorum.node.replication.wire_codec")
     made = []
     for block in blocks:

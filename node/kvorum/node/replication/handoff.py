@@ -1,14 +1,11 @@
-"""Returning: hands back what this node took in others' place, and lets it go.
+"""Returns blocks to the members that should hold them, then drops the local copies.
 
-While a member was away, this one held copies of its blocks, and took stores of clients that could
-reach nobody else. When all members are there again, they get what they lack, and the copies here
-have served: they would only take room from what belongs here. So have those of hot slots when these
-have cooled. What the others refuse stays here; see `refusals`.
+While a member is absent, this node holds copies for it and accepts stores from clients that reach
+no other replica. It also holds extra copies for hot slots. Once all members are back, or a slot has
+cooled, the proper replicas get what they lack and the copies are dropped.
 
-Refusals: which blocks others did not take, and when to offer them again. Pure.
-
-A full member refuses the same block each time. So the pause before the next offer doubles, and in
-the end a block is offered no more, until one of the others was born again and may have room.
+Rejected blocks stay here. They are retried with exponential backoff up to `TRIES_MAX` times, and
+again after a peer restarts, since it may then have room.
 """
 
 from __future__ import annotations
@@ -42,29 +39,23 @@ from kvorum.placement import Member
 
 TRIES_MAX: Final = 8
 PAUSE_S: Final = 10.0
-"""Half of the first pause."""
+"""Half of the first retry delay."""
 BLOCKS_MAX: Final = 65_536
-"""Blocks that are remembered; what was refused longest ago is forgotten, and offered again."""
+"""Rejections tracked. The oldest is forgotten first, and its block is offered again."""
 
 _Name: TypeAlias = "tuple[NamespaceId, bytes, int]"
 
 _LOG: Final = logging.getLogger(__name__)
 
 ARRIVE_S: Final = 20.0
-"""Seconds that the others may take to say that they have what is handed back."""
+"""Timeout for peers to acknowledge the blocks that were handed off."""
 _POLL_S: Final = 0.02
 _SKETCH_OF_NONE: Final = bytes(8 * 36)
 
 
 @dataclass(frozen=True, slots=True)
 class _Rejection:
-    """One block that others did not take.
-
-    Attributes:
-        tries: times in a row that it was offered.
-        due_s: when to offer it again.
-        lives: incarnations of the others.
-    """
+    """Retry state of one rejected block, valid while the peers keep these `incarnations`."""
 
     tries: int
     due_s: float
@@ -72,7 +63,7 @@ class _Rejection:
 
 
 class RejectedBlocks:
-    """The blocks that others refused; `now_s` is any clock's time in seconds."""
+    """Tracks the blocks that peers rejected and when to retry them. Pure."""
 
     def __init__(self) -> None:
         self._refusals: OrderedDict[_Name, _Rejection] = OrderedDict()
@@ -83,7 +74,7 @@ class RejectedBlocks:
     def due(
         self, blocks: Iterable[Replicate], lives: tuple[int, ...], now_s: float
     ) -> list[Replicate]:
-        """Return those of some blocks that may be offered now to others with these incarnations."""
+        """Return the blocks that may be offered now to peers with these incarnations."""
         return [block for block in blocks if self._is_due(block, lives, now_s)]
 
     def _is_due(self, block: Replicate, lives: tuple[int, ...], now_s: float) -> bool:
@@ -93,11 +84,11 @@ class RejectedBlocks:
         return last.tries < TRIES_MAX and now_s >= last.due_s
 
     def among(self, blocks: Iterable[Replicate]) -> list[Replicate]:
-        """Return those of some blocks that are remembered."""
+        """Return the blocks that have a recorded rejection."""
         return [block for block in blocks if _name(block) in self._refusals]
 
     def note(self, blocks: Iterable[Replicate], lives: tuple[int, ...], now_s: float) -> None:
-        """Take which blocks were refused just now."""
+        """Record that `blocks` were just rejected."""
         for block in blocks:
             last = self._refusals.pop(_name(block), None)
             tries = 1 if last is None or last.lives != lives else last.tries + 1
@@ -107,12 +98,12 @@ class RejectedBlocks:
             self._refusals.popitem(last=False)
 
     def keep_only(self, namespace: NamespaceId, blocks: Collection[Replicate]) -> None:
-        """Forget all other blocks of a namespace: they are gone from here."""
+        """Forget the rejections of all other blocks in `namespace`."""
         here = {_name(block) for block in blocks}
         self._forget(name for name in self._refusals if name[0] == namespace and name not in here)
 
     def keep_namespaces(self, namespaces: Sequence[NamespaceId]) -> None:
-        """Forget the blocks of all other namespaces."""
+        """Forget the rejections in all other namespaces."""
         self._forget(name for name in self._refusals if name[0] not in namespaces)
 
     def _forget(self, names: Iterable[_Name]) -> None:
@@ -121,20 +112,12 @@ class RejectedBlocks:
 
 
 def _name(block: Replicate) -> _Name:
-    """Return what tells a block from another one, and from what was stored in its place."""
+    """Return an ID that also distinguishes a block from its overwrites."""
     return block.namespace, block.key, block.clock
 
 
 class Handoff:
-    """Lets go of blocks that belong to other members of the shard.
-
-    Args:
-        standing: which slots this node serves, and which member should hold what.
-        own: the member that this node is.
-        peers: the ways to the others.
-        hot: which slots all may hold.
-        ration: how much may go into pipes for it, and how fast.
-    """
+    """Hands off and drops blocks that belong to other members of the shard."""
 
     def __init__(
         self,
@@ -154,18 +137,18 @@ class Handoff:
 
     @property
     def kept_blocks(self) -> int:
-        """Blocks that stay here because those to whom they belong did not take them."""
+        """Number of blocks kept here because their proper replicas rejected them."""
         return len(self._refusals)
 
     def keep_only(self, namespaces: Sequence[NamespaceId]) -> None:
-        """Forget what others refused of all other namespaces."""
+        """Forget the rejections in all other namespaces."""
         self._refusals.keep_namespaces(namespaces)
 
     async def run_once(self, driver: AsyncDriver, record: NamespaceRecord) -> int:
-        """Hand back all that the engine has of a namespace; return how many blocks went.
+        """Hand off one namespace and return the number of blocks dropped.
 
         Raises:
-            KvorumError: the engine refuses, or one of the others does not answer.
+            KvorumError: an engine request or an RPC failed.
         """
         slots = self._foreign(record)
         contents = await driver.tell(AskDigest(record.id))
@@ -184,22 +167,22 @@ class Handoff:
                 left.extendleft((some[half:], some[:half]) if half else ())
                 continue
             taken = await self._hand_back(record, found)
-            kept += self._refusals.among(found)  # not all: there may be millions
+            kept += self._refusals.among(found)  # only these: `found` may total millions
             if taken:
                 gone += await driver.tell(DropBlocks(record.id, taken))
         if not left:
             self._refusals.keep_only(record.id, kept)
         if gone:
-            _LOG.info("handed back: namespace=%s blocks=%d", record.id.name, gone)
+            _LOG.info("handoff completed: namespace=%s blocks=%d", record.id.name, gone)
         return gone
 
     async def _hand_back(
         self, record: NamespaceRecord, found: Sequence[Replicate]
     ) -> tuple[Replicate, ...]:
-        """Offer blocks to those who should hold them and don't; return those that all hold now.
+        """Send blocks to the replicas that lack them; return those that every replica now holds.
 
-        If that is not known of some, because a pipe is slow or let something go, none is returned:
-        the next time, those are offered that are still lacking.
+        If a queue times out or overflows, the outcome is unknown and nothing is returned. The next
+        round sends whatever is still missing.
         """
         loop, lives = asyncio.get_running_loop(), tuple(link.life for link in self._links)
         blocks = self._refusals.due(found, lives, loop.time())
@@ -213,7 +196,7 @@ class Handoff:
             news = pipe.refused - count
             is_told = is_told and pipe.overflowed == overflowed
             refused.update(one.key for one in islice(reversed(pipe.refusals), news))
-            if news > REFUSALS_MAX:  # nobody knows which
+            if news > REFUSALS_MAX:  # too many to know which blocks were rejected
                 refused.update(block.key for block in blocks)
         self._refusals.note((one for one in blocks if one.key in refused), lives, loop.time())
         return tuple(block for block in blocks if is_told and block.key not in refused)
@@ -229,7 +212,7 @@ class Handoff:
                             await self._ration.offer(link, block)
 
     async def _have_answered(self) -> bool:
-        """Wait until the others have answered all that was offered; return whether they have."""
+        """Wait until the peers have acknowledged all queued entries; return False on timeout."""
         ends = [(link.pipe, link.pipe.last) for link in self._links]
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + ARRIVE_S
@@ -240,14 +223,14 @@ class Handoff:
         return True
 
     def _foreign(self, record: NamespaceRecord) -> list[int]:
-        """Return the slots that others should hold; who does repeats with the number of zones."""
+        """Return the slots that only other members should hold."""
         members = len(self._links) + 1
         return [
             slot
             for first in range(members)
             if self._own not in self._homes(record, first)
             for slot in range(first, limits.SLOTS, members)
-            # What another shard has by now goes there; what is hot is read here, too.
+            # Migration moves the slots that are not served; hot slots keep their copies.
             if self._standing.serves(slot) and slot not in self._hot.slots
         ]
 

@@ -1,11 +1,10 @@
-"""Replicator: what is stored and deleted here goes to the other members of its shard.
+"""Replicates local stores and deletes to the other members of the shard.
 
-Whoever owns the slot by now: what this shard took, it keeps in as many zones as it was asked to.
+A write accepted by this shard is replicated within it, even if its slot has since moved.
 
-Refetching: what this node lost to damage, or is read much here, comes from another member.
-
-Another member is asked to put the blocks into its pipe to this one, so that they arrive as any
-other replica does: checked, in order with deletes, and never over something better.
+Blocks that are corrupt locally, or wanted as extra copies for a hot slot, are refetched: a peer
+queues them on its replication stream to this node. They are then verified, ordered with deletes and
+resolved against conflicts like any other replica.
 """
 
 from __future__ import annotations
@@ -45,16 +44,15 @@ from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
 _LOG: Final = logging.getLogger(__name__)
 
 QUEUE_MAX: Final = 4_096
-"""Blocks that wait to be fetched again; further ones are counted as not refetched."""
+"""Maximum pending refetches; further ones count as unavailable."""
 
 BYTES_S: Final = 32 << 20
-"""Bytes that are fetched again each second at most: readers and stores come first."""
+"""Default refetch rate limit, which leaves bandwidth for reads and stores."""
 
 ANSWER_S: Final = 2.0
-"""Seconds that a member may take to say what it has."""
 
 ARRIVE_S: Final = 10.0
-"""Seconds that its pipe may take to bring it."""
+"""Timeout for a resent block to arrive."""
 
 _BATCH_BLOCKS: Final = 64
 _BATCH_BYTES: Final = 8 << 20
@@ -65,19 +63,11 @@ _WINDOW_ENTRIES: Final = 256
 
 
 class Refetcher:
-    """Asks the other members of this node's shard for blocks, one batch after the other.
+    """Requests blocks from the other members of the shard, one batch at a time.
 
     Attributes:
-        refetched: blocks that came.
-        unavailable: blocks that no other member could bring, or for which the queue had no room.
-
-    Args:
-        members: whom to ask.
-        channels: opens connections.
-        driver: knows which blocks are here.
-        lifecycle: who this node is.
-        membership: who is up.
-        bytes_per_s: what may be fetched each second.
+        refetched: blocks received.
+        unavailable: blocks that no peer delivered or that did not fit in the queue.
     """
 
     def __init__(
@@ -105,9 +95,9 @@ class Refetcher:
         }
 
     def offer(self, lost: Refetch) -> None:
-        """Have a block fetched as soon as its turn comes."""
+        """Queue a block for refetching."""
         if lost.is_extra and lost.key in self._coming:
-            return  # readers ask for it again and again until it is here
+            return  # every read repeats the request until the block arrives
         if len(self._waiting) >= QUEUE_MAX:
             self.unavailable += 1
             return
@@ -115,27 +105,27 @@ class Refetcher:
         self._wake.set()
 
     async def run(self) -> None:
-        """Fetch what was offered until cancelled."""
+        """Process the queue until cancelled."""
         while True:
             await self._wake.wait()
             batch = self._take()
             self._coming = frozenset(one.key for one in batch)
             try:
                 left = await self._fetch(batch)
-            except KvorumError as error:  # of this node's engine
-                _LOG.warning("blocks are not fetched: %s", error)
+            except KvorumError as error:  # from the local engine
+                _LOG.warning("refetch failed: %s", error)
                 left = batch
             self._coming = frozenset()
             self.refetched += len(batch) - len(left)
             self.unavailable += len(left)
             if not self._waiting:
                 self._wake.clear()
-            # Those that nobody has cost calls, if no bytes.
+            # Always pause: blocks that no peer has still cost RPCs.
             owed_s = sum(one.size_bytes for one in batch) / self._bytes_per_s
             await asyncio.sleep(max(owed_s, _POLL_S))
 
     def _take(self) -> list[Refetch]:
-        """Take blocks of one namespace from the queue."""
+        """Dequeue a batch of blocks from one namespace."""
         batch: list[Refetch] = []
         size = 0
         for name, one in list(self._waiting.items()):
@@ -148,7 +138,7 @@ class Refetcher:
         return batch
 
     async def _fetch(self, batch: list[Refetch]) -> list[Refetch]:
-        """Ask one member after the other; return what none of them brought."""
+        """Try each peer in turn and return the blocks that none delivered."""
         left = batch
         for name, stub in self._stubs.items():
             if not left:
@@ -161,7 +151,7 @@ class Refetcher:
                 )
             except grpc.aio.AioRpcError as error:
                 reason = status.from_rpc_error(error, name)
-                _LOG.warning("blocks are not sent: peer=%s: %s", name, reason)
+                _LOG.warning("resend request failed: peer=%s: %s", name, reason)
                 continue
             held = set(response.held)
             coming = [one for one in left if one.key in held]
@@ -170,7 +160,7 @@ class Refetcher:
         return left
 
     async def _wait_for(self, coming: list[Refetch]) -> list[Refetch]:
-        """Wait until blocks are here; return those that do not come in time."""
+        """Wait for blocks to arrive and return those that time out."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + ARRIVE_S
         while coming:
@@ -200,7 +190,7 @@ class Refetcher:
 
 @dataclass(frozen=True, slots=True)
 class PeerReport:
-    """The pipe to one peer at one moment; see `kvorum.v1.PeerStatus`."""
+    """Status of the replication stream to one peer; see `kvorum.v1.PeerStatus`."""
 
     node: str
     zone: str
@@ -217,20 +207,12 @@ class PeerReport:
 
 
 class Replicator:
-    """One link to each other member of this node's shard.
+    """Owns one replication stream to each other member of this node's shard.
 
     Attributes:
-        links: by the member's name.
-        absences: in whose place others stand in.
-        hot: the slots whose blocks other members may have as well.
-
-    Args:
-        config: bounds of the pipes.
-        cluster_map: who the members of this node's shard are.
-        driver: reads blocks.
-        channels: opens connections.
-        lifecycle: who this node is.
-        membership: who is up.
+        streams: by peer name.
+        absences: the members whose copies others currently hold.
+        hot: the slots for which any member may hold extra copies.
     """
 
     def __init__(
@@ -263,22 +245,21 @@ class Replicator:
         )
 
     async def run(self) -> None:
-        """Carry the history to every peer until cancelled."""
+        """Run the streams and refetchers until cancelled."""
         async with asyncio.TaskGroup() as group:
             for link in self.links.values():
-                group.create_task(link.run(), name=f"link {link.peer.name}")
+                group.create_task(link.run(), name=f"replication to {link.peer.name}")
             group.create_task(self._refetching.run(), name="refetching")
-            group.create_task(self._spreading.run(), name="spreading copies")
+            group.create_task(self._spreading.run(), name="hot slot copies")
 
     def offer(self, effect: Effect) -> None:
-        """Queue what the engine asks to be carried.
+        """Queue an engine effect for the peers that need it.
 
-        A block goes to the members that hold its slot, and to those who stand in for them. A delete
-        goes to every member of the shard: one that took a store in another's place holds the block,
-        too.
+        A block goes to its slot's replicas and their substitutes. A delete goes to every member of
+        the shard, because any of them may have accepted the store.
         """
         if isinstance(effect, DropCold | KeepTombstone | SegmentEvicted):
-            return  # no peer's business
+            return  # local effects
         if isinstance(effect, Refetch):
             (self._spreading if effect.is_extra else self._refetching).offer(effect)
             return
@@ -292,10 +273,9 @@ class Replicator:
                 link.offer(effect)
 
     def _holders(self, effect: Replicate) -> tuple[Member, ...]:
-        """Return the members that should hold a block that was stored here.
+        """Return the members that should receive a block stored here.
 
-        In place of an older one that is all members of the shard if the slot is hot, for all of
-        them may have that.
+        An overwrite in a hot slot goes to all members, because each may hold the old version.
         """
         record = self._driver.record(effect.namespace)
         if record is not None and record.policy.at_writer:
@@ -311,10 +291,10 @@ class Replicator:
     async def resend(
         self, peer: str, space: NamespaceId, slots: Mapping[bytes, int]
     ) -> list[bytes]:
-        """Send blocks, named with their slots, to a peer that lost them; return which are here.
+        """Queue the blocks in `slots` (key to slot) for a peer; return the keys found here.
 
         Raises:
-            KvorumError: the engine refuses, or there is no such namespace.
+            KvorumError: the namespace does not exist, or the engine rejected the request.
         """
         link = self.links.get(peer)
         if link is None or not slots:
@@ -330,7 +310,7 @@ class Replicator:
         return held
 
     def counters(self) -> dict[str, int]:
-        """Return what became of blocks that others were asked for, by name; and the hot slots."""
+        """Return the refetch and hot slot counters."""
         return {
             "spread_slots": len(self.hot.here),
             "spread_blocks": self._spreading.refetched,
@@ -340,12 +320,12 @@ class Replicator:
         }
 
     def lost(self, count: int) -> None:
-        """Count steps of the history that never came here: any peer may lack them."""
+        """Count effects that were dropped before they reached this process as overflows."""
         for link in self.links.values():
             link.pipe.overflowed += count
 
     async def flush(self, timeout_s: float) -> int:
-        """Wait until every peer that is up has everything; return the entries that any lacks."""
+        """Wait until the queues of all live peers are empty; return the entries left in any."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while any(len(link.pipe) and link.is_up for link in self.links.values()):
             left_s = deadline - asyncio.get_running_loop().time()
@@ -355,14 +335,11 @@ class Replicator:
         return sum(len(link.pipe) for link in self.links.values())
 
     def carried(self) -> Counter[NamespaceId]:
-        """Return the payload bytes that went to the peers, all in other zones, by namespace.
-
-        As they travelled, which is what they cost.
-        """
+        """Return the bytes sent to other zones per namespace, after compression."""
         return sum((link.traffic.wire_bytes for link in self.links.values()), Counter())
 
     def reports(self) -> list[PeerReport]:
-        """Return the state of every pipe."""
+        """Return the status of every stream."""
         now_ms = self._clock.now_ms()
         reports = []
         for link in self.links.values():
@@ -387,7 +364,7 @@ class Replicator:
 
 
 def pipe_of(config: NodeConfig) -> Pipe:
-    """Return an empty pipe to one peer."""
+    """Return an empty replication queue for one peer."""
     return Pipe(
         config.pipe_entries_max,
         config.pipe_bytes_max,

@@ -1,14 +1,11 @@
-"""Link: carries this node's history to one peer, and reconnects for as long as it lives.
+"""The sending side of replication: one reconnecting gRPC stream per peer.
 
-The pipe decides what is sent and remembers what is not acknowledged. A link is over when either
-side is silent for too long; the next one begins with what was not acknowledged.
+The replication queue decides what to send and keeps entries until they are acknowledged. A
+connection is dropped when the peer stalls, and the next one resumes at the first unacknowledged
+entry.
 
-HistoryWriter: steps of this node's history as frames, with the blocks' bytes from the arena.
-
-A block is read when its turn comes. One that is gone by then is passed over: nobody needs it any
-more, or it was lost to the peer, which is counted.
-
-Ration: how much may go into a pipe beside what is stored anew, and how fast.
+Blocks are read from the arena when they are sent. A block that is gone by then is skipped, and
+counted as lost if the peer should have received it.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ from kvorum.v1.frames import Frame, replicate_frames
 Write: TypeAlias = "Callable[[Frame[replication_pb2.ReplicateRequest]], Awaitable[None]]"
 
 _LOST: Final = frozenset({Miss.EVICTED, Miss.CHECKSUM, Miss.OFFLOADED})
-"""Why a block is absent that the peer should have had."""
+"""Miss reasons for which the peer should have received the block."""
 
 _ENTRY_HEAD_BYTES: Final = 512
 _NOTHING: Final = memoryview(b"")
@@ -61,42 +58,41 @@ _LOG: Final = logging.getLogger(__name__)
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
 IDLE_S: Final = 1.0
-"""Seconds between two messages on an idle link; each is answered, so silence is noticed."""
+"""Keepalive interval. The peer answers each keepalive, so a stall is detected."""
 
 ANSWER_S: Final = 10.0
-"""Seconds that a peer may take to acknowledge, or to read on."""
+"""Timeout for the peer to respond or to accept a write."""
 
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
 
 
 _FILL_MAX: Final = 0.5
-"""Share of a pipe from which on it counts as filling up."""
+"""Queue fill ratio above which slow compression is bypassed."""
 _RUN_ENTRIES: Final = 64
 _RUN_BYTES: Final = 4 << 20
 QUEUED_MAX: Final = 1_024
 QUEUED_BYTES: Final = 16 << 20
-"""Entries and bytes of a pipe with which it waits, so that new stores don't wait behind it.
+"""Backfill waits while a queue holds this much, so that it does not delay new writes.
 
-At most a quarter of what the pipe holds: what was there before must never push anything new out.
+Also capped at a quarter of the queue's capacity, so that backfill never evicts a new write.
 """
 
 PLACE_S: Final = 20.0
-"""Seconds that a pipe may take until it has a place: its peer may be gone for long."""
+"""Timeout for backfill to get space in a queue; the peer may be down for a long time."""
 _POLL_S: Final = 0.01
 _LATE_S_MAX: Final = 0.05
-"""Seconds of a pause that took too long which are made up for: a busy loop wakes late each time."""
 
 
 @dataclass(slots=True)
 class TrafficStats:
-    """What went to one peer.
+    """Traffic sent to one peer.
 
     Attributes:
-        payload_bytes: payload before compression.
-        wire_bytes: payload as it travelled, by namespace.
-        compressing_s: seconds that the pipe waited for compression.
-        writing_s: seconds that it waited for the peer and the way there.
+        payload_bytes: before compression.
+        wire_bytes: after compression, by namespace.
+        compressing_s: time spent waiting for compression.
+        writing_s: time spent waiting for the network and the peer.
     """
 
     payload_bytes: int = 0
@@ -106,16 +102,16 @@ class TrafficStats:
 
 
 class ReplicationEncoder:
-    """Writes one connection's worth of history.
+    """Encodes queue entries into frames for one connection.
 
     Attributes:
-        compressor: compresses blocks; None while they go as they are.
+        compressor: None to send blocks uncompressed.
 
     Args:
         driver: reads blocks.
-        write: hands a frame to gRPC, which has copied the bytes when it returns.
-        lose: hears of each block that went before its turn, for room or by damage.
-        traffic: counts payload.
+        write: sends a frame; gRPC has copied the payload when it returns.
+        on_lost: called for each block that was evicted or corrupted before it was sent.
+        traffic: updated with the bytes sent.
     """
 
     def __init__(
@@ -137,7 +133,7 @@ class ReplicationEncoder:
         self._packed: list[int] = []
 
     async def open(self, entries: Sequence[PipeEntry]) -> None:
-        """Open the reads of the next entries in one go; `send` opens what this did not."""
+        """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
         asked = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
         answers = await self._driver.tell_all(asked)
@@ -152,15 +148,11 @@ class ReplicationEncoder:
             begun_s = time.monotonic()
             try:
                 self._coded.update(await self.compressor.compress(self._driver, found))
-            finally:  # also if it took so long that the link broke: the next one is to know
+            finally:  # also if compression timed the stream out, so that the next one can skip it
                 self._traffic.compressing_s += time.monotonic() - begun_s
 
     async def send(self, entry: PipeEntry) -> bool:
-        """Send one step; return False if it was passed over.
-
-        Raises:
-            OverloadedError: too many reads are open.
-        """
+        """Send one entry; return False if it was skipped."""
         effect = entry.effect
         if isinstance(effect, ReplicateTombstone):
             await self._send_tombstone(entry, effect)
@@ -174,7 +166,7 @@ class ReplicationEncoder:
         return True
 
     async def flush(self) -> None:
-        """Send what is in the frame, and end the reads whose last bytes are in it."""
+        """Send the current frame and close the reads that it completes."""
         frame, self._frame = self._frame, FramePacker(replication_pb2.ReplicateRequest())
         if not frame.empty:
             begun_s = time.monotonic()
@@ -185,17 +177,19 @@ class ReplicationEncoder:
         self._packed.clear()
 
     def close(self) -> None:
-        """End every read."""
+        """Close all open reads."""
         for grant_id in tuple(self._reading):
             self._end(grant_id)
 
     async def _read(self, entry: PipeEntry) -> Snapshot | Miss:
-        """Return a block that may be sent, or why there is none."""
-        for _ in range(2):  # a block whose bytes are wrong may have a good copy in the cold tier
+        """Return the entry's verified block, or the miss reason."""
+        for _ in range(2):  # a corrupt block may have an intact copy in the cold tier
             if entry.sequence not in self._opened:
                 await self.open((entry,))
             if entry.sequence not in self._opened:
-                raise OverloadedError("the block cannot be read now", field="engine.open_reads_max")
+                raise OverloadedError(
+                    "too many open reads to replicate the block", field="engine.open_reads_max"
+                )
             snapshot = self._opened.pop(entry.sequence)
             if isinstance(snapshot, Miss) or self._is_right(snapshot):
                 return snapshot
@@ -203,7 +197,7 @@ class ReplicationEncoder:
         return Miss.CHECKSUM
 
     def _is_right(self, snapshot: Snapshot) -> bool:
-        """Return whether the bytes are what they should be; say so to the engine if not."""
+        """Verify a block's checksums and report corruption to the engine."""
         try:
             for extent in snapshot.extents:
                 verify(self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c)
@@ -286,21 +280,11 @@ class ReplicationEncoder:
 
 
 class ReplicationStream:
-    """The link to one peer.
+    """The replication stream to one peer, on a dedicated channel.
 
     Attributes:
-        peer: the other member.
-        pipe: what the peer still has to be told.
-        connected: whether the peer takes it in at present.
-        traffic: payload that was sent.
-
-    Args:
-        peer: the other member.
-        pipe: what the peer still has to be told.
-        channels: opens a connection for this link alone.
-        driver: reads blocks.
-        lifecycle: who this node is.
-        membership: whether the peer is up, and in which life.
+        queue: entries that the peer has not acknowledged.
+        connected: whether the peer has responded on the current connection.
     """
 
     def __init__(
@@ -335,16 +319,16 @@ class ReplicationStream:
 
     @property
     def life(self) -> int:
-        """The incarnation of the peer that was last heard of; 0 if it never was."""
+        """The peer's latest known incarnation; 0 if unknown."""
         return self._membership.incarnation(self.peer.name)
 
     def offer(self, effect: Replicate | ReplicateTombstone) -> None:
-        """Put a step of the history at the pipe's end."""
+        """Queue a block or a tombstone."""
         self.pipe.push(effect, self._driver.clock.now_ms())
         self._wake.set()
 
     async def run(self) -> None:
-        """Carry the history until cancelled."""
+        """Replicate, reconnecting as needed, until cancelled."""
         backoff_s = BACKOFF_S_MIN
         while True:
             if self.is_up:
@@ -353,7 +337,7 @@ class ReplicationStream:
             await asyncio.sleep(backoff_s)
 
     async def _session(self) -> bool:
-        """Carry the history until the connection breaks; return whether it ever worked."""
+        """Replicate until the connection breaks; return whether the peer ever responded."""
         self.pipe.reconnect()
         self._under_way.clear()
         self._heard.clear()
@@ -364,7 +348,9 @@ class ReplicationStream:
         try:
             async with asyncio.TaskGroup() as group:
                 halves = [
-                    group.create_task(self._until_broken(half), name=f"link {self.peer.name}")
+                    group.create_task(
+                        self._until_broken(half), name=f"replication to {self.peer.name}"
+                    )
                     for half in (self._send(call, writer), self._receive(call))
                 ]
                 await asyncio.wait(halves, return_when=asyncio.FIRST_COMPLETED)
@@ -377,20 +363,25 @@ class ReplicationStream:
         return worked
 
     async def _until_broken(self, half: Coroutine[Any, Any, None]) -> None:
-        """Run one direction of a link until it breaks, and log why."""
+        """Run one direction of the stream and log why it fails."""
         try:
             await half
         except grpc.aio.AioRpcError as error:
             reason = status.from_rpc_error(error, self.peer.name)
-            _LOG.warning("link broke: peer=%s: %s", self.peer.name, reason)
+            _LOG.warning("replication stream failed: peer=%s: %s", self.peer.name, reason)
         except (asyncio.InvalidStateError, TimeoutError, KvorumError) as error:
-            # InvalidStateError: there was something to write on a call that has just ended.
-            _LOG.warning("link broke: peer=%s: %s %s", self.peer.name, type(error).__name__, error)
+            # InvalidStateError: a write on a call that has just ended.
+            _LOG.warning(
+                "replication stream failed: peer=%s: %s %s",
+                self.peer.name,
+                type(error).__name__,
+                error,
+            )
 
     async def _send(self, call: _Call, writer: ReplicationEncoder) -> None:
         await _write(call, Frame(self._opening()))
         if self._compressor is not None:
-            # The answer says what the peer expands; one of an earlier release expands nothing.
+            # The first response lists the peer's codecs. Older releases list none.
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
             await self._heard.wait()
         while True:
@@ -408,9 +399,10 @@ class ReplicationStream:
                 await self._rest(call)
 
     def _compresses(self) -> bool:
-        """Return whether the next blocks go compressed.
+        """Return whether to compress the next blocks.
 
-        Not if that keeps a pipe from emptying that fills up: bytes are cheaper than lost copies.
+        Not while compression is the bottleneck of a filling queue: bandwidth is cheaper than lost
+        replicas.
         """
         is_held_up = self.traffic.compressing_s > self.traffic.writing_s
         return self._peer_expands and not (is_held_up and self.pipe.fill > _FILL_MAX)
@@ -419,7 +411,7 @@ class ReplicationStream:
         self.pipe.overflowed += 1
 
     async def _rest(self, call: _Call) -> None:
-        """Wait for something to send; keep the link alive meanwhile."""
+        """Wait for new entries, or send a keepalive after `KEEPALIVE_S`."""
         self._wake.clear()
         try:
             async with asyncio.timeout(IDLE_S):
@@ -432,16 +424,16 @@ class ReplicationStream:
             async with asyncio.timeout(ANSWER_S):
                 response = await call.read()
             if not isinstance(response, replication_pb2.ReplicateResponse):
-                raise UnavailableError(f"{self.peer.name} closed the link")
+                raise UnavailableError(f"{self.peer.name} closed the replication stream")
             if not self.connected:
                 self.connected = True
-                _LOG.info("link works: peer=%s", self.peer.name)
+                _LOG.info("replication stream connected: peer=%s", self.peer.name)
             self._peer_expands = set(response.wire_codecs) >= set(WIRE_CODECS)
             self._heard.set()
             self._acknowledge(response.acknowledged_sequence, set(response.refused_sequences))
 
     def _acknowledge(self, sequence: int, refused: frozenset[int] | set[int] = frozenset()) -> None:
-        """Note what the peer has; what was passed over right behind it counts as had, too."""
+        """Acknowledge up to `sequence` and any skipped entries that directly follow it."""
         while self._under_way:
             position, sent = self._under_way[0]
             if sent and position > sequence:
@@ -466,7 +458,7 @@ class ReplicationStream:
 
 
 def runs(entries: Sequence[PipeEntry]) -> Iterator[Sequence[PipeEntry]]:
-    """Cut entries into runs that are opened in one go: small, as an open read keeps its memory."""
+    """Split entries into batches to open together; small, since an open read pins its block."""
     start, size = 0, 0
     for index, entry in enumerate(entries):
         if index > start and (
@@ -485,11 +477,9 @@ async def _write(call: _Call, frame: Frame[replication_pb2.ReplicateRequest]) ->
 
 
 class BackfillThrottle:
-    """Puts into pipes what was there before.
+    """Rate-limits repair, handoff and migration so that they do not delay new writes.
 
-    Args:
-        config: bounds of the pipes.
-        bytes_per_s: what it may put into all of them together.
+    `bytes_per_s` applies to all streams together.
     """
 
     def __init__(self, config: NodeConfig, bytes_per_s: int) -> None:
@@ -499,16 +489,19 @@ class BackfillThrottle:
         self._owed_s = 0.0
 
     async def offer(self, link: ReplicationStream, effect: Replicate | ReplicateTombstone) -> None:
-        """Put a block or a delete into a pipe as soon as it may be.
+        """Queue a block or a tombstone once the queue has space, then wait for the rate limit.
 
         Raises:
-            UnavailableError: the peer takes nothing in.
+            UnavailableError: the queue stayed full.
         """
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + PLACE_S
         while self.is_used_up(link):
             if loop.time() >= ends_s:
-                raise UnavailableError(f"{link.peer.name} takes nothing in", field="pipe")
+                raise UnavailableError(
+                    f"replication queue to {link.peer.name} stayed full for {PLACE_S:g} s",
+                    field="pipe",
+                )
             await asyncio.sleep(_POLL_S)
         link.offer(effect)
         if isinstance(effect, Replicate):
@@ -520,6 +513,6 @@ class BackfillThrottle:
             self._owed_s -= min(loop.time() - due_s, _LATE_S_MAX)
 
     def is_used_up(self, link: ReplicationStream) -> bool:
-        """Whether a pipe holds so much that nothing is added to it."""
+        """Whether a stream's queue is too long to add backfill."""
         lag = link.pipe.lag(0)
         return lag.entries >= self._entries_max or lag.bytes >= self._bytes_max

@@ -1,6 +1,6 @@
-"""Wire coding: layer frames compressed for the way between two nodes, and expanded behind it.
+"""Compresses and decompresses layer frames for replication.
 
-Only nodes that do it load this: codecs take memory.
+Imported on first use, because the codecs take memory.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from kvorum.node.tiers.warm_codec import shape_of
 from kvorum.v1 import replication_pb2
 
 Expand: TypeAlias = Callable[[memoryview, memoryview], None]
-"""Fills the second with what the first was made of."""
+"""Decompresses the first argument into the second."""
 
-_WINDOW_LOG: Final = 26  # a window of all content, so that it needs no bound of its own
+_WINDOW_LOG: Final = 26  # covers the largest frame
 
 
 class CodedPart(NamedTuple):
-    """A part as it travels.
+    """A compressed part.
 
     Attributes:
-        codec: what its frames are compressed by, a `kvorum.v1.WireCodec`.
-        sizes: bytes of each frame; its own where it was left as it is.
-        data: the frames, one after the other.
+        codec: a `kvorum.v1.WireCodec` value.
+        sizes: wire size of each frame; equal to the raw size if the frame is not compressed.
+        data: the concatenated frames.
     """
 
     codec: int
@@ -43,7 +43,7 @@ class CodedPart(NamedTuple):
 def compress_part(
     view: memoryview, frame_sizes: Sequence[int], fingerprint: Fingerprint
 ) -> CodedPart | None:
-    """Return a raw part compressed; None if that saves next to nothing."""
+    """Compress a raw part, or return None if that saves too little."""
     shape = _shape_of(fingerprint)
     if shape is not None and any(size != shape.raw_bytes for size in frame_sizes):
         shape = None
@@ -65,22 +65,22 @@ def compress_part(
 
 
 def expander(codec: int, fingerprint: Fingerprint) -> Expand:
-    """Return what expands frames that a peer compressed.
+    """Return the decompression function for `codec`.
 
-    It takes no more memory than a few times the frame that it fills, whatever the peer sends, and
-    raises `ChecksumError` for anything that is no such frame.
+    Whatever the input, the function allocates at most a few times the frame size. It raises
+    `ChecksumError` for an invalid frame.
 
     Raises:
-        InvalidArgumentError: there is no such codec, or not for blocks of this fingerprint.
+        InvalidArgumentError: the codec is unknown or does not support this fingerprint.
     """
     if codec == replication_pb2.WIRE_CODEC_ZSTD:
         return _expand_opaque
     shape = _shape_of(fingerprint)
     if codec != replication_pb2.WIRE_CODEC_LOSSLESS or shape is None:
         raise InvalidArgumentError(
-            f"frames are compressed by {codec}",
+            f"unsupported wire codec {codec}",
             field="entries.parts.wire_codec",
-            limit="a codec that this node named, and that suits the fingerprint",
+            limit="a codec that this node advertised and that supports the fingerprint",
         )
 
     def expand(data: memoryview, target: memoryview) -> None:

@@ -1,1 +1,1 @@
-"""The gRPC services of a node: thin handlers that check, ask the engine, and translate."""
+"""The node's gRPC services: thin handlers that validate, call the engine and convert results."""

@@ -1,9 +1,7 @@
-"""BulkService: lets callers in to the bulk plane.
+"""`BulkService`: issues sessions for the bulk plane and serves Bloom filters.
 
-A session is a secret of 32 random bytes that stands for the caller's credentials there. The data
-process, which serves that plane, gets to know its digest alone.
-
-The filter of a namespace's present blocks on this node, as the API hands it out.
+A session is a secret of 32 random bytes that replaces the caller's credentials on the bulk plane.
+The data process receives only its digest.
 """
 
 from __future__ import annotations
@@ -24,10 +22,10 @@ from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 
 SESSION_BYTES: Final = 32
 SESSION_MS: Final = 300_000
-"""Milliseconds that a session lasts unless it is renewed."""
+"""Session lifetime unless it is renewed."""
 
 RENEWED_MAX: Final = 16_384
-"""Sessions that are remembered so that they can be renewed; the data process bounds them too."""
+"""Sessions kept for renewal. The data process has its own limit."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -35,12 +33,12 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 async def filter_response(
     desk: ServiceContext, namespace: NamespaceId, version: int
 ) -> bulk_pb2.FilterResponse:
-    """Answer with the filter, without its bits if the caller has that version.
+    """Return a namespace's Bloom filter, without the bits if the caller has this version.
 
-    The first question for a namespace starts the building: its answer has no bits yet.
+    The first request starts building the filter, so its response has no bits.
 
     Raises:
-        NamespaceNotFoundError: there is no such namespace.
+        NamespaceNotFoundError: the namespace does not exist.
     """
     view = await desk.driver.tell(AskFilter(namespace, version))
     age_ms = max(desk.driver.clock.now_ms() - view.built_ms, 1) if view.version else 0
@@ -56,17 +54,17 @@ async def filter_response(
 
 @dataclass(slots=True)
 class _SessionTable:
-    """Sessions by the digest of their token: the tenant, and Unix milliseconds of their end."""
+    """Maps a session token's digest to its tenant and expiry in Unix milliseconds."""
 
     sessions: dict[bytes, tuple[str, int]] = field(default_factory=dict)
 
     def tenant(self, digest: bytes, now_ms: int) -> str | None:
-        """Return whose session it is; None for one that is unknown or has ended."""
+        """Return a session's tenant, or None if it is unknown or expired."""
         tenant, expires_ms = self.sessions.get(digest, (None, 0))
         return tenant if now_ms < expires_ms else None
 
     def note(self, digest: bytes, tenant: str, expires_ms: int) -> None:
-        """Remember a session; the one that was renewed the longest ago is forgotten for it."""
+        """Add or renew a session, evicting the least recently renewed one if the table is full."""
         self.sessions.pop(digest, None)
         if len(self.sessions) >= RENEWED_MAX:
             del self.sessions[next(iter(self.sessions))]
@@ -74,13 +72,7 @@ class _SessionTable:
 
 
 class BulkService(bulk_pb2_grpc.BulkServiceServicer):
-    """The handlers of `BulkService`.
-
-    Args:
-        desk: what the handlers share.
-        host: where the caller reaches the bulk plane.
-        endpoints: its port and its Unix socket.
-    """
+    """Handlers of `BulkService`. `host` is the address at which callers reach this node."""
 
     def __init__(self, desk: ServiceContext, host: str, endpoints: Endpoints) -> None:
         self._desk = desk
@@ -105,12 +97,12 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
     async def Filter(
         self, request: bulk_pb2.FilterRequest, context: Context
     ) -> bulk_pb2.FilterResponse:
-        """Hand out the filter of present blocks."""
+        """Return the Bloom filter of present blocks."""
         namespace = self._desk.gatekeeper.namespace(request.context, request.namespace, context)
         return await filter_response(self._desk, namespace, request.version)
 
     async def _session(self, shown: bytes, tenant: str) -> bytes:
-        """Return the session that was shown, renewed, or a new one if it is not to be had."""
+        """Renew the `presented` session if it is valid, else open a new one; return its token."""
         now_ms = self._desk.driver.clock.now_ms()
         if shown and len(shown) != SESSION_BYTES:
             raise InvalidArgumentError(
@@ -118,7 +110,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             )
         owner = self._known.tenant(_digest(shown), now_ms)
         if owner is not None and owner != tenant:
-            raise UnauthenticatedError("the session is another tenant's", field="session")
+            raise UnauthenticatedError("the session belongs to another tenant", field="session")
         token = shown if owner is not None else secrets.token_bytes(SESSION_BYTES)
         digest, expires_ms = _digest(token), now_ms + SESSION_MS
         await self._desk.driver.tell(OpenSession(digest, tenant, expires_ms))
@@ -131,7 +123,7 @@ def _digest(token: bytes) -> bytes:
 
 
 def _endpoints(host: str, reached: Endpoints) -> list[bulk_pb2.BulkEndpoint]:
-    """Return the ways to the bulk plane, the fastest first."""
+    """Return the bulk plane's endpoints, fastest first."""
     ways = []
     if reached.unix_path:
         transport = bulk_pb2.BULK_TRANSPORT_UNIX
@@ -144,7 +136,7 @@ def _endpoints(host: str, reached: Endpoints) -> list[bulk_pb2.BulkEndpoint]:
 
 
 def _boot_id() -> str:
-    """Return the name of this machine since its last start; empty where the system has none."""
+    """Return the kernel's boot ID, or "" if it is unavailable."""
     try:
         return _BOOT_ID.read_text(encoding="ascii").strip()
     except OSError:

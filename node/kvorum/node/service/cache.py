@@ -1,4 +1,4 @@
-"""CacheService: looks up, reads, stores and keeps blocks."""
+"""`CacheService`: block lookup, read, store, delete and retention over gRPC."""
 
 from __future__ import annotations
 
@@ -55,13 +55,7 @@ _ABSENT: Final[Miss | None] = Miss.STALE_EPOCH
 
 
 class CacheService(cache_pb2_grpc.CacheServiceServicer):
-    """The handlers of `CacheService`.
-
-    Args:
-        desk: what the handlers share.
-        part_bytes_max: bytes of the largest part that a store may bring.
-        strong: serves the namespaces of the strong tier.
-    """
+    """Handlers of `CacheService`. Strong-tier namespaces are delegated to `strong`."""
 
     def __init__(self, desk: ServiceContext, part_bytes_max: int, strong: StrongBlocks) -> None:
         self._strong = strong
@@ -122,7 +116,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     async def Get(  # type: ignore[override]  # frames, not messages
         self, request: cache_pb2.GetRequest, context: Context
     ) -> None:
-        """Send parts of blocks as frames; see `GetStream`."""
+        """Stream block parts as frames; see `GetStream`."""
         namespace = self._namespace(request, context)
         proto_conversion.check_get(request)
         owned = self._owned(item.block for item in request.items)
@@ -132,7 +126,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             return
         lease_of = request.lease.incarnation
         lease_broken = lease_of not in (0, self._desk.lifecycle.identity.incarnation)
-        if not lease_broken:  # else the namespace may have gone with the blocks: STALE_EPOCH
+        if not lease_broken:  # with a broken lease, a missing namespace means STALE_EPOCH
             self._driver.namespace(namespace)
         stream = GetStream(
             self._driver,
@@ -146,7 +140,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     async def Put(  # type: ignore[override]  # frames, not messages
         self, _: AsyncIterator[Frame[cache_pb2.PutRequest]], context: Context
     ) -> cache_pb2.PutResponse:
-        """Take parts of blocks as frames; see `PutStream`."""
+        """Store block parts received as frames; see `PutStream`."""
         requests = messages(context)
         opening = _opening(await anext(requests, None))
         namespace = self._namespace(opening, context)
@@ -172,7 +166,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
         left_s: float,
     ) -> cache_pb2.PutResponse:
-        """Store parts of blocks of the strong tier that did not come over gRPC."""
+        """Store strong-tier parts that a local client staged in shared memory."""
         admission = self._desk.admission
         with admission.calls.enter(), admission.puts.enter():
             record, owned = self._admit(namespace, opening)
@@ -182,7 +176,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     def _admit(
         self, namespace: NamespaceId, opening: cache_pb2.PutOpen
     ) -> tuple[NamespaceRecord, list[bool]]:
-        """Check a store; return its namespace, and whether each item's slot is this shard's."""
+        """Validate a store; return its namespace and whether this shard owns each item."""
         self._desk.lifecycle.require_serving()
         proto_conversion.check_put(opening, self._part_bytes_max)
         record = self._driver.namespace(namespace)
@@ -192,13 +186,13 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     async def Delete(
         self, request: cache_pb2.DeleteRequest, context: Context
     ) -> cache_pb2.DeleteResponse:
-        """Delete blocks, with what continues them."""
+        """Delete blocks and their descendants."""
         namespace = self._blocks_of(request, context)
         self._desk.lifecycle.require_serving()
         for index, ours in enumerate(self._owned(request.blocks)):
             if not ours:
                 raise NotOwnerError(
-                    "another shard owns the slot",
+                    f"slot {request.blocks[index].slot} belongs to another shard",
                     field=f"blocks[{index}].slot",
                     limit=f"a slot of shard {self._shard}",
                 )
@@ -247,14 +241,14 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         )
 
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
-        """Keep blocks from eviction."""
+        """Protect blocks from eviction."""
         misses = await self._pin(request, context, pinned=True)
         return cache_pb2.PinResponse(answerer=self._desk.lifecycle.answerer(), misses=misses)
 
     async def Unpin(
         self, request: cache_pb2.UnpinRequest, context: Context
     ) -> cache_pb2.UnpinResponse:
-        """End a pin."""
+        """Make pinned blocks evictable again."""
         misses = await self._pin(request, context, pinned=False)
         return cache_pb2.UnpinResponse(answerer=self._desk.lifecycle.answerer(), misses=misses)
 
@@ -299,7 +293,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         return [miss_value(miss) for miss in await self._ask(request.blocks, pin, _ABSENT)]
 
     def _strong_record(self, namespace: NamespaceId) -> NamespaceRecord | None:
-        """Return a namespace's record if it is there and its blocks are of the strong tier."""
+        """Return a namespace's record if it is live and on the strong tier."""
         record = self._driver.record(namespace)
         if record is None or record.deleted or not self._strong.holds(record):
             return None
@@ -311,7 +305,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         record: NamespaceRecord,
         context: Context,
     ) -> list[common_pb2.MissReason.ValueType]:
-        """Return why blocks are absent, where there is nothing to mark: none is ever evicted."""
+        """Return only the miss reasons: strong blocks are never evicted, so nothing is marked."""
         digest = request.namespace.fingerprint_digest
         stats, _ = await self._strong.stats(
             request.blocks, record, common_pb2.READ_CONSISTENCY_LINEARIZABLE, digest, context
@@ -336,7 +330,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         ask: Callable[[tuple[bytes, ...]], Awaitable[Sequence[AnswerT]]],
         elsewhere: AnswerT,
     ) -> list[AnswerT]:
-        """Ask about the blocks whose slots are this shard's; the others are `elsewhere`."""
+        """Run `query` on the blocks that this shard owns; the others get `elsewhere`."""
         owned = self._owned(blocks)
         keys = tuple(block.key for block, ours in zip(blocks, owned, strict=True) if ours)
         answers = iter(await ask(keys))
@@ -350,7 +344,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         blocks = len(token_ids) // record.fingerprint.block_tokens
         if blocks > limits.LOOKUP_BLOCKS_MAX:
             raise TooLargeError(
-                f"token_ids are {blocks} blocks",
+                f"token_ids span {blocks} blocks",
                 field="token_ids",
                 limit=f"{limits.LOOKUP_BLOCKS_MAX} blocks",
             )
@@ -360,7 +354,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         return chain_of(root, record.fingerprint.block_tokens, ids, extras)
 
     def _shards(self, keys: Sequence[bytes], record: NamespaceRecord) -> list[int]:
-        """Return the shard of each block of a prompt: that of its segment's first block."""
+        """Return each block's shard, which is that of the first block in its segment."""
         size = blocks_per_segment(record.fingerprint.block_tokens)
         return block_shards(keys, size, self._standing.slots.owner)
 
@@ -384,12 +378,10 @@ def _extras(message: cache_pb2.KeyExtras) -> KeyExtras:
 
 def _opening(frame: Frame[cache_pb2.PutRequest] | None) -> cache_pb2.PutOpen:
     if frame is None or not frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "the first message does not open the store", field="open", limit="the first message"
-        )
+        raise InvalidArgumentError("the first message of a store must set open", field="open")
     if frame.payload.nbytes or frame.head.chunks:
         raise InvalidArgumentError(
-            "the message that opens the store brings payload", field="payload", limit="later"
+            "the open message of a store must not carry payload", field="payload"
         )
     return frame.head.open
 
@@ -401,6 +393,7 @@ def _check_fingerprint(opening: cache_pb2.PutOpen, record: NamespaceRecord) -> N
 def _check_digest(digest: bytes, record: NamespaceRecord, field: str = "") -> None:
     if digest != record.fingerprint.digest():
         raise FingerprintError(
-            f"the namespace {record.id.name} has another fingerprint",
+            f"fingerprint mismatch in namespace {record.id.name}: expected digest "
+            f"{record.fingerprint.digest().hex()[:16]}, got {digest.hex()[:16]}",
             field=f"{field}namespace.fingerprint_digest",
         )

@@ -1,4 +1,4 @@
-"""ClusterService: the topology, this node's state, and draining it."""
+"""`ClusterService`: topology, node status, draining and voter readmission."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
 
 Drain: TypeAlias = "Callable[[float | None], Awaitable[int]]"
-"""Drains the node within so many seconds (None: its setting); returns what peers still lack."""
+"""Drains the node within a timeout (None for `drain_s`); returns the unreplicated entries."""
 
 _StateValue = cluster_pb2.MemberState.ValueType
 
 _STATM: Final = Path("/proc/self/statm")
 WATCHES_MAX: Final = 1_024
 QUIET_S: Final = 20.0
-"""Seconds after which a watcher is told that there is no newer map, and which slots are hot."""
+"""Interval of the keepalive to topology watchers, which also carries the hot slots."""
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _VERSION: Final = version("kvorum")
 _GAUGES: Final = (
@@ -41,19 +41,14 @@ _GAUGES: Final = (
     "tombstones",
     "tombstones_overflowed",
 )
-"""What the engine says of itself that has no field of its own; see `EngineStatus`."""
+"""`EngineStatus` attributes that are reported as counters, having no protobuf field."""
 
 
 class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
-    """The handlers of `ClusterService`.
+    """Handlers of `ClusterService`.
 
-    Args:
-        desk: what the handlers share.
-        membership: what this node thinks of the others.
-        replicator: the pipes to the peers.
-        drain: drains the node.
-        resident: returns the node's resident memory in bytes.
-        counters: returns what other parts of the node count, by name.
+    `resident` returns the node's resident memory in bytes, and `counters` those of its other
+    components.
     """
 
     def __init__(
@@ -75,22 +70,22 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self._news = cluster_pb2.WatchTopologyResponse()
 
     def end(self) -> None:
-        """End every watch: the node goes."""
+        """Close all watch streams."""
         self._watches.end()
 
     async def GetTopology(
         self,
         request: cluster_pb2.GetTopologyRequest,
-        context: Context,  # noqa: ARG002  # open to everyone: it is how a client finds the cluster
+        context: Context,  # noqa: ARG002  # unauthenticated: clients bootstrap with it
     ) -> cluster_pb2.GetTopologyResponse:
-        """Return the cluster map, and what this node thinks of every member."""
+        """Return the cluster map and this node's view of each member's health."""
         self._desk.gatekeeper.check_context(request.context)
         return self._topology()
 
-    async def WatchTopology(  # type: ignore[override]  # it writes, and returns nothing
+    async def WatchTopology(  # type: ignore[override]  # uses context.write
         self, request: cluster_pb2.WatchTopologyRequest, context: Context
     ) -> None:
-        """Tell of every newer cluster map, and now and then which slots are hot."""
+        """Stream each new cluster map, and the hot slots periodically."""
         self._desk.gatekeeper.caller(request.context, context)
         epoch, wait_s = request.after_epoch, 0.0
         async with self._watches.one():
@@ -105,7 +100,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
                 wait_s = QUIET_S
 
     def _newest(self) -> cluster_pb2.WatchTopologyResponse:
-        """Return the newest map; made once for all who watch, of whom there may be thousands."""
+        """Return the newest map. It is cached because there may be thousands of watchers."""
         if self._news.topology.epoch != self._desk.atlas.map.epoch:
             self._news = cluster_pb2.WatchTopologyResponse(
                 topology=self._topology(), hot_slots=self._membership.hot.slots
@@ -162,7 +157,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def DrainNode(
         self, request: cluster_pb2.DrainNodeRequest, context: Context
     ) -> cluster_pb2.DrainNodeResponse:
-        """Refuse new work from now on, and pass on what the peers lack."""
+        """Reject new writes and flush the replication queues."""
         self._desk.gatekeeper.admin(request.context, context)
         remaining = await self._drain(request.timeout_ms / 1000 if request.timeout_ms else None)
         return cluster_pb2.DrainNodeResponse(remaining_entries=remaining)
@@ -170,7 +165,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ReadmitVoter(
         self, request: cluster_pb2.ReadmitVoterRequest, context: Context
     ) -> cluster_pb2.ReadmitVoterResponse:
-        """Let a replica whose disk was lost take part again."""
+        """Readmit a voter that lost its disk."""
         self._desk.gatekeeper.admin(request.context, context)
         group = self._desk.groups.named(request.group)
         await group.readmit(request.node, request.incarnation, remaining_s())
@@ -206,8 +201,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             "refused_puts": admission.puts.refused,
             "replication_queued_entries": queued,
             "replication_lost_entries": lost,
-            # Copies that a namespace asked for and that are not where they belong, as far as this
-            # node knows: what waits in a pipe, and what a pipe or a peer had to let go.
+            # Copies known to be missing: still queued, dropped from a queue or rejected by a peer.
             "under_replicated_copies": queued + lost,
         }
 
@@ -216,7 +210,7 @@ def resident_bytes() -> int:
     """Return the resident memory of this process, shared memory included."""
     if _STATM.exists():
         return int(_STATM.read_text().split()[1]) * _PAGE_BYTES
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # the most it ever was
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # peak, not current
 
 
 def _group_status(status: Status) -> cluster_pb2.GroupStatus:
@@ -253,7 +247,7 @@ def _peer_status(peer: PeerReport) -> cluster_pb2.PeerStatus:
 def _namespace_status(
     use: NamespaceUsage, tenant: str | None, cross_zone_bytes: int
 ) -> cluster_pb2.NamespaceStatus:
-    """Return a namespace's use; for an operator, who sees all tenants, with the tenant's name."""
+    """Return a namespace's usage. Operators see all tenants, so the name gets a prefix."""
     return cluster_pb2.NamespaceStatus(
         name=use.id.name if tenant else f"{use.id.tenant}/{use.id.name}",
         blocks=use.blocks,

@@ -1,7 +1,4 @@
-"""Desk: what the handlers of one node share.
-
-Gatekeeper: whether a caller may speak with this node, and whether both mean the same cluster.
-"""
+"""Request authorization, and the node components that all gRPC handlers share."""
 
 from __future__ import annotations
 
@@ -23,11 +20,9 @@ from kvorum.v1 import common_pb2
 
 
 class Authorizer:
-    """Checks the context of every request.
+    """Authenticates requests and checks that they are meant for this cluster and node.
 
-    Args:
-        identity: this node.
-        authenticator: knows the callers.
+    Every method raises the errors of `check_context` and of the `Authenticator`.
     """
 
     def __init__(self, identity: NodeIdentity, authenticator: Authenticator) -> None:
@@ -37,38 +32,35 @@ class Authorizer:
     def check_context(
         self, context: common_pb2.RequestContext, *, map_needed: bool = False
     ) -> None:
-        """Check what a request says about its caller.
+        """Check a request's protocol version, map digest and expected incarnation.
 
         Raises:
-            ProtocolVersionError: the caller speaks another version.
-            MapMismatchError: the caller has another map, or none where it is needed.
-            IncarnationError: the caller means an earlier or later life of this node.
+            ProtocolVersionError: the version differs.
+            MapMismatchError: the digest differs, or is missing although required.
+            IncarnationError: the request is for another incarnation of this node.
         """
         if context.protocol_version != limits.PROTOCOL_VERSION:
             raise ProtocolVersionError(
-                f"the caller speaks version {context.protocol_version}",
+                f"unsupported protocol version {context.protocol_version}",
                 field="context.protocol_version",
                 limit=f"version {limits.PROTOCOL_VERSION}",
             )
         if (context.map_digest or map_needed) and context.map_digest != self._identity.map_digest:
             raise MapMismatchError(
-                "the caller holds another cluster map",
+                f"cluster map digest mismatch: got {context.map_digest[:32].hex() or 'none'}",
                 field="context.map_digest",
                 limit=self._identity.map_digest.hex(),
             )
         if context.incarnation not in (0, self._identity.incarnation):
             raise IncarnationError(
-                f"this node has the incarnation {self._identity.incarnation}",
+                f"incarnation mismatch: expected {self._identity.incarnation}, got "
+                f"{context.incarnation}",
                 field="context.incarnation",
                 limit=str(self._identity.incarnation),
             )
 
     def tenant(self, request: common_pb2.RequestContext, context: Context) -> str:
-        """Return the name of the tenant that calls.
-
-        Raises:
-            KvorumError: see `check_context` and `Authenticator.tenant`.
-        """
+        """Authorize a tenant and return its name."""
         tenant = self._authenticator.tenant(context.invocation_metadata())
         self.check_context(request)
         return tenant
@@ -79,59 +71,31 @@ class Authorizer:
         ref: common_pb2.NamespaceRef,
         context: Context,
     ) -> NamespaceId:
-        """Return the namespace that a tenant's request means; whether it exists is not checked.
-
-        Raises:
-            KvorumError: see `tenant` and `check_namespace`.
-        """
+        """Authorize a tenant and return the namespace ID. Its existence is not checked."""
         tenant = self.tenant(request, context)
         check_namespace(ref)
         return NamespaceId(tenant, ref.name)
 
     def peer(self, request: common_pb2.RequestContext, context: Context) -> None:
-        """Check that a member of this cluster calls, with the same map.
-
-        Raises:
-            KvorumError: see `check_context` and `Authenticator.require_peer`.
-        """
+        """Authorize a cluster member, which must send the map digest."""
         self._authenticator.require_peer(context.invocation_metadata())
         self.check_context(request, map_needed=True)
 
     def caller(self, request: common_pb2.RequestContext, context: Context) -> Caller:
-        """Return who calls, whoever of the three it is.
-
-        Raises:
-            KvorumError: see `check_context` and `Authenticator.caller`.
-        """
+        """Authorize any tenant, member or operator and return it."""
         caller = self._authenticator.caller(context.invocation_metadata())
         self.check_context(request)
         return caller
 
     def admin(self, request: common_pb2.RequestContext, context: Context) -> None:
-        """Check that an operator calls.
-
-        Raises:
-            KvorumError: see `check_context` and `Authenticator.require_admin`.
-        """
+        """Authorize an operator."""
         self._authenticator.require_admin(context.invocation_metadata())
         self.check_context(request)
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:
-    """What the handlers of one node share.
-
-    Attributes:
-        cluster: what all members agreed on when the cluster was founded.
-        atlas: who owns which slot by now.
-        standing: which slots this node serves by now.
-        driver: the engine, the arena and the clock.
-        gatekeeper: checks who calls.
-        lifecycle: who this node is, and whether it drains.
-        admission: counts what is served at once.
-        groups: the consensus groups that this node is a member of, and what they decided.
-        control: has the control group decide.
-    """
+    """The node components that all handlers share."""
 
     cluster: ClusterFile
     atlas: ClusterMapStore
@@ -144,5 +108,5 @@ class ServiceContext:
     control: ControlClient
 
     def owns(self, slot: int) -> bool:
-        """Whether a slot is this node's shard's, by the map that the node goes by."""
+        """Whether this node's shard owns a slot in the current cluster map."""
         return self.atlas.map.shard_of(slot) == self.lifecycle.identity.member.shard

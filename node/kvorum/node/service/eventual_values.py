@@ -1,8 +1,8 @@
-"""LastWriterValues: named values of the eventual tier, where the last writer wins.
+"""Last-writer-wins named values on the eventual tier.
 
-A value is a block whose key is drawn from its name. So it is checked, evicted, kept on disk and
-carried to other zones as blocks are, and of two writes at different zones the one with the later
-hybrid time stays everywhere.
+A value is stored as a block whose key is derived from its name, so it is verified, evicted, tiered
+and replicated like any block. Of two concurrent writes, the one with the later hybrid timestamp
+wins everywhere.
 """
 
 from __future__ import annotations
@@ -41,38 +41,33 @@ from kvorum.node.engine.events import (
 
 _ROOT: Final = bytes(limits.KEY_BYTES)
 _MARK: Final = b"\0"
-"""Before each value: a block has a byte at least, and a value need not."""
+"""Prefix of every value, because a value may be empty but a block may not."""
 
 
 class TimestampedValue(NamedTuple):
-    """A value, and the hybrid time of its write."""
+    """A value and the hybrid timestamp of its write."""
 
     value: bytes
     version: int
 
 
 class LastWriterValues:
-    """The values of one node.
-
-    Args:
-        driver: the engine.
-        standing: which slots this node serves.
-    """
+    """Reads and writes eventual-tier named values on this node."""
 
     def __init__(self, driver: AsyncDriver, standing: ServedSlots) -> None:
         self._driver = driver
         self._standing = standing
 
     async def put(self, record: NamespaceRecord, name: str, value: memoryview) -> int:
-        """Write a value; return its version, 0 if a later write has taken its place already.
+        """Write a value and return its version, or 0 if it is already superseded.
 
         Raises:
-            KvorumError: there is no room, or the namespace takes no such blocks.
+            KvorumError: there is no room, or the namespace rejects the block.
         """
         key = self._key(record, name)
         size, checksum = len(_MARK) + len(value), crc32c(value, crc32c(_MARK))
         item = WriteItem(key, _ROOT, 0, slot_of(key), 0, 1, (size,), (checksum,))
-        # A writer of its own: the same bytes written again are another write, at another time.
+        # A unique writer name makes rewriting the same bytes a new write with a new timestamp.
         event = BeginWriteBatch(
             record.id,
             record.fingerprint.digest(),
@@ -84,7 +79,7 @@ class LastWriterValues:
         if isinstance(span, KvorumError):
             raise span
         if not isinstance(span, WriteSpan):
-            raise InternalError("the engine had no need of a value that nobody wrote before")
+            raise InternalError("the engine reported a new named value as already stored")
         try:
             target = self._driver.span(span.offset, span.size)
             target[: len(_MARK)], target[len(_MARK) :] = _MARK, value
@@ -103,16 +98,13 @@ class LastWriterValues:
     async def get(
         self, record: NamespaceRecord, name: str, reserve: Callable[[int], None]
     ) -> TimestampedValue | None:
-        """Return a value as this node has it; None if it has none.
+        """Return the local copy of a value, or None.
 
-        Args:
-            record: the namespace.
-            name: the value's name.
-            reserve: is told how many bytes the value has, before they are copied.
+        `reserve` is called with the value's size before it is copied.
 
         Raises:
-            ChecksumError: its bytes are damaged; another zone may have them.
-            KvorumError: the engine refuses.
+            ChecksumError: the copy is corrupt; another zone may have an intact one.
+            KvorumError: the engine rejected the read.
         """
         key = self._key(record, name)
         found = await self._driver.snapshot(record.id, key)
@@ -134,33 +126,30 @@ class LastWriterValues:
             self._driver.post(EndRead(found.grant_id))
 
     async def delete(self, record: NamespaceRecord, name: str) -> bool:
-        """Delete a value everywhere; return whether this node had it.
-
-        Raises:
-            KvorumError: the engine refuses.
-        """
+        """Delete a value in all zones; return whether this node had it."""
         key = self._key(record, name)
         event = Delete(record.id, record.fingerprint.digest(), (key,), (slot_of(key),))
         return any(await self._driver.tell(event))
 
     def _key(self, record: NamespaceRecord, name: str) -> bytes:
-        """Return the key of a value's block, whose slot is the name's; see `core.keys.named_slot`.
+        """Return the block key for a name. Its slot matches `core.keys.named_slot`.
 
         Raises:
-            InvalidArgumentError: other zones would not hear of a write.
-            NotOwnerError: another shard has it.
+            InvalidArgumentError: the namespace is not replicated across zones.
+            NotOwnerError: another shard owns the slot.
         """
         if record.policy.at_writer:
             raise InvalidArgumentError(
-                f"blocks of {record.id.name!r} stay in the zone of their writer",
+                f"namespace {record.id.name!r} has locality 'writer', which does not support "
+                "named values",
                 field="ref.namespace",
-                limit='a namespace with the locality "spread"',
+                hint="use a namespace with locality 'spread'",
             )
         key = hashlib.sha3_512(f"{record.id.name}\0{name}".encode()).digest()
         if not self._standing.serves(slot_of(key)):
             raise NotOwnerError(
-                f"another shard has the value {name!r:.100}",
+                f"named value {name!r:.100} belongs to another shard",
                 field="ref.name",
-                limit="a name whose slot this node's shard owns",
+                hint="refresh the cluster map",
             )
         return key

@@ -1,8 +1,8 @@
-"""GetStream: sends parts of blocks as frames, straight from the arena.
+"""Streams block parts from the arena to a gRPC caller without copying.
 
-The bytes of an item are checked before the first of them leaves. Items are granted a few at a time,
-one batch of about 4 MiB after the other, and given back as soon as gRPC has their bytes: a slow
-reader holds little of the arena, and holds it no longer than its call lasts.
+Each item is verified before its first byte is sent. Items are opened in batches of about 4 MiB and
+released once gRPC has copied them, so a slow reader pins little memory and only for the duration of
+its call.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
 class _Part:
-    """The frames that were asked for, of a part that may be read."""
+    """The requested frames of one open part."""
 
     def __init__(self, span: PartSpan, item: cache_pb2.GetItem, data: memoryview) -> None:
         end = item.frame_end or len(span.frame_sizes)
@@ -60,15 +60,11 @@ class _Part:
 
 
 class GetStream:
-    """One `Get`.
+    """One `Get` call.
 
-    Args:
-        driver: gives leave to read.
-        namespace: where to read.
-        fingerprint_digest: the fingerprint under which to read.
-        lease_broken: whether the reader's lease is of an earlier life of this node, so that what
-            is absent may have gone with it.
-        send: hands a frame to gRPC, which has copied the bytes when it returns.
+    `send` passes a frame to gRPC, which has copied the payload when it returns. `lease_broken`
+    means that the reader's lease is from another incarnation of this node, so misses are reported
+    as STALE_EPOCH.
     """
 
     def __init__(
@@ -91,14 +87,12 @@ class GetStream:
         self._part_bytes = _GRANTED_BYTES
 
     async def run(self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool]) -> None:
-        """Send every item, in order. No grant outlives this call, however it ends.
+        """Send every item in order, and release all grants however the call ends.
 
-        Args:
-            items: what to read.
-            owned: whether each item's slot is this shard's; what is not is answered STALE_EPOCH.
+        Items that this shard does not own are reported as STALE_EPOCH.
 
         Raises:
-            InvalidArgumentError: a range goes beyond the frames of its item.
+            InvalidArgumentError: a frame range exceeds its part.
         """
         try:
             for batch in self._batches(len(items)):
@@ -112,7 +106,7 @@ class GetStream:
                 self._driver.post(EndRead(grant_id))
 
     def _batches(self, count: int) -> Iterator[range]:
-        """Cut the items into runs of about 4 MiB, going by the size of the last one granted."""
+        """Split the items into batches of about 4 MiB, estimated from the last part's size."""
         start = 0
         while start < count:
             size = max(_GRANTED_BYTES // self._part_bytes, 1)
@@ -134,16 +128,16 @@ class GetStream:
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
-            return {}  # a new life has not heard of the namespace yet; all is STALE_EPOCH
-        # What is cold still found no room in the arena.
+            return {}  # the restarted node does not know the namespace yet: all STALE_EPOCH
+        # A block that is still cold did not fit in the arena.
         return {i: Miss.OFFLOADED if isinstance(a, Cold) else a for i, a in answers.items()}
 
     async def _fetch(self, keys: tuple[bytes, ...]) -> None:
-        """Have cold blocks brought back. What there is no room for is a miss, and no error."""
+        """Promote cold blocks. Lack of room results in a miss, not an error."""
         try:
             await self._driver.tell(FetchCold(self._namespace, keys))
         except OverloadedError as error:
-            _LOG.debug("cold blocks stay cold: %s", error)
+            _LOG.debug("cold block promotion skipped: %s", error)
 
     async def _ask(
         self, items: Sequence[cache_pb2.GetItem], asked: Sequence[int]
@@ -207,7 +201,7 @@ class GetStream:
         return self._frame
 
     async def _flush(self) -> None:
-        """Send the frame, and end the batches whose last bytes are in it."""
+        """Send the current frame and release the batches that it completes."""
         frame, self._frame = self._frame, FramePacker(cache_pb2.GetResponse())
         if not frame.empty:
             await self._send(frame.frame())
@@ -222,7 +216,7 @@ def _check_range(index: int, item: cache_pb2.GetItem, span: PartSpan) -> None:
     for name in ("frame_begin", "frame_end"):
         if getattr(item, name) > frames - (name == "frame_begin"):
             raise InvalidArgumentError(
-                f"{name} is {getattr(item, name)}",
+                f"{name} {getattr(item, name)} is out of range",
                 field=f"items[{index}].{name}",
                 limit=f"the part has {frames} frames",
             )

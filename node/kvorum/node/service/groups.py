@@ -1,4 +1,4 @@
-"""GroupService: what other members ask of this node's consensus groups."""
+"""`GroupService`: gives other members access to this node's consensus groups."""
 
 from __future__ import annotations
 
@@ -15,12 +15,7 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
 class GroupService(group_pb2_grpc.GroupServiceServicer):
-    """The handlers of `GroupService`.
-
-    Args:
-        gatekeeper: checks who calls.
-        groups: this node's.
-    """
+    """Handlers of `GroupService`."""
 
     def __init__(self, gatekeeper: Authorizer, groups: Groups) -> None:
         self._gatekeeper = gatekeeper
@@ -28,23 +23,23 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         self._followers = WatchStreams("followers", limits.MEMBERS_MAX)
 
     def end(self) -> None:
-        """End what would never end by itself: the node goes."""
+        """Close all `Follow` streams."""
         self._followers.end()
 
     async def Propose(
         self, request: group_pb2.ProposeRequest, context: Context
     ) -> group_pb2.ProposeResponse:
-        """Propose a command here."""
+        """Propose a command that a follower forwarded."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
         index, term, result = await group.propose(request.command, remaining_s())
-        group.spread()  # the caller's replica waits for it
+        group.spread()  # the caller's replica is waiting to apply it
         return group_pb2.ProposeResponse(index=index, term=term, result=result)
 
     async def Barrier(
         self, request: group_pb2.BarrierRequest, context: Context
     ) -> group_pb2.BarrierResponse:
-        """Confirm that this node leads."""
+        """Confirm leadership and return a read index."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
         index = await group.confirm(remaining_s())
@@ -54,7 +49,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     async def Submit(
         self, request: group_pb2.SubmitRequest, context: Context
     ) -> group_pb2.SubmitResponse:
-        """Carry a command out for a node that is no member."""
+        """Submit a command for a node outside the group."""
         self._gatekeeper.peer(request.context, context)
         group = self._groups.named(request.group)
         result = await group.submit(_kind(request.kind), request.body, remaining_s())
@@ -63,17 +58,17 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     async def Settle(
         self, request: group_pb2.SettleRequest, context: Context
     ) -> group_pb2.SettleResponse:
-        """Wait until this node obeys the control group's state as of a revision."""
+        """Wait until this node has applied a control revision."""
         self._gatekeeper.peer(request.context, context)
         view = self._groups.view
         async with asyncio.timeout(remaining_s()):
             await view.reached(request.revision)
         return group_pb2.SettleResponse(revision=view.revision)
 
-    async def Follow(  # type: ignore[override]  # it writes, and returns nothing
+    async def Follow(  # type: ignore[override]  # uses context.write
         self, request: group_pb2.FollowRequest, context: Context
     ) -> None:
-        """Tell of the control group's state, and of every change."""
+        """Stream the control group's state and its changes."""
         self._gatekeeper.peer(request.context, context)
         feeding = self._groups.feeding
         async with self._followers.one():
@@ -97,6 +92,4 @@ def _kind(number: int) -> Kind:
     try:
         return Kind(number)
     except ValueError:
-        raise InvalidArgumentError(
-            f"there is no kind {number}", field="kind", limit="a kind of version 1"
-        ) from None
+        raise InvalidArgumentError(f"unknown command kind {number}", field="kind") from None

@@ -1,20 +1,14 @@
-"""Admission: how much a node does at once. Beyond it a caller is refused in microseconds.
+"""Admission control, deadlines and error mapping for every `kvorum.v1` RPC.
 
-A refusal is cheaper for everyone than a queue: the caller asks another replica, or computes the KV
-itself, and has lost nothing.
+A call over a concurrency limit is rejected immediately rather than queued, so the caller can use
+another replica or recompute the KV.
 
-Guard: what holds for every call of `kvorum.v1`, wrapped around each handler once.
+The interceptor is the only place where an exception becomes a gRPC status: Kvorum errors through
+`kvorum.v1.status`, anything else as a logged internal error.
 
-It counts the call in, ends it at its deadline, and is the one place where an exception becomes a
-gRPC status: Kvorum's own errors through `kvorum.v1.status`, anything else as a logged defect.
-
-A call counts until its caller has the answer. A caller that stops reading keeps gRPC from sending
-even the error, and gRPC keeps a frame for it: were it not counted, such frames could pile up. It
-ends when the caller reads on, hangs up, or no longer answers pings.
-
-What is left of the time of the call that is being served.
-
-Lasting: calls that would never end by themselves: they are counted, and end with the node.
+A call holds its admission until the caller has received the response. gRPC buffers a frame for a
+caller that stops reading, even the final error, and such frames would otherwise accumulate. The
+call ends when the caller resumes, disconnects or fails a keepalive ping.
 """
 
 from __future__ import annotations
@@ -54,7 +48,7 @@ _Serve: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
 _Read: TypeAlias = Callable[[bytes], Any]
 
 ENDS_S: Final[ContextVar[float | None]] = ContextVar("ENDS_S", default=None)
-"""When the call ends that is being served, by the loop's clock; None for one that lasts."""
+"""The current call's deadline in event loop time; None if it has none."""
 
 _PREFIX: Final = "/kvorum.v1."
 _GET: Final = "/kvorum.v1.CacheService/Get"
@@ -70,24 +64,23 @@ _LASTING: Final = frozenset(
         "/kvorum.v1.StrongService/Stage",
     }
 )
-"""Calls that last as long as both sides live; they watch over their own progress."""
+"""Long-lived streams. They are exempt from admission and enforce their own timeouts."""
 
 _MARGIN_S: Final = 0.02
-"""What is left for the answer's way back."""
+"""Time reserved for sending the response."""
 _DEFAULT_S: Final = 10.0
 
 SILENCE_S_MAX: Final = 15.0
-"""Seconds for which a caller may not read."""
+"""Timeout for a watcher to read an update."""
 
 
 class ConcurrencyLimit:
-    """Lets a bounded number of callers in.
+    """Limits the number of concurrent calls.
 
     Attributes:
-        name: setting that bounds it, for the error.
-        limit: callers inside at once.
-        inside: callers inside now.
-        refused: callers turned away since the start.
+        name: the setting to name in errors.
+        active: calls in progress.
+        refused: calls rejected since startup.
     """
 
     def __init__(self, name: str, limit: int) -> None:
@@ -98,15 +91,15 @@ class ConcurrencyLimit:
 
     @contextmanager
     def enter(self) -> Iterator[None]:
-        """Be inside for as long as the context lasts.
+        """Hold one slot for the duration of the context.
 
         Raises:
-            OverloadedError: the gate is full.
+            OverloadedError: the limit is reached.
         """
         if self.inside >= self.limit:
             self.refused += 1
             raise OverloadedError(
-                f"{self.inside} calls are being served",
+                f"too many concurrent calls: {self.inside} in progress",
                 field=self.name,
                 limit=f"{self.limit} at once",
                 retry_after_s=RETRY_AFTER_S,
@@ -119,7 +112,7 @@ class ConcurrencyLimit:
 
 
 class Admission:
-    """The gates of a node: every call passes `calls`; reads and writes of payload one more."""
+    """A node's concurrency limits. Gets and puts count against `calls` and their own limit."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
@@ -128,24 +121,24 @@ class Admission:
 
     @property
     def refused(self) -> int:
-        """Calls turned away since the start, by all gates."""
+        """Calls rejected by any limit since startup."""
         return self.calls.refused + self.gets.refused + self.puts.refused
 
 
 @dataclass(frozen=True, slots=True)
 class _Malformed:
-    """Stands for a request that is no message of its type."""
+    """Placeholder for a request that could not be parsed."""
 
     reason: str
 
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
-    """Wraps every handler of `kvorum.v1`.
+    """Wraps every `kvorum.v1` handler.
 
     Args:
-        admission: counts calls.
-        call_s_max: what a call may take when its caller sets no earlier deadline.
-        is_informed: whether the node has heard which namespaces there are.
+        admission: the concurrency limits.
+        call_s_max: the timeout, unless the caller sets an earlier deadline.
+        is_synced: whether the node has loaded the namespaces from the control group.
     """
 
     def __init__(
@@ -161,7 +154,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler | None:
-        """Return the guarded handler of the method; each is built once."""
+        """Return the method's wrapped handler, which is cached."""
         method = handler_call_details.method
         guarded = self._guarded.get(method)
         if guarded is None:
@@ -191,16 +184,16 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 except KvorumError as error:
                     await _end(context, self._told(error))
                 except TimeoutError:
-                    await _end(context, DeadlineError("the deadline passed"))
+                    await _end(context, DeadlineError("deadline exceeded"))
                 except grpc.aio.InternalError as error:
-                    # A message could not be sent because the caller is gone. That is no failure of
-                    # the node; gRPC, told otherwise, logs a traceback for each such call.
+                    # The caller disconnected during a send. Treat it as a cancellation, or gRPC
+                    # logs a traceback for every such call.
                     raise asyncio.CancelledError from error
                 except grpc.aio.BaseError:
-                    raise  # gRPC's own: the call was aborted, or gRPC was misused
-                except Exception:  # noqa: BLE001  # a defect ends its call, not the node
+                    raise  # the call was aborted, or gRPC was misused
+                except Exception:  # noqa: BLE001  # a bug fails the call, not the node
                     _LOG.exception("call failed: method=%s", method)
-                    await _end(context, InternalError("the node failed; its log says how"))
+                    await _end(context, InternalError("internal error; see the node's log"))
 
         build = getattr(grpc, f"{kind}_rpc_method_handler")
         read = _strict if handler.request_streaming else _lenient
@@ -212,7 +205,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         return wrapped
 
     def _told(self, error: KvorumError) -> KvorumError:
-        """Return what the caller is told: a node just born does not know what there is."""
+        """Make "namespace not found" retryable until the node has synced."""
         if not isinstance(error, NamespaceNotFoundError) or self._is_informed():
             return error
         return unheard(error)
@@ -232,9 +225,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
 
 async def _end(context: Context, error: KvorumError) -> NoReturn:
-    """End a call with `error`, or leave that to the caller's deadline if gRPC cannot say it.
+    """Abort a call with `error`, or cancel it if gRPC cannot send a status.
 
-    It cannot once the first message was given up while it was sent, nor when the caller is gone.
+    That happens if the caller disconnected or the first message was abandoned mid-send.
     """
     try:
         await status.abort(context, error)
@@ -248,11 +241,11 @@ def _check_readable(request: object) -> None:
 
 
 def _malformed(reason: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"not a message of this method: {reason}", field="request")
+    return InvalidArgumentError(f"malformed request: {reason}", field="request")
 
 
 def _lenient(read: _Read) -> _Read:
-    """Return `read`, but such that the guard, not gRPC, answers what cannot be read."""
+    """Wrap a deserializer so that the interceptor, not gRPC, reports a malformed request."""
 
     def lenient(data: bytes) -> object:
         try:
@@ -264,7 +257,7 @@ def _lenient(read: _Read) -> _Read:
 
 
 def _strict(read: _Read) -> _Read:
-    """Return `read`, but such that a stream that cannot be read ends in a typed error."""
+    """Wrap a stream's deserializer so that a malformed message raises a typed error."""
 
     def strict(data: bytes) -> object:
         try:
@@ -276,36 +269,30 @@ def _strict(read: _Read) -> _Read:
 
 
 def remaining_s() -> float:
-    """Return the seconds that may be spent; 10 in a call without an end.
+    """Return the time left in the current call, or 10 s if it has no deadline.
 
     Raises:
-        DeadlineError: nothing is left; nothing was done.
+        DeadlineError: no time is left.
     """
     ends_s = ENDS_S.get()
     if ends_s is None:
         return _DEFAULT_S
     left = ends_s - asyncio.get_running_loop().time() - _MARGIN_S
     if left <= 0:
-        raise DeadlineError("the deadline passed", field="group")
+        raise DeadlineError("deadline exceeded", field="group")
     return left
 
 
 async def send_update(context: Context, message: object) -> None:
-    """Send a message of such a call.
-
-    Raises:
-        TimeoutError: the caller does not read.
-    """
+    """Send a message on a watch stream; raise `TimeoutError` if the caller is not reading."""
     async with asyncio.timeout(SILENCE_S_MAX):
         await context.write(message)
 
 
 class WatchStreams:
-    """The calls of one kind that a node serves now.
+    """Limits the open streams of one kind and closes them at shutdown.
 
-    Args:
-        what: what such a call is, for errors.
-        limit: how many there may be.
+    `kind` names the streams in errors.
     """
 
     def __init__(self, what: str, limit: int) -> None:
@@ -315,22 +302,22 @@ class WatchStreams:
         self._ended = False
 
     def end(self) -> None:
-        """End them all, and every later one at once: the node goes."""
+        """Close all streams, including any that open later."""
         self._ended = True
         for call in self._calls:
             call.reschedule(0)
 
     @asynccontextmanager
     async def one(self) -> AsyncIterator[None]:
-        """Be one of them for as long as the context lasts.
+        """Register a stream for the duration of the context.
 
         Raises:
-            OverloadedError: there are too many.
-            UnavailableError: the node goes, or something in the context took too long.
+            OverloadedError: the limit is reached.
+            UnavailableError: the node is stopping, or an operation in the context timed out.
         """
         if len(self._calls) >= self._limit:
             raise OverloadedError(
-                f"there are {self._limit} {self._what}",
+                f"too many {self._what}: {self._limit} are open",
                 field=self._what,
                 limit=f"{self._limit} at once",
                 retry_after_s=1.0,
@@ -343,4 +330,6 @@ class WatchStreams:
                 finally:
                     self._calls.discard(call)
         except TimeoutError:
-            raise UnavailableError("the node ends, or the caller does not read") from None
+            raise UnavailableError(
+                "the node is shutting down, or the caller stopped reading"
+            ) from None

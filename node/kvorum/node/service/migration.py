@@ -1,8 +1,7 @@
-"""ShardService: operators spread slots over shards.
+"""The gRPC services for slot migration.
 
-MoveService: what the driver of moves asks of this node.
-
-PassageService: what a shard has of slots that go to another one, for whoever moves them.
+`ShardService` serves operators. `MoveService` (eventual tier) and `PassageService` (strong tier)
+serve the migration coordinator.
 """
 
 from __future__ import annotations
@@ -28,25 +27,19 @@ from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc
 BYTES_PER_S_MAX: Final = 1 << 40
 
 BARRIER_S: Final = 5.0
-"""Seconds that a read barrier may take."""
 EXPORTS_MAX: Final = 16
-"""Exports at one time. Each lasts as long as its caller needs to hand on what it reads."""
+"""Concurrent exports. Each lasts until its caller has imported all pages."""
 FETCH_SHARE: Final = 0.9
-"""Share of a call's time in which payloads are fetched."""
+"""Share of a call's remaining time that is spent fetching payloads."""
 ROWS_MIN: Final = 512
-"""Entries that are packed together: there may be few of some slots in each section."""
+"""Rows collected before packing, because one section may have few for the requested slots."""
 STEP_ENTRIES: Final = 4_096
-"""Entries that are looked at in one go."""
+"""Entries scanned between yields to the event loop."""
 _BYTES_PER_S_MAX: Final = 1 << 50
 
 
 class ShardService(shard_pb2_grpc.ShardServiceServicer):
-    """The handlers of `ShardService`.
-
-    Args:
-        gatekeeper: checks who calls.
-        rebalancing: has the control group decide.
-    """
+    """Handlers of `ShardService`."""
 
     def __init__(self, gatekeeper: Authorizer, rebalancing: Rebalancer) -> None:
         self._gatekeeper = gatekeeper
@@ -55,7 +48,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     async def Rebalance(
         self, request: shard_pb2.RebalanceRequest, context: Context
     ) -> shard_pb2.RebalanceResponse:
-        """Plan, and have the plan begin."""
+        """Plan and start a rebalance."""
         self._gatekeeper.admin(request.context, context)
         check_count(request.add, limits.SHARDS_MAX, "add", low=0)
         check_count(request.remove, limits.SHARDS_MAX, "remove", low=0)
@@ -77,7 +70,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     async def GetMoves(
         self, request: shard_pb2.GetMovesRequest, context: Context
     ) -> shard_pb2.GetMovesResponse:
-        """Say how far the latest plan is."""
+        """Return the progress of the latest plan."""
         self._gatekeeper.admin(request.context, context)
         state = await self._rebalancing.state(remaining_s())
         return shard_pb2.GetMovesResponse(
@@ -103,7 +96,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     async def ThrottleMoves(
         self, request: shard_pb2.ThrottleMovesRequest, context: Context
     ) -> shard_pb2.ThrottleMovesResponse:
-        """Let moves copy so fast."""
+        """Set the migration rate limit."""
         self._gatekeeper.admin(request.context, context)
         check_range(request.bytes_per_s, 1, BYTES_PER_S_MAX, "bytes_per_s")
         await self._rebalancing.throttle(request.bytes_per_s, remaining_s())
@@ -112,7 +105,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     async def CancelMoves(
         self, request: shard_pb2.CancelMovesRequest, context: Context
     ) -> shard_pb2.CancelMovesResponse:
-        """Send slots back."""
+        """Cancel migration batches."""
         self._gatekeeper.admin(request.context, context)
         check_count(request.batches, limits.SLOTS, "batches", low=0)
         count = await self._rebalancing.cancel(request.batches, remaining_s())
@@ -120,12 +113,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
 
 
 class MoveService(shard_pb2_grpc.MoveServiceServicer):
-    """The handlers of `MoveService`.
-
-    Args:
-        gatekeeper: checks who calls.
-        departing: carries out what is asked for.
-    """
+    """Handlers of `MoveService`."""
 
     def __init__(self, gatekeeper: Authorizer, departing: MigrationExecutor) -> None:
         self._gatekeeper = gatekeeper
@@ -134,7 +122,7 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     async def Bring(
         self, request: shard_pb2.BringRequest, context: Context
     ) -> shard_pb2.BringResponse:
-        """Bring another shard what it lacks."""
+        """Backfill the other shard of a batch."""
         self._gatekeeper.peer(request.context, context)
         brought = await self._departing.bring(request.order, request.scope)
         return shard_pb2.BringResponse(entries=brought.entries, more=brought.more)
@@ -142,31 +130,26 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     async def Leave(
         self, request: shard_pb2.LeaveRequest, context: Context
     ) -> shard_pb2.LeaveResponse:
-        """Let slots go."""
+        """Drop the slots of a batch."""
         self._gatekeeper.peer(request.context, context)
         return shard_pb2.LeaveResponse(more=await self._departing.leave(request.order))
 
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):
-    """The handlers of `PassageService`.
-
-    Args:
-        gatekeeper: checks who calls.
-        host: the node's strong tier.
-    """
+    """Handlers of `PassageService`."""
 
     def __init__(self, gatekeeper: Authorizer, host: StrongHost) -> None:
         self._gatekeeper = gatekeeper
         self._host = host
         self._exports = ConcurrencyLimit("exports", EXPORTS_MAX)
 
-    async def ExportSlots(  # type: ignore[override]  # it writes, and returns nothing
+    async def ExportSlots(  # type: ignore[override]  # uses context.write
         self, request: strong_pb2.ExportSlotsRequest, context: Context
     ) -> None:
-        """Send the entries of some slots: all of them, or those that changed."""
+        """Stream the slots' entries: all of them, or those changed after a revision."""
         self._gatekeeper.peer(request.context, context)
         _check_slots(request.slots)
-        group = self._host.tier.ground.group
+        group = self._host.tier.context.group
         with self._exports.enter():
             await group.barrier(BARRIER_S)
             await _export(request, group.machine, context)
@@ -174,12 +157,12 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
     async def FetchSlots(
         self, request: strong_pb2.FetchSlotsRequest, context: Context
     ) -> strong_pb2.FetchSlotsResponse:
-        """Fetch the payloads that this member lacks of some slots."""
+        """Fetch the slots' payloads that this member lacks."""
         self._gatekeeper.peer(request.context, context)
         _check_slots(request.slots)
         check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
         tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
-        await tier.ground.group.barrier(min(remaining_s(), BARRIER_S))
+        await tier.context.group.barrier(min(remaining_s(), BARRIER_S))
         missing = await tier.arrivals.fetch(set(request.slots), request.bytes_per_s, end)
         return strong_pb2.FetchSlotsResponse(missing=missing)
 
@@ -187,9 +170,9 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
 async def _export(
     request: strong_pb2.ExportSlotsRequest, machine: ShardMachine, context: Context
 ) -> None:
-    """Send what was asked for; right behind a barrier."""
+    """Stream the requested entries. Call it directly after a read barrier."""
     slots = slot_export.encode_slot_set(request.slots)
-    # What changes while everything is read may be in it or not, and is asked for later.
+    # Changes made during the scan may or may not be included; the next export covers them.
     head = strong_pb2.ExportSlotsResponse(revision=machine.revision)
     if not request.after_revision:
         await context.write(head)
@@ -207,7 +190,7 @@ async def _export(
 async def _everything(
     machine: ShardMachine, slots: frozenset[bytes]
 ) -> AsyncIterator[slot_export.Rows]:
-    """Yield all entries of some slots, and let others run in between."""
+    """Yield all entries in `slots`, yielding to the event loop periodically."""
     waiting: dict[int, list[slot_export.Row]] = {slot_export.BLOCK: [], slot_export.NAMED: []}
     looked = 0
     for number in range(slot_export.SECTIONS):

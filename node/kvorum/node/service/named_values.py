@@ -1,4 +1,7 @@
-"""NamedService: small mutable values under names: versioned, or the latest on the eventual tier."""
+"""`NamedService`: small mutable values addressed by name.
+
+They are versioned on the strong tier and last-writer-wins on the eventual tier.
+"""
 
 from __future__ import annotations
 
@@ -31,19 +34,14 @@ from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
 
 PAGE_MAX: Final = 1_000
 BUFFERED_BYTES_MAX: Final = NAMED_SIZE_MAX
-"""Bytes of values that are on their way through this node at one time."""
+"""Total size of the values buffered by concurrent calls."""
 WATCHES_MAX: Final = 1_024
 _TTL_MS_MAX: Final = 2**62
 _PIECE_BYTES: Final = limits.FRAME_BYTES
 
 
 class NamedService(named_pb2_grpc.NamedServiceServicer):
-    """The handlers of `NamedService`.
-
-    Args:
-        desk: what the handlers share.
-        host: the node's strong tier.
-    """
+    """Handlers of `NamedService`."""
 
     def __init__(self, desk: ServiceContext, host: StrongHost) -> None:
         self._desk = desk
@@ -53,7 +51,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self._latest = LastWriterValues(desk.driver, desk.standing)
 
     def end(self) -> None:
-        """End every watch: the node goes."""
+        """Close all watch streams."""
         self._watches.end()
 
     async def PutNamed(
@@ -62,16 +60,14 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         """Write a value, if its condition holds."""
         first = await anext(aiter(requests), None)
         if first is None or not first.HasField("open"):
-            raise InvalidArgumentError(
-                "the first message does not open the write", field="open", limit="the first message"
-            )
+            raise InvalidArgumentError("the first message of a write must set open", field="open")
         opening = first.open
         target = self._target(opening.context, opening.ref, context)
         when = _condition(opening)
         check_range(opening.ttl_ms, 0, _TTL_MS_MAX, "open.ttl_ms")
         if opening.size_bytes > NAMED_SIZE_MAX:
             raise TooLargeError(
-                f"a value of {opening.size_bytes} bytes",
+                f"value is too large: {opening.size_bytes} bytes",
                 field="open.size_bytes",
                 limit=f"{NAMED_SIZE_MAX} bytes",
             )
@@ -94,7 +90,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             answerer=self._answerer(), applied=written.applied, version=written.version
         )
 
-    async def GetNamed(  # type: ignore[override]  # it writes, and returns nothing
+    async def GetNamed(  # type: ignore[override]  # uses context.write
         self, request: named_pb2.GetNamedRequest, context: Context
     ) -> None:
         """Read a value."""
@@ -141,7 +137,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         """Delete a value, if its condition holds."""
         target = self._target(request.context, request.ref, context)
         if isinstance(target, NamespaceRecord):
-            check_range(request.if_version, 0, 0, "if_version")  # nobody knows what others have
+            check_range(request.if_version, 0, 0, "if_version")  # conditions need the strong tier
             written = WriteResult(await self._latest.delete(target, request.ref.name), 0)
         else:
             written = await self._host.tier.naming.delete(target, request.if_version, remaining_s())
@@ -173,10 +169,10 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             revision=revision,
         )
 
-    async def WatchNamed(  # type: ignore[override]  # it writes, and returns nothing
+    async def WatchNamed(  # type: ignore[override]  # uses context.write
         self, request: named_pb2.WatchNamedRequest, context: Context
     ) -> None:
-        """Tell of every change of the values of this node's shard."""
+        """Stream changes to the values of this node's shard."""
         identity = self._namespace(request.context, request.namespace, "namespace", context)
         _check_text(request.prefix, "prefix")
         tier, entry = self._host.tier, self._entry(identity, "namespace")
@@ -187,7 +183,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 await send_update(context, _watched(step, answerer))
                 answerer = None
 
-    # ------------------------------------------------------------------ what requests share
+    # Shared by the handlers
 
     def _namespace(
         self, request: common_pb2.RequestContext, name: str, field: str, context: Context
@@ -201,25 +197,27 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             return entry
         record = self._desk.driver.record(identity)
         if record is None or record.deleted:
-            raise NamespaceNotFoundError(f"no namespace {identity.name!r}", field=field)
+            raise NamespaceNotFoundError(f"namespace {identity.name!r} not found", field=field)
         if record.policy.tier != TIER_STRONG:
             raise InvalidArgumentError(
-                f"the namespace {identity.name!r} is of the eventual tier",
+                f"namespace {identity.name!r} is on the eventual tier",
                 field=field,
-                limit="a namespace of the strong tier",
+                hint="this operation requires the strong tier",
             )
         raise UnavailableError(
-            "the control group has not told of the namespace yet", field=field, retry_after_s=0.5
+            f"namespace {identity.name!r} is not synced from the control group yet",
+            field=field,
+            retry_after_s=0.5,
         )
 
     def _target(
         self, request: common_pb2.RequestContext, ref: named_pb2.NamedRef, context: Context
     ) -> ValueName | NamespaceRecord:
-        """Return which value is meant; its namespace, if that is of the eventual tier."""
+        """Resolve `ref` to a strong-tier value, or to its namespace on the eventual tier."""
         identity = self._namespace(request, ref.namespace, "ref.namespace", context)
         if not ref.name:
             raise InvalidArgumentError(
-                "the value has no name", field="ref.name", limit=f"1 to {NAME_BYTES_MAX} bytes"
+                "the value's name is empty", field="ref.name", limit=f"1 to {NAME_BYTES_MAX} bytes"
             )
         _check_text(ref.name, "ref.name")
         record = self._desk.driver.record(identity)
@@ -233,14 +231,15 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         return ValueName(entry, ref.name, named_slot(identity.name, ref.name))
 
     def _reserve(self, size_bytes: int) -> None:
-        """Take part of what values may take on their way; the caller gives it back.
+        """Reserve buffer space, which the caller must release.
 
         Raises:
-            OverloadedError: others have it.
+            OverloadedError: there is not enough.
         """
         if self._buffered_bytes + size_bytes > BUFFERED_BYTES_MAX:
             raise OverloadedError(
-                "too many bytes of named values are on their way",
+                f"named value buffer is full: {self._buffered_bytes} bytes in use, {size_bytes} "
+                "requested",
                 field="value",
                 limit=f"{BUFFERED_BYTES_MAX} bytes",
                 retry_after_s=0.1,
@@ -257,7 +256,7 @@ def _check_text(text: str, field: str) -> None:
     size = len(text.encode())
     if size > NAME_BYTES_MAX or "\0" in text:
         raise InvalidArgumentError(
-            f"{field} has {size} bytes, or a zero byte",
+            f"{field} is too long ({size} bytes) or contains a zero byte",
             field=field,
             limit=f"at most {NAME_BYTES_MAX} bytes of UTF-8 without zero bytes",
         )
@@ -268,11 +267,11 @@ def _condition(opening: named_pb2.PutNamedOpen) -> tuple[Condition, int]:
         condition = Condition(int(opening.condition))
     except ValueError:
         raise InvalidArgumentError(
-            f"there is no condition {opening.condition}", field="open.condition"
+            f"unknown condition {opening.condition}", field="open.condition"
         ) from None
     if (condition is Condition.IF_VERSION) != bool(opening.if_version):
         raise InvalidArgumentError(
-            "a version is named if, and only if, the condition is about one",
+            f"if_version {opening.if_version} does not match condition {condition.name}",
             field="open.if_version",
             limit="above 0 with IF_VERSION, else 0",
         )
@@ -280,24 +279,20 @@ def _condition(opening: named_pb2.PutNamedOpen) -> tuple[Condition, int]:
 
 
 def _check_plain(opening: named_pb2.PutNamedOpen) -> None:
-    """Check that a write asks nothing that only members who agree can promise.
-
-    Raises:
-        InvalidArgumentError: it does.
-    """
+    """Reject options that need consensus, and so are unavailable on the eventual tier."""
     for field in ("condition", "ttl_ms"):
         if getattr(opening, field):
             raise InvalidArgumentError(
-                f"{field} is set, and the namespace is of the eventual tier",
+                f"{field} is not supported on the eventual tier",
                 field=f"open.{field}",
-                limit="a namespace of the strong tier",
+                hint="use a namespace on the strong tier",
             )
 
 
 async def _send(
     value: memoryview, version: int, answerer: common_pb2.Answerer, context: Context
 ) -> None:
-    """Send a value in pieces."""
+    """Send a value in chunks."""
     first = named_pb2.GetNamedResponse(
         answerer=answerer,
         version=version,
@@ -314,11 +309,11 @@ async def _send(
 async def _received(
     data: bytes, requests: AsyncIterator[named_pb2.PutNamedRequest], opening: named_pb2.PutNamedOpen
 ) -> bytearray:
-    """Return the whole value.
+    """Receive the whole value.
 
     Raises:
-        InvalidArgumentError: it is not as long as announced.
-        ChecksumError: it is another one.
+        InvalidArgumentError: its size is not the declared one.
+        ChecksumError: its CRC-32C is not the declared one.
     """
     value = bytearray(data)
     async for request in requests:
@@ -327,12 +322,15 @@ async def _received(
             break
     if len(value) != opening.size_bytes:
         raise InvalidArgumentError(
-            f"{len(value)} bytes came",
+            f"value size mismatch: expected {opening.size_bytes} bytes, got {len(value)}",
             field="open.size_bytes",
-            limit=f"{opening.size_bytes} bytes, as announced",
+            limit=f"{opening.size_bytes} bytes",
         )
     if crc32c(value) != opening.crc32c:
-        raise ChecksumError("the value is not the one that was announced", field="data")
+        raise ChecksumError(
+            f"value CRC-32C mismatch: expected {opening.crc32c:#010x}, got {crc32c(value):#010x}",
+            field="data",
+        )
     return value
 
 

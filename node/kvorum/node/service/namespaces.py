@@ -1,7 +1,7 @@
-"""NamespaceService: the namespaces of the caller's tenant, and the quotas of all tenants.
+"""`NamespaceService`: manages a tenant's namespaces and all tenants' quotas.
 
-The control group decides; this node and, as far as they can be reached, all others obey before the
-caller is answered, so that it may go on at any of them.
+Changes go through the control group. The response waits until this node and every reachable node
+have applied them, so the caller can continue on any node.
 """
 
 from __future__ import annotations
@@ -47,11 +47,7 @@ _QUOTA_MAX: Final = 2**63 - 1
 
 
 class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
-    """The handlers of `NamespaceService`.
-
-    Args:
-        desk: what the handlers share.
-    """
+    """Handlers of `NamespaceService`."""
 
     def __init__(self, desk: ServiceContext) -> None:
         self._desk = desk
@@ -59,7 +55,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
     ) -> namespace_pb2.CreateNamespaceResponse:
-        """Make a namespace, unless there is an equal one."""
+        """Create a namespace, unless an identical one exists."""
         tenant = self._desk.gatekeeper.tenant(request.context, context)
         wanted = request.namespace
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
@@ -69,7 +65,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         known = self._desk.driver.record(identity)
         if known is not None and not known.deleted and _meaning(known) == _meaning(draft):
-            # Whoever only makes sure that it is there needs nobody's agreement.
+            # An identical namespace needs no consensus, so this works without a quorum.
             return namespace_pb2.CreateNamespaceResponse(namespace=self._message(known))
         body = create_namespace(
             tenant, identity.name, fingerprint.canonical(), entry_policy(policy)
@@ -77,13 +73,15 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         result = await self._decide(Kind.CREATE_NAMESPACE, body)
         if result.outcome is Outcome.CAPACITY:
             raise TooLargeError(
-                "the cluster has as many namespaces as it may",
+                "the cluster has reached its namespace limit",
                 field="namespace",
                 limit=f"{NAMESPACES_MAX} namespaces",
             )
         held = self._desk.driver.record(identity)
         if held is None or held.deleted:
-            raise NamespaceConflictError("it was deleted meanwhile", field="namespace.name")
+            raise NamespaceConflictError(
+                f"namespace {identity.name} was deleted concurrently", field="namespace.name"
+            )
         _check_equal(held, draft)
         return namespace_pb2.CreateNamespaceResponse(
             namespace=self._message(held), created=result.outcome is Outcome.OK
@@ -105,7 +103,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Return the namespaces of the caller's tenant, by name."""
         tenant = self._desk.gatekeeper.tenant(request.context, context)
         if not await self._desk.control.heard(remaining_s()):
-            raise UnavailableError("the control group was not heard yet", field="namespaces")
+            raise UnavailableError(
+                "this node has not synced with the control group yet", field="namespaces"
+            )
         records = self._desk.driver.records()
         mine = [r for r in records if r.id.tenant == tenant and not r.deleted]
         return namespace_pb2.ListNamespacesResponse(
@@ -141,7 +141,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def InvalidateNamespace(
         self, request: namespace_pb2.InvalidateNamespaceRequest, context: Context
     ) -> namespace_pb2.InvalidateNamespaceResponse:
-        """Make everything unreadable that was stored in a namespace before."""
+        """Make all blocks stored in a namespace so far unreadable."""
         identity = self._named(request, context)
         body = bump_generation(identity.tenant, identity.name, request.if_generation)
         control = self._desk.control
@@ -163,20 +163,22 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def SetQuota(
         self, request: namespace_pb2.SetQuotaRequest, context: Context
     ) -> namespace_pb2.SetQuotaResponse:
-        """Bound what a tenant may hold on one node."""
+        """Set a tenant's per-node quota."""
         self._desk.gatekeeper.admin(request.context, context)
         quota, control = request.quota, self._desk.control
         known = [one.name for one in self._desk.cluster.tenants] or [DEFAULT_TENANT]
         if quota.tenant not in known:
             raise InvalidArgumentError(
-                f"{shown(quota.tenant)} is no tenant", field="quota.tenant", limit=", ".join(known)
+                f"unknown tenant {shown(quota.tenant)}",
+                field="quota.tenant",
+                limit=", ".join(known),
             )
         check_range(quota.quota_bytes, 0, _QUOTA_MAX, "quota.quota_bytes")
         body = set_quota(quota.tenant, quota.quota_bytes)
         result, revision = await control.decide(Kind.SET_QUOTA, body, remaining_s())
-        if result.outcome not in (Outcome.OK, Outcome.NOT_FOUND):  # nothing there to be ended
+        if result.outcome not in (Outcome.OK, Outcome.NOT_FOUND):  # NOT_FOUND: no quota to clear
             raise UnavailableError(
-                f"the control group refused: {result.outcome.name}", field="group"
+                f"the control group rejected the quota: {result.outcome.name}", field="group"
             )
         obeyed = await control.settle(revision, remaining_s())
         return namespace_pb2.SetQuotaResponse(behind=sorted(set(control.others) - obeyed))
@@ -184,7 +186,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def ListQuotas(
         self, request: namespace_pb2.ListQuotasRequest, context: Context
     ) -> namespace_pb2.ListQuotasResponse:
-        """Return the quotas that this node obeys."""
+        """Return the quotas applied on this node."""
         self._desk.gatekeeper.admin(request.context, context)
         quotas = sorted(self._desk.groups.view.quotas.items())
         return namespace_pb2.ListQuotasResponse(
@@ -203,7 +205,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         return NamespaceId(tenant, check_name(request.name, "name"))
 
     async def _decide(self, kind: Kind, body: bytes) -> Result:
-        """Have the control group decide, and nodes obey; return what was decided."""
+        """Submit a control command, wait for the nodes to apply it and return its result."""
         control = self._desk.control
         result, revision = await control.decide(kind, body, remaining_s())
         await control.settle(revision, remaining_s())
@@ -212,18 +214,21 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     def _check_there(self, result: Result, identity: NamespaceId) -> None:
         match result.outcome:
             case Outcome.NOT_FOUND:
-                raise NamespaceNotFoundError(f"no namespace {identity.name!r}", field="name")
+                raise NamespaceNotFoundError(f"namespace {identity.name!r} not found", field="name")
             case Outcome.CONDITION:
                 _, revision, generation = _numbers(result)
                 raise NamespaceConflictError(
-                    f"the namespace has the revision {revision}, generation {generation}",
+                    f"precondition failed: the namespace is at revision {revision}, generation "
+                    f"{generation}",
                     field="if_revision",
                     limit=str(revision),
                 )
             case Outcome.OK:
                 return
             case other:
-                raise UnavailableError(f"the control group refused: {other.name}", field="group")
+                raise UnavailableError(
+                    f"the control group rejected the change: {other.name}", field="group"
+                )
 
     def _message(self, record: NamespaceRecord) -> namespace_pb2.Namespace:
         salt = tenant_salt(self._desk.cluster.key_secret, record.id.tenant)
@@ -231,7 +236,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
 
 
 def _numbers(result: Result) -> tuple[int, int, int]:
-    """Return number, revision and generation of the namespace that a result is about."""
+    """Decode the namespace number, revision and generation from a result."""
     reader = Reader(result.body)
     number, revision, _, generation = reader.u32(), reader.u64(), reader.u64(), reader.u32()
     return number, revision, generation
@@ -245,23 +250,24 @@ def _check_equal(known: NamespaceRecord, wanted: NamespaceRecord) -> None:
     for name in ("fingerprint", "policy"):
         if getattr(known, name) != getattr(wanted, name):
             raise NamespaceConflictError(
-                f"{known.id.name} exists with another {name}", field=f"namespace.{name}"
+                f"namespace {known.id.name} already exists with a different {name}",
+                field=f"namespace.{name}",
             )
 
 
 def next_policy(message: namespace_pb2.NamespacePolicy, known: Policy, zones: int) -> Policy:
-    """Return a new policy for a namespace, with the tier that it has.
+    """Return a namespace's updated policy. The tier cannot change.
 
     Raises:
-        InvalidArgumentError: the policy names another one, or does not go with it.
+        InvalidArgumentError: the policy changes the tier or is invalid for it.
     """
     if message.tier and message.tier != known.tier:
         raise InvalidArgumentError(
-            f"tier is {message.tier}",
+            f"cannot change a namespace's tier from {known.tier} to {message.tier}",
             field="policy.tier",
-            limit=f"{known.tier}: a namespace keeps it",
+            hint="create a new namespace",
         )
     wanted = namespace_pb2.NamespacePolicy()
     wanted.CopyFrom(message)
-    wanted.tier = common_pb2.Tier.ValueType(known.tier)  # what is checked depends on it
+    wanted.tier = common_pb2.Tier.ValueType(known.tier)  # validation depends on the tier
     return policy_of(wanted, zones)

@@ -1,8 +1,7 @@
-"""Validation: every field of every request, checked before anything is done or allocated for it.
+"""Validates protobuf requests and converts between protobuf messages and engine values.
 
-Each check raises a typed error that names the field and the limit.
-
-Wire: the engine's values as messages, and back. Nothing else knows both.
+Requests are validated before any work or allocation. Each `check_*` function raises
+`InvalidArgumentError` or a subclass, such as `TooLargeError`, that names the field and its limit.
 """
 
 from __future__ import annotations
@@ -64,89 +63,61 @@ _REVISION_MAX: Final = 2**63 - 1
 
 
 def check_payload(size: int, lengths: Sequence[int]) -> None:
-    """Check that the payload of a message is what its chunks say.
-
-    Raises:
-        InvalidArgumentError: the chunks have more bytes than the payload, or fewer.
-        TooLargeError: more than 1 MiB of payload.
-    """
+    """Check that a message's payload fits one frame and matches its chunk lengths."""
     if size > limits.FRAME_BYTES:
         raise TooLargeError(
             f"payload has {size} bytes", field="payload", limit=f"{limits.FRAME_BYTES} bytes"
         )
     if sum(lengths) != size:
         raise InvalidArgumentError(
-            f"the chunks have {sum(lengths)} bytes, the payload {size}",
+            f"chunk lengths total {sum(lengths)} bytes, but the payload has {size}",
             field="chunks.length",
-            limit="the payload's length",
         )
 
 
 def check_namespace(ref: common_pb2.NamespaceRef) -> None:
-    """Check a namespace's name and digest.
-
-    Raises:
-        InvalidArgumentError: the name is malformed.
-        FingerprintError: there is no digest of a fingerprint.
-    """
+    """Check a namespace's name and the length of its fingerprint digest."""
     check_name(ref.name, "namespace.name")
     if len(ref.fingerprint_digest) != limits.KEY_BYTES:
         raise FingerprintError(
-            f"the digest of the fingerprint has {len(ref.fingerprint_digest)} bytes",
+            f"the fingerprint digest has {len(ref.fingerprint_digest)} bytes",
             field="namespace.fingerprint_digest",
             limit=f"{limits.KEY_BYTES} bytes",
         )
 
 
 def check_lease(lease_ms: int) -> None:
-    """Check how long a lease is asked for.
-
-    Raises:
-        InvalidArgumentError: longer than 60 s.
-    """
+    """Check that a requested lease does not exceed `LEASE_S_MAX`."""
     check_range(lease_ms, 0, _LEASE_MS_MAX, "lease_ms")
 
 
 def check_block(block: common_pb2.BlockRef, field: str) -> None:
-    """Check one block's name.
-
-    Raises:
-        InvalidArgumentError: the key or the slot is malformed.
-    """
+    """Check a block's key and slot."""
     check_key(block.key, f"{field}.key")
     check_range(block.slot, 0, limits.SLOTS - 1, f"{field}.slot")
 
 
 def check_blocks(blocks: Sequence[common_pb2.BlockRef]) -> None:
-    """Check the blocks of a batch.
-
-    Raises:
-        InvalidArgumentError: none, or a malformed one.
-        TooLargeError: too many.
-    """
+    """Check the size of a batch and each of its blocks."""
     check_count(blocks, limits.BATCH_ITEMS_MAX, "blocks")
     for index, block in enumerate(blocks):
         check_block(block, f"blocks[{index}]")
 
 
 def check_lookup(request: cache_pb2.LookupRequest) -> None:
-    """Check a lookup.
-
-    Raises:
-        InvalidArgumentError: neither or both of token ids and keys, a malformed key, a lease that
-            is too long.
-        TooLargeError: too many token ids or keys.
-    """
+    """Check a lookup, which must have either token IDs or keys."""
     check_lease(request.lease_ms)
     if bool(request.token_ids) == bool(request.keys):
         raise InvalidArgumentError(
             "token_ids and keys are both " + ("set" if request.keys else "empty"),
             field="token_ids",
-            limit="one of token_ids and keys",
+            limit="exactly one of token_ids and keys",
         )
     if request.keys and request.HasField("extras"):
         raise InvalidArgumentError(
-            "extras cannot be applied to precomputed keys", field="extras", limit="with token_ids"
+            "extras cannot be applied to precomputed keys",
+            field="extras",
+            hint="pass token_ids instead",
         )
     check_range(request.mode, 0, max(LookupMode), "mode")
     if request.mode > LookupMode.PEEK and (request.token_ids or request.describe):
@@ -163,12 +134,7 @@ def check_lookup(request: cache_pb2.LookupRequest) -> None:
 
 
 def check_get(request: cache_pb2.GetRequest) -> None:
-    """Check a read.
-
-    Raises:
-        InvalidArgumentError: no items, or a malformed one.
-        TooLargeError: too many items.
-    """
+    """Check the items of a read."""
     check_count(request.items, limits.BATCH_ITEMS_MAX, "items")
     for index, item in enumerate(request.items):
         field = f"items[{index}]"
@@ -181,17 +147,12 @@ def check_get(request: cache_pb2.GetRequest) -> None:
 
 
 def check_put(request: cache_pb2.PutOpen, part_bytes_max: int) -> None:
-    """Check what a store announces.
-
-    Raises:
-        InvalidArgumentError: no items, a malformed or doubled one, or an unknown condition.
-        TooLargeError: too many items or frames, or a part above `part_bytes_max`.
-    """
+    """Check the condition and items of a store. Each part may appear only once."""
     check_count(request.items, limits.BATCH_ITEMS_MAX, "open.items")
     _check_writer(request.writer)
     if request.condition not in cache_pb2.PutCondition.values():
         raise InvalidArgumentError(
-            f"condition is {request.condition}",
+            f"unknown condition {request.condition}",
             field="open.condition",
             limit="a value of PutCondition",
         )
@@ -205,12 +166,14 @@ def check_put(request: cache_pb2.PutOpen, part_bytes_max: int) -> None:
             raise InvalidArgumentError(
                 f"if_group is {item.if_group}",
                 field=f"{field}.if_group",
-                limit="set with the condition IF_GROUP, and only then",
+                limit="nonzero with the condition IF_GROUP, else 0",
             )
         seen.add((item.block.key, item.part))
         if len(seen) <= index:
             raise InvalidArgumentError(
-                "two items are the same part of one block", field=field, limit="one item a part"
+                f"duplicate item for part {item.part} of a block",
+                field=field,
+                limit="one item per part",
             )
 
 
@@ -232,12 +195,7 @@ def _check_put_item(item: cache_pb2.PutItem, field: str) -> None:
 
 
 def check_replica(entry: replication_pb2.ReplicateEntry) -> None:
-    """Check what a peer sends.
-
-    Raises:
-        InvalidArgumentError: a field is malformed, or a tombstone brings parts.
-        TooLargeError: too many parts or frames, or a part above 64 MiB.
-    """
+    """Check a replication entry. A tombstone must have no parts."""
     check_name(entry.tenant, "entries.tenant")
     check_name(entry.namespace, "entries.namespace")
     check_block(entry.block, "entries.block")
@@ -256,12 +214,12 @@ def check_replica(entry: replication_pb2.ReplicateEntry) -> None:
 
 
 def _check_wire_sizes(part: replication_pb2.ReplicatePart, field: str) -> None:
-    """Check what a part is to take on the way, so that nobody makes a node hold or expand more."""
+    """Check compressed frame sizes, which bound the memory that decompression uses."""
     if len(part.wire_sizes) != len(part.frame_sizes):
         raise InvalidArgumentError(
             f"{len(part.wire_sizes)} sizes for {len(part.frame_sizes)} frames",
             field=field,
-            limit="one for each frame",
+            limit="one per frame",
         )
     for size, frame_size in zip(part.wire_sizes, part.frame_sizes, strict=True):
         is_compressed = size != frame_size
@@ -269,9 +227,9 @@ def _check_wire_sizes(part: replication_pb2.ReplicatePart, field: str) -> None:
             is_compressed and frame_size > limits.WIRE_FRAME_BYTES_MAX
         ):
             raise InvalidArgumentError(
-                f"a frame of {frame_size} bytes takes {size} on the way",
+                f"invalid wire size {size} for a frame of {frame_size} bytes",
                 field=field,
-                limit=f"1 to its own size, and that above {limits.WIRE_FRAME_BYTES_MAX} bytes",
+                limit=f"1 to the frame size; equal to it above {limits.WIRE_FRAME_BYTES_MAX} bytes",
             )
 
 
@@ -283,11 +241,11 @@ def _check_frames(
         raise InvalidArgumentError(
             f"{len(item.frame_crc32c)} checksums for {len(item.frame_sizes)} frames",
             field=f"{field}.frame_crc32c",
-            limit="one for each frame",
+            limit="one per frame",
         )
     if min(item.frame_sizes) < 1:
         raise InvalidArgumentError(
-            "a frame has no bytes", field=f"{field}.frame_sizes", limit="at least 1 byte"
+            "a frame is empty", field=f"{field}.frame_sizes", limit="at least 1 byte"
         )
     if sum(item.frame_sizes) > part_bytes_max:
         raise TooLargeError(
@@ -298,12 +256,12 @@ def _check_frames(
 
 
 def miss_value(miss: Miss | None) -> common_pb2.MissReason.ValueType:
-    """Return a miss reason as it travels; unspecified for None."""
+    """Convert a miss reason to protobuf; None becomes UNSPECIFIED."""
     return MissValue(0 if miss is None else miss.value)
 
 
 def block_state(view: BlockView, shard: int) -> cache_pb2.BlockState:
-    """Return a block as a lookup answers it."""
+    """Convert a lookup result to protobuf."""
     return cache_pb2.BlockState(
         miss=miss_value(view.miss),
         shard=shard,
@@ -314,7 +272,7 @@ def block_state(view: BlockView, shard: int) -> cache_pb2.BlockState:
 
 
 def block_stat(info: BlockInfo) -> cache_pb2.BlockStat:
-    """Return a block as `Stat` answers it."""
+    """Convert a `Stat` result to protobuf."""
     return cache_pb2.BlockStat(
         miss=miss_value(info.miss),
         size_bytes=info.size_bytes,
@@ -329,7 +287,7 @@ def block_stat(info: BlockInfo) -> cache_pb2.BlockStat:
 
 
 def put_result(reply: WriteReply | KvorumError, zone: str) -> cache_pb2.PutResult:
-    """Return what became of one item of a store."""
+    """Convert the result of one stored item to protobuf."""
     if isinstance(reply, KvorumError):
         return cache_pb2.PutResult(
             outcome=cache_pb2.PUT_OUTCOME_REFUSED, error=status.to_detail(reply)
@@ -354,23 +312,21 @@ def fingerprint_of(message: namespace_pb2.Fingerprint) -> Fingerprint:
 
 
 def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
-    """Return the policy that `message` holds, with the defaults filled in.
-
-    Args:
-        message: the policy.
-        zones: zones of the cluster.
+    """Validate a policy for a cluster with `zones` zones and fill in the defaults.
 
     Raises:
-        InvalidArgumentError: an unknown tier or codec, more replicas than zones, adaptive
-            lifetimes without both times, or an idle time on the strong tier.
+        InvalidArgumentError: the tier or codec is unknown, there are more replicas than zones, an
+            adaptive TTL lacks either bound, or a strong-tier policy has an idle TTL.
     """
     if message.tier not in common_pb2.Tier.values():
         raise InvalidArgumentError(
-            f"tier is {message.tier}", field="policy.tier", limit="TIER_EVENTUAL or TIER_STRONG"
+            f"unknown tier {message.tier}",
+            field="policy.tier",
+            limit="TIER_EVENTUAL or TIER_STRONG",
         )
     if message.tier == common_pb2.TIER_STRONG and message.idle_ttl_ms:
         raise InvalidArgumentError(
-            f"idle_ttl_ms is {message.idle_ttl_ms} on the strong tier, which counts no uses",
+            f"idle_ttl_ms is {message.idle_ttl_ms}, but the strong tier does not track reads",
             field="policy.idle_ttl_ms",
             limit="0",
         )
@@ -381,7 +337,9 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
         check_adaptive(message.ttl_ms, message.idle_ttl_ms, "policy.adaptive_ttl")
     if message.locality not in namespace_pb2.Locality.values():
         raise InvalidArgumentError(
-            f"locality is {message.locality}", field="policy.locality", limit="SPREAD or WRITER"
+            f"unknown locality {message.locality}",
+            field="policy.locality",
+            limit="SPREAD or WRITER",
         )
     replicas = message.replicas or min(limits.REPLICAS_DEFAULT, zones)
     at_writer = message.locality == namespace_pb2.LOCALITY_WRITER
@@ -401,7 +359,7 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
 
 
 def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespace_pb2.Namespace:
-    """Return a namespace as it travels; with its salt for the tenant itself only."""
+    """Convert a namespace to protobuf. Pass `key_salt` only to the owning tenant."""
     policy = record.policy
     codec = codec_policy_of(policy.codec, "policy.codec")
     return namespace_pb2.Namespace(

@@ -1,10 +1,8 @@
-"""PutStream: takes parts of blocks, straight into the arena.
+"""Receives block parts from a gRPC caller directly into the arena.
 
-Memory is asked for when the first bytes of an item arrive, not when it is announced: an empty
-promise costs nothing. Every frame is checked as it arrives. What is not committed when the call
-ends, for whatever reason, is aborted, and its memory comes back at once.
-
-Writing: bytes of one part as they arrive, straight into the arena, checked frame by frame.
+Memory is allocated when an item's first bytes arrive, so merely declaring items costs nothing.
+Frames are verified as they arrive. Whatever is uncommitted when the call ends is aborted and its
+memory released.
 """
 
 from __future__ import annotations
@@ -49,13 +47,7 @@ CONDITIONS: Final = {
 
 
 class PartWriter:
-    """The place of one part in the arena, how far it is filled, and the running checksum.
-
-    Args:
-        view: the extent.
-        frame_sizes: bytes of each layer frame.
-        frame_crc32c: CRC-32C that each must have.
-    """
+    """Writes one part into its arena extent and verifies its frames."""
 
     def __init__(
         self, view: memoryview, frame_sizes: Sequence[int], frame_crc32c: Sequence[int]
@@ -70,16 +62,16 @@ class PartWriter:
 
     @property
     def complete(self) -> bool:
-        """Whether all bytes arrived."""
+        """Whether all bytes have arrived."""
         return self.written == self._view.nbytes
 
     def take(self, offset: int, data: memoryview) -> None:
-        """Put the next bytes where they belong.
+        """Write the next chunk.
 
         Raises:
-            InvalidArgumentError: they are not the next ones.
-            TooLargeError: they are more than was announced.
-            ChecksumError: a frame that they end has another CRC-32C than announced.
+            InvalidArgumentError: the offset is out of order.
+            TooLargeError: the chunk exceeds the declared size.
+            ChecksumError: a completed frame has the wrong CRC-32C.
         """
         check_next(self.written, offset, data.nbytes, self._view.nbytes)
         end = offset + data.nbytes
@@ -113,26 +105,23 @@ class PartWriter:
 
 
 def check_next(written: int, offset: int, size: int, whole: int) -> None:
-    """Check that a run of bytes continues a part.
-
-    Raises:
-        InvalidArgumentError: it is not the next one.
-        TooLargeError: it goes beyond what was announced.
-    """
+    """Check that a chunk directly follows the bytes written and stays within the part."""
     if offset != written:
         raise InvalidArgumentError(
-            f"bytes of offset {offset} came after {written} bytes",
+            f"chunk out of order: expected offset {written}, got {offset}",
             field="chunks.offset",
-            limit=f"{written}: in order and without a gap",
+            hint="send chunks in order and without gaps",
         )
     if offset + size > whole:
         raise TooLargeError(
-            f"{offset + size} bytes came", field="chunks.length", limit=f"{whole} bytes"
+            f"chunk ends at {offset + size} bytes, beyond the declared size",
+            field="chunks.length",
+            limit=f"{whole} bytes",
         )
 
 
 class _IncomingItem(NamedTuple):
-    """An item whose bytes are arriving: its place in a batch of writes, and in the arena."""
+    """An item being received: its position in a write batch, and its writer."""
 
     grant_id: int
     position: int
@@ -140,14 +129,7 @@ class _IncomingItem(NamedTuple):
 
 
 class PutStream:
-    """One `Put`.
-
-    Args:
-        driver: gives leave to write.
-        namespace: where to store.
-        opening: what was announced, validated.
-        owned: whether each item's slot is this shard's.
-    """
+    """One `Put` call. `opening` is validated; `owned` says which items this shard owns."""
 
     def __init__(
         self,
@@ -165,7 +147,14 @@ class PutStream:
         }
 
     async def take_all(self, frames: AsyncIterator[Frame[cache_pb2.PutRequest]]) -> None:
-        """Take every message's payload; see `take`. None is kept while something is waited for."""
+        """Receive every message, dropping each one before its commit is awaited.
+
+        An error in one item rejects only that item.
+
+        Raises:
+            InvalidArgumentError: a message is malformed, so the stream cannot continue.
+            TooLargeError: a message has more than 1 MiB of payload.
+        """
         async for frame in frames:
             complete = await self._place(frame)
             del frame
@@ -184,7 +173,7 @@ class PutStream:
         await self._commit(await self._place(frame))
 
     async def _place(self, frame: Frame[cache_pb2.PutRequest]) -> Sequence[int]:
-        """Put a message's payload where it belongs; return the items that are complete now."""
+        """Copy a message's payload to the arena and return the items that it completes."""
         check_frame(frame, len(self._opening.items))
         await self._begin({chunk.item: None for chunk in frame.head.chunks if chunk.length})
         start = 0
@@ -197,20 +186,20 @@ class PutStream:
         return complete
 
     def results(self) -> list[WriteReply | KvorumError]:
-        """Return what became of each item, after `abort`; what is incomplete was refused."""
+        """Return each item's result. Call `abort` first; incomplete items are errors."""
         return [
             self._results.get(index) or _incomplete(index, 0, item)
             for index, item in enumerate(self._opening.items)
         ]
 
     def abort(self) -> None:
-        """Give back the memory of everything that is not committed."""
+        """Release the memory of all uncommitted items."""
         for index, one in list(self._arriving.items()):
             item = self._opening.items[index]
             self._refuse(index, _incomplete(index, one.writing.written, item))
 
     async def _begin(self, mentioned: dict[int, None]) -> None:
-        """Ask for the memory of the items that this message is the first to bring bytes of."""
+        """Allocate memory for the items that first appear in this message."""
         known = self._results.keys() | self._arriving.keys()
         new = [index for index in mentioned if index not in known]
         if not new:
@@ -234,7 +223,7 @@ class PutStream:
                 self._results[index] = answer
 
     def _write(self, chunk: cache_pb2.PutChunk, data: memoryview) -> bool:
-        """Write bytes of an item; return whether they were its last."""
+        """Write a chunk and return whether it completes its item."""
         writing = self._arriving[chunk.item].writing
         try:
             writing.take(chunk.offset, data)
@@ -244,11 +233,11 @@ class PutStream:
         return writing.complete
 
     async def _commit(self, complete: Sequence[int]) -> None:
-        """Make items visible, all of one batch at once."""
+        """Commit complete items, with one event per write batch."""
         if not complete:
             return
         batches: dict[int, dict[int, int]] = {}
-        # From here on they are the engine's: they must not be aborted if we are cancelled.
+        # The engine owns them from here on, so a cancellation must not abort them.
         taken = {index: self._arriving.pop(index) for index in complete}
         for index, one in taken.items():
             batches.setdefault(one.grant_id, {})[one.position] = index
@@ -256,7 +245,7 @@ class PutStream:
         try:
             answers = await self._driver.tell_all(events)
         except OverloadedError:
-            self._arriving |= taken  # the engine never heard of them
+            self._arriving |= taken  # the commit was not sent
             raise
         for batch, answer in zip(batches.values(), answers, strict=True):
             if isinstance(answer, KvorumError):
@@ -271,15 +260,15 @@ class PutStream:
 
 
 async def messages(context: Context) -> AsyncIterator[Frame[cache_pb2.PutRequest]]:
-    """Yield what the caller sends, and let go of each message before the next one is read.
+    """Yield the caller's messages, dropping each one before the next is read.
 
-    gRPC's own iterator keeps it until the next one is there: a second megabyte for every store.
+    gRPC's iterator keeps the previous message alive, which costs an extra MiB per store.
     """
     while True:
         arrived = [await context.read()]
         if arrived[0] is grpc.aio.EOF:
             return
-        yield arrived.pop()  # whoever takes it is the only one to keep it
+        yield arrived.pop()  # the consumer holds the only reference
 
 
 def _write_item(item: cache_pb2.PutItem) -> WriteItem:
@@ -298,35 +287,32 @@ def _write_item(item: cache_pb2.PutItem) -> WriteItem:
 
 
 def check_frame(frame: Frame[cache_pb2.PutRequest], items: int) -> None:
-    """Check that a message fits the stream of a store.
-
-    Raises:
-        InvalidArgumentError: it does not, so that nothing behind it can be understood.
-        TooLargeError: more than 1 MiB of payload.
-    """
+    """Check a payload message of a store that declared `items` items."""
     if frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "a second message opens the store", field="open", limit="the first message only"
-        )
+        raise InvalidArgumentError("only the first message of a store may set open", field="open")
     check_count(frame.head.chunks, limits.BATCH_ITEMS_MAX, "chunks", low=0)
     check_payload(frame.payload.nbytes, [chunk.length for chunk in frame.head.chunks])
     for index, chunk in enumerate(frame.head.chunks):
         if chunk.item >= items:
             raise InvalidArgumentError(
-                f"item is {chunk.item}", field=f"chunks[{index}].item", limit=f"0 to {items - 1}"
+                f"unknown item {chunk.item}",
+                field=f"chunks[{index}].item",
+                limit=f"0 to {items - 1}",
             )
 
 
 def _incomplete(index: int, written: int, item: cache_pb2.PutItem) -> InvalidArgumentError:
     size = sum(item.frame_sizes)
     return InvalidArgumentError(
-        f"{written} of {size} bytes came", field=f"open.items[{index}]", limit=f"{size} bytes"
+        f"incomplete item: received {written} of {size} bytes",
+        field=f"open.items[{index}]",
+        limit=f"{size} bytes",
     )
 
 
 def _not_owned(index: int) -> NotOwnerError:
     return NotOwnerError(
-        "another shard owns the slot",
+        "the slot belongs to another shard",
         field=f"open.items[{index}].block.slot",
-        limit="a slot of this shard",
+        hint="refresh the cluster map",
     )

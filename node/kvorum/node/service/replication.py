@@ -1,16 +1,11 @@
-"""ReplicaStream: takes the history of one peer, in order, and says how far it has come.
+"""`ReplicationService`: heartbeats, comparison RPCs and the receiving side of replication.
 
-Entries arrive one after the other, each followed by its bytes. An entry that cannot be kept is
-refused and its bytes are passed over; the peer counts it. What is not committed when the stream
-ends is aborted: the peer sends it again.
+Entries arrive in order, each followed by its payload. An entry that cannot be stored is rejected
+and its payload skipped. Entries that are uncommitted when the stream ends are aborted, and the
+sender resends them.
 
-The engine is asked for what one message needs in few turns: for all entries of a run at once, in
-which none depends on another. Asking for each alone would take a busy machine longer than a peer
-waits.
-
-Expanding: bytes of one part that travel compressed, made whole in the arena, frame by frame.
-
-ReplicationService: what other members say to this one.
+Independent entries of one message go to the engine as a batch. One round trip per entry would
+exceed the sender's timeout on a busy machine.
 """
 
 from __future__ import annotations
@@ -78,24 +73,21 @@ _Answer: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
 _AGE_MS_MAX: Final = 2**62
 _CODING: Final = "kvorum.node.replication.wire_codec"
 Resend: TypeAlias = "Callable[[str, NamespaceId, Mapping[bytes, int]], Awaitable[list[bytes]]]"
-"""Puts blocks, named with their slots, into the pipe to a peer; returns those that are here."""
+"""Queues blocks (key to slot) for a peer and returns the keys that this node has."""
 
 SILENCE_S_MAX: Final = 15.0
-"""Seconds without a message, or without reading one, after which a pipe is broken.
-
-A living peer sends one each second, and reads as fast as it can.
-"""
+"""Read and write timeout of a stream. A live peer sends a message every second."""
 INFORMED_S_MAX: Final = 2.0
-"""Seconds that a pipe waits at its beginning for a node that has just started."""
+"""How long a new stream waits for this node's first sync with the control group."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireEncoding:
-    """How a part travels.
+    """How a part is compressed on the wire.
 
     Attributes:
-        sizes: bytes of each frame on the way; its own if it travels as it is.
-        expand: fills its second argument with what the first was made of.
+        sizes: wire size of each frame; equal to the raw size if the frame is not compressed.
+        expand: decompresses its first argument into its second.
     """
 
     sizes: Sequence[int]
@@ -103,16 +95,10 @@ class WireEncoding:
 
 
 class CompressedPartWriter:
-    """The place of one part in the arena, and how far it is filled; like `Writing`.
+    """Like `PartWriter`, but decompresses each frame once its last byte has arrived.
 
-    A frame is expanded when its last byte has come, on the loop, so that nothing writes to the
-    arena once the stream is given up. It takes some 3 ms at most.
-
-    Args:
-        view: the extent.
-        frame_sizes: bytes of each layer frame.
-        frame_crc32c: CRC-32C that each must have, expanded.
-        travelling: how it travels.
+    Decompression takes at most about 3 ms. It runs on the event loop, so that nothing writes to the
+    arena after the stream is aborted.
     """
 
     def __init__(
@@ -133,12 +119,12 @@ class CompressedPartWriter:
         self._held = bytearray()
 
     def take(self, offset: int, data: memoryview) -> None:
-        """Take the next bytes, and expand the frames that they end.
+        """Receive the next chunk and decompress the frames that it completes.
 
         Raises:
-            InvalidArgumentError: they are not the next ones.
-            TooLargeError: they are more than was announced.
-            ChecksumError: a frame cannot be expanded, or has another CRC-32C than announced.
+            InvalidArgumentError: the offset is out of order.
+            TooLargeError: the chunk exceeds the declared size.
+            ChecksumError: a frame cannot be decompressed or has the wrong CRC-32C.
         """
         check_next(self.written, offset, data.nbytes, self._size)
         self.written += data.nbytes
@@ -173,14 +159,13 @@ class CompressedPartWriter:
 
 @dataclass(slots=True)
 class _Entry:
-    """The block that is arriving.
+    """An entry being received.
 
     Attributes:
-        sequence: its position in the peer's history.
-        left: bytes that are still to come.
-        happened_ms: when it was stored or deleted at its origin, by this node's clock.
-        grant_id: leave to write it; None if its bytes are passed over.
-        parts: where its parts go; empty if they are passed over.
+        left: payload bytes still expected.
+        happened_ms: time of the original store or delete, on this node's clock.
+        grant_id: the engine's write grant; None if the payload is skipped.
+        parts: one writer per part; empty if the payload is skipped.
     """
 
     sequence: int
@@ -191,13 +176,10 @@ class _Entry:
 
 
 class ReplicaStream:
-    """One `Replicate`, from one peer.
+    """Receives one `Replicate` stream.
 
     Attributes:
-        acknowledged: all entries up to this position are done with.
-
-    Args:
-        driver: gives leave to write.
+        acknowledged: all entries up to this sequence number are stored or rejected.
     """
 
     def __init__(self, driver: AsyncDriver) -> None:
@@ -215,16 +197,15 @@ class ReplicaStream:
 
     @property
     def behind_since_ms(self) -> int | None:
-        """When what is half here happened at its origin; None if nothing is."""
+        """Origin time of the partly received entry, or None."""
         return None if self._entry is None else self._entry.happened_ms
 
     async def take(self, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
-        """Take one message: entries that begin, and bytes of theirs.
+        """Process one message of entry headers and payload chunks.
 
         Raises:
-            InvalidArgumentError: the message does not fit the stream, so that nothing behind it
-                can be understood.
-            TooLargeError: more than 1 MiB of payload, or too many entries or chunks.
+            InvalidArgumentError: the message is malformed, so the stream cannot continue.
+            TooLargeError: it has more than 1 MiB of payload, or too many entries or chunks.
         """
         head = frame.head
         check_count(head.entries, limits.BATCH_ITEMS_MAX, "entries", low=0)
@@ -238,18 +219,18 @@ class ReplicaStream:
             end = start + chunk.length
             self._write(chunk, frame.payload[start:end])
             start = end
-            if self._has_expanded:  # a message may come to a hundred times its size
+            if self._has_expanded:  # yield to the loop: a message may expand a hundredfold
                 self._has_expanded = False
                 await asyncio.sleep(0)
         while entries:
             await self._begin_first(entries)
         await self._commit()
-        if self._has_deleted:  # what is acknowledged stays deleted
+        if self._has_deleted:  # deletes must be durable before they are acknowledged
             await self._driver.tell(Settle())
             self._has_deleted = False
 
     def abort(self) -> None:
-        """Give back the memory of everything that is half here."""
+        """Release the memory of all uncommitted entries."""
         for entry in (self._entry, *self._complete):
             if entry is not None:
                 self._give_up(entry)
@@ -261,26 +242,26 @@ class ReplicaStream:
         self._ahead.clear()
 
     def take_refused(self) -> list[int]:
-        """Return the refused entries that are acknowledged by now, each once.
+        """Remove and return the rejected entries that are now acknowledged.
 
-        The peer forgets an entry with its acknowledgement. Of one whose bytes still come, a refusal
-        would tell it nothing: it would take the block for kept here, and might let its own copy go.
+        A rejection must be reported together with its acknowledgement. The sender would ignore an
+        earlier one, consider the block stored and possibly drop its own copy.
         """
         refused = [sequence for sequence in self._refused if sequence <= self.acknowledged]
         self._refused = [sequence for sequence in self._refused if sequence > self.acknowledged]
         return refused
 
     async def _begin_first(self, entries: deque[replication_pb2.ReplicateEntry]) -> None:
-        """Begin the next entry of a message; at a run's begin, ask for all of the run."""
+        """Start the next entry, first preparing its whole batch if it begins one."""
         if entries[0].sequence not in self._ahead:
-            await self._commit()  # the run may depend on what was before it
+            await self._commit()  # the batch may depend on earlier entries
             await self._ask(first_run(entries))
         self._begin(entries.popleft())
 
     async def _ask(self, run: Sequence[replication_pb2.ReplicateEntry]) -> None:
-        """Ask for the memory of a run's blocks, or have its deletes done."""
+        """Allocate memory for a batch of blocks, or apply a batch of tombstones."""
         if self._coding is None and any(part.wire_sizes for one in run for part in one.parts):
-            # Only nodes that are sent something compressed need it, and it takes long to load.
+            # Slow to import, and needed only on nodes that receive compressed blocks.
             self._coding = await asyncio.to_thread(importlib.import_module, _CODING)
         wanted: dict[int, ApplyTombstone | BeginReplica] = {}
         for message in run:
@@ -298,9 +279,10 @@ class ReplicaStream:
     def _begin(self, message: replication_pb2.ReplicateEntry) -> None:
         if self._entry is not None or message.sequence <= self._begun:
             raise InvalidArgumentError(
-                f"entry {message.sequence} begins after entry {self._begun}",
+                f"entry {message.sequence} is out of order after entry {self._begun}",
                 field="entries.sequence",
-                limit="growing, each after the bytes of the one before",
+                hint="sequence numbers must increase, and each entry must follow the previous "
+                "payload",
             )
         self._begun = message.sequence
         size = sum(sum(part.wire_sizes or part.frame_sizes) for part in message.parts)
@@ -309,7 +291,7 @@ class ReplicaStream:
         try:
             self._admit(entry, self._ahead.pop(message.sequence), message)
         except UnavailableError:
-            raise  # it is not the entry's fault
+            raise  # not specific to this entry
         except KvorumError as error:
             self._refuse(entry, error)
         if not entry.left:
@@ -333,7 +315,7 @@ class ReplicaStream:
         part: replication_pb2.ReplicatePart,
         extent: Extent,
     ) -> PartWriter | CompressedPartWriter:
-        """Return what takes the bytes of a part."""
+        """Return the writer for a part."""
         whole = self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c
         if not part.wire_sizes:
             return PartWriter(*whole)
@@ -376,9 +358,9 @@ class ReplicaStream:
         entry = self._entry
         if entry is None or chunk.sequence != entry.sequence or data.nbytes > entry.left:
             raise InvalidArgumentError(
-                f"{data.nbytes} bytes of entry {chunk.sequence} came out of order",
+                f"unexpected chunk of {data.nbytes} bytes for entry {chunk.sequence}",
                 field="chunks.sequence",
-                limit="the entry that began last, and its size",
+                hint="a chunk must belong to the current entry and fit its declared size",
             )
         entry.left -= data.nbytes
         if entry.grant_id is not None:
@@ -393,21 +375,21 @@ class ReplicaStream:
             self._end(entry)
 
     def _end(self, entry: _Entry) -> None:
-        """All bytes of the entry came."""
+        """Mark the entry as fully received."""
         self._complete.append(entry)
         self._entry = None
 
     async def _commit(self) -> None:
-        """Make visible what is complete, in order, and acknowledge it."""
+        """Commit and acknowledge the fully received entries, in order."""
         done, self._complete = self._complete, []
-        # No part takes more than its own bytes, so all parts are complete. From here on they are
-        # the engine's: they must not be aborted if we are cancelled.
+        # No part accepts more than its size, so all parts are complete. The engine owns them from
+        # here on, so a cancellation must not abort them.
         granted = [entry for entry in done if entry.grant_id is not None]
         commits = [CommitReplica(entry.grant_id) for entry in granted if entry.grant_id is not None]
         try:
             outcomes = await self._driver.tell_all(commits)
         except OverloadedError:
-            self._complete = done  # the engine never heard of it
+            self._complete = done  # the commit was not sent
             raise
         for entry, outcome in zip(granted, outcomes, strict=True):
             entry.grant_id = None
@@ -417,10 +399,11 @@ class ReplicaStream:
             self.acknowledged = done[-1].sequence
 
     def _refuse(self, entry: _Entry, error: KvorumError) -> None:
-        # An overloaded node refuses many; the peer counts all of them, one line tells why.
+        # An overloaded node rejects many entries. The sender counts them; one warning gives the
+        # reason.
         level = logging.DEBUG if self._has_refused else logging.WARNING
         self._has_refused = True
-        _LOG.log(level, "replica refused: sequence=%d: %s", entry.sequence, error)
+        _LOG.log(level, "replica rejected: sequence=%d: %s", entry.sequence, error)
         self._refused.append(entry.sequence)
         self._give_up(entry, is_corrupt=isinstance(error, ChecksumError))
 
@@ -434,10 +417,7 @@ class ReplicaStream:
 def first_run(
     entries: Iterable[replication_pb2.ReplicateEntry],
 ) -> list[replication_pb2.ReplicateEntry]:
-    """Return the entries at the front of which none depends on what becomes of another.
-
-    They are blocks with keys of their own, or deletes.
-    """
+    """Return the longest prefix of independent entries: distinct blocks, or tombstones."""
     run: list[replication_pb2.ReplicateEntry] = []
     keys = set[bytes]()
     for entry in entries:
@@ -451,13 +431,7 @@ def first_run(
 
 
 class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
-    """The handlers of `ReplicationService`.
-
-    Args:
-        desk: what the handlers share.
-        membership: remembers who called.
-        resend: sends blocks again to whoever lost them.
-    """
+    """Handlers of `ReplicationService`."""
 
     def __init__(self, desk: ServiceContext, membership: Membership, resend: Resend) -> None:
         self._desk = desk
@@ -468,7 +442,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._ended = False
 
     def end(self) -> None:
-        """End every pipe with a typed error, and refuse new ones: the node goes."""
+        """Close all streams with `DrainingError`, including any that open later."""
         self._ended = True
         for pipe in self._pipes:
             pipe.reschedule(0)
@@ -476,7 +450,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def Hello(
         self, request: replication_pb2.HelloRequest, context: Context
     ) -> replication_pb2.HelloResponse:
-        """Hear a member, and answer."""
+        """Answer a heartbeat."""
         self._desk.gatekeeper.peer(request.context, context)
         name = self._peer(request.caller)
         self._membership.called(name, request.caller.incarnation, draining=request.draining)
@@ -490,7 +464,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def Digest(
         self, request: replication_pb2.DigestRequest, context: Context
     ) -> replication_pb2.DigestResponse:
-        """Say what this node holds of a namespace."""
+        """Return the bucket checksums of a namespace."""
         self._desk.gatekeeper.peer(request.context, context)
         name = NamespaceId(request.tenant, request.namespace)
         held = await self._desk.driver.tell(AskDigest(name))
@@ -501,7 +475,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def Outline(
         self, request: replication_pb2.OutlineRequest, context: Context
     ) -> replication_pb2.OutlineResponse:
-        """Sketch the blocks of some slots."""
+        """Return a sketch of the blocks in the requested slots."""
         self._desk.gatekeeper.peer(request.context, context)
         check_count(request.buckets, BUCKETS, "buckets", low=0)
         check_count(request.slots, limits.SLOTS, "slots", low=0)
@@ -513,7 +487,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def Audit(
         self, request: replication_pb2.AuditRequest, context: Context
     ) -> replication_pb2.AuditResponse:
-        """Say what is the matter with blocks that a member holds."""
+        """Check a peer's blocks against local tombstones and part groups."""
         self._desk.gatekeeper.peer(request.context, context)
         check_count(request.claims, CLAIMS_MAX, "claims", low=0)
         claims = tuple(
@@ -526,7 +500,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     async def Resend(
         self, request: replication_pb2.ResendRequest, context: Context
     ) -> replication_pb2.ResendResponse:
-        """Send a member blocks that it lost."""
+        """Queue blocks for a peer that lost them."""
         self._desk.gatekeeper.peer(request.context, context)
         name = self._peer(request.caller)
         self._membership.require_current(name, request.caller.incarnation)
@@ -550,15 +524,15 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]],
         context: Context,
     ) -> None:
-        """Take a peer's history; see `ReplicaStream`."""
-        # Nothing else would end a pipe, and a node that goes would wait for it in vain.
+        """Receive a peer's replication stream; see `ReplicaStream`."""
+        # Registered so that shutdown can end the stream instead of waiting for it.
         async with asyncio.timeout(0 if self._ended else None) as pipe:
             self._pipes.add(pipe)
             try:
                 await self._replicate(requests, context)
             except asyncio.CancelledError:
                 if self._ended:
-                    raise DrainingError("the node ends", field="node") from None
+                    raise DrainingError("the node is shutting down", field="node") from None
                 raise
             finally:
                 self._pipes.discard(pipe)
@@ -575,10 +549,10 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         mine = self._streams[name] = object()
         try:
             while (frame := await _next(requests)) is not None:
-                # The peer has opened another stream: this one is of a connection that died
-                # without a word, and what it still brings would come out of order.
+                # The peer has reconnected, so anything left on this stream would be applied out of
+                # order.
                 if self._streams.get(name) is not mine:
-                    raise DeadlineError(f"{name} has opened another pipe", field="open")
+                    raise DeadlineError(f"{name} opened a newer replication stream", field="open")
                 await stream.take(frame)
                 self._note(name, stream)
                 answer = replication_pb2.ReplicateResponse(
@@ -595,9 +569,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
                 self._desk.lifecycle.caught_up(name)
 
     async def _be_informed(self) -> None:
-        """Let a pipe begin once this node knows which namespaces there are, or might not learn it.
+        """Wait briefly for the namespaces to be loaded from the control group.
 
-        What it has not heard of it refuses for good, and that is then left to repair.
+        Blocks of an unknown namespace are rejected, and only repair would send them again.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(INFORMED_S_MAX):
@@ -606,9 +580,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     def _peer(self, caller: common_pb2.Answerer) -> str:
         if not self._membership.knows(caller.node):
             raise PermissionDeniedError(
-                f"{caller.node!r:.140} is no other member",
+                f"unknown peer {caller.node!r:.140}",
                 field="caller.node",
-                limit="another member of the cluster file",
+                hint="the caller must be another member in the cluster file",
             )
         if not caller.incarnation:
             raise InvalidArgumentError(
@@ -626,11 +600,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
 async def _next(
     requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]],
 ) -> Frame[replication_pb2.ReplicateRequest] | None:
-    """Return the next message; None at the end of the stream.
-
-    Raises:
-        TimeoutError: the peer has been silent for too long.
-    """
+    """Return the next message, or None at the end; raise `TimeoutError` if the peer stalls."""
     async with asyncio.timeout(SILENCE_S_MAX):
         return await anext(requests, None)
 
@@ -640,6 +610,6 @@ def _opening(
 ) -> replication_pb2.ReplicateOpen:
     if frame is None or not frame.head.HasField("open"):
         raise InvalidArgumentError(
-            "the first message does not open the pipe", field="open", limit="the first message"
+            "the first message of a replication stream must set open", field="open"
         )
     return frame.head.open

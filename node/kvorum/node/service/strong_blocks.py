@@ -1,11 +1,7 @@
-"""StrongBlocks: `CacheService` for namespaces of the strong tier.
+"""Serves `CacheService` requests for strong-tier namespaces, from gRPC and from local clients.
 
-The service has checked who calls, and what; here its requests meet the tier.
-
-HandedStores: stores of the strong tier that clients staged in memory which this node shares.
-
-What is stored is a copy of what the client staged, made at once: nobody can change it any more, and
-every byte of it is checked on its way, as if it had come over gRPC.
+A payload staged in shared memory is copied immediately, so the client cannot change it afterwards,
+and is then verified like one received over gRPC.
 """
 
 from __future__ import annotations
@@ -36,7 +32,7 @@ from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
 MARGIN_S: Final = 0.05
-"""Seconds of a call's time that are left for the answer's way."""
+"""Time reserved for sending the response."""
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -45,17 +41,11 @@ Store: TypeAlias = (
     "Callable[[NamespaceId, cache_pb2.PutOpen, Frames, float], "
     "Coroutine[Any, Any, cache_pb2.PutResponse]]"
 )
-"""Stores what was announced, within so many seconds."""
+"""Executes a store within a timeout in seconds."""
 
 
 class StrongBlocks:
-    """See the module.
-
-    Args:
-        host: the node's strong tier.
-        lifecycle: who this node is.
-        call_s_max: what a call may take when its caller sets no earlier deadline.
-    """
+    """Adapts authorized, validated `CacheService` requests to the strong tier."""
 
     def __init__(self, host: StrongHost, lifecycle: Lifecycle, call_s_max: float) -> None:
         self._host = host
@@ -63,36 +53,36 @@ class StrongBlocks:
         self._call_s_max = call_s_max
 
     def holds(self, record: NamespaceRecord) -> bool:
-        """Whether a namespace's blocks are of this tier."""
+        """Whether a namespace is on the strong tier."""
         return record.policy.tier == TIER_STRONG
 
     def entry(self, record: NamespaceRecord) -> NamespaceEntry:
-        """Return a namespace of this tier as the control group knows it.
+        """Return a namespace's control group entry.
 
         Raises:
-            UnavailableError: this node has not heard of it from the control group yet.
+            UnavailableError: this node has not received it yet.
         """
         found = self._host.tier.namespace(record.id)
         if found is None:
             raise UnavailableError(
-                f"the control group has not told of the namespace {record.id.name} yet",
+                f"namespace {record.id.name} is not synced from the control group yet",
                 field="namespace",
                 retry_after_s=0.5,
             )
         return found
 
     def left_s(self, context: Context) -> float:
-        """Return the seconds that a call may still take."""
+        """Return the time budget of the current call."""
         remaining: float | None = context.time_remaining()
         return self.share_s(self._call_s_max if remaining is None else remaining)
 
     def share_s(self, left_s: float) -> float:
-        """Return how many of a caller's last seconds a call may take, so that it is answered."""
+        """Return the part of `left_s` that can be used while leaving time to respond."""
         left_s = min(left_s, self._call_s_max)
         return max(left_s - min(MARGIN_S, left_s / 4), 0.001)
 
     def answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
-        """Return how this node names itself, and how old what it read may be."""
+        """Return this node's identity and the staleness of the read."""
         named = self._lifecycle.answerer()
         named.staleness_ms = staleness_ms or 0
         return named
@@ -166,7 +156,7 @@ class StrongBlocks:
         record: NamespaceRecord,
         context: Context,
     ) -> list[int]:
-        """Delete blocks; return for each 1 if it went, else 0."""
+        """Delete blocks; return 1 for each that existed, else 0."""
         return await self._host.tier.delete(self.entry(record), refs, self.left_s(context))
 
     async def stats(
@@ -177,7 +167,7 @@ class StrongBlocks:
         digest: bytes,
         context: Context,
     ) -> tuple[list[cache_pb2.BlockStat], int | None]:
-        """Describe blocks; return how old that may be, too, None if it is not."""
+        """Return block statistics and their staleness, which is None if linearizable."""
         entry, tier = self.entry(record), self._host.tier
         staleness_ms = await tier.settle(consistency, self.left_s(context))
         if digest != fingerprint_digest(entry.fingerprint):
@@ -192,16 +182,16 @@ async def _checked(
     async for frame in frames:
         check_frame(frame, items)
         yield frame
-        del frame  # before the next one is read
+        del frame  # release it before the next one is read
 
 
 class ForwardedPuts:
-    """See the module.
+    """Executes strong-tier stores that the data process forwards from local clients.
 
     Args:
-        driver: tells the data process what became of a store.
-        find: returns the bytes of a staging area.
-        store: stores blocks of the strong tier.
+        driver: returns results to the data process.
+        find: maps a staging area by its number.
+        store: executes the store.
     """
 
     def __init__(
@@ -213,12 +203,12 @@ class ForwardedPuts:
         self._stores: set[asyncio.Task[None]] = set()
 
     def take(self, told: Handover) -> None:
-        """Carry a store out, and say what became of it."""
+        """Start a forwarded store. Its result is posted to the data process."""
         try:
             area = self._find(told.area)
-        except (InternalError, OSError) as error:  # this process has no descriptors left, or memory
-            _LOG.warning("a store cannot be taken from its staging area: %s", error)
-            self._refuse(told, UnavailableError("the node cannot read what was staged"))
+        except (InternalError, OSError) as error:  # out of file descriptors or memory
+            _LOG.warning("cannot map staging area: %s", error)
+            self._refuse(told, UnavailableError("the node cannot read the staging area"))
             return
         messages = pack([area[item.offset : item.offset + item.size]] for item in told.items)
         frames = [Frame(one.head, memoryview(b"".join(one.pieces))) for one in messages]
@@ -237,10 +227,10 @@ class ForwardedPuts:
         except KvorumError as refusal:
             error = refusal
         except TimeoutError:
-            error = OutcomeUnknownError("the deadline passed while the blocks were stored")
-        except Exception:  # noqa: BLE001  # a defect ends its store, not the node
-            _LOG.exception("a store that was handed over failed")
-            error = OutcomeUnknownError("the node failed; its log says how")
+            error = OutcomeUnknownError("deadline exceeded while storing the blocks")
+        except Exception:  # noqa: BLE001  # a bug fails the store, not the node
+            _LOG.exception("forwarded store failed")
+            error = OutcomeUnknownError("internal error; see the node's log")
         else:
             self._driver.post(Handed(told.number, tuple(map(_result, answer.results))))
             return

@@ -1,1 +1,1 @@
-"""The strong tier's blocks: payloads durable in several zones, named by the shard's log."""
+"""The strong tier: payloads durable in several zones, with manifests in the shard's log."""

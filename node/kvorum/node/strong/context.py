@@ -1,4 +1,4 @@
-"""Ground: what the strong tier of one node stands on: its shard's group, its store, its peers."""
+"""Dependencies shared by the strong tier's components: the shard's group, store and peers."""
 
 from __future__ import annotations
 
@@ -20,17 +20,15 @@ from kvorum.placement import Member
 
 @dataclass(frozen=True, slots=True)
 class StrongContext:
-    """What the strong tier of one node stands on.
+    """The strong tier's view of its node and shard.
 
     Attributes:
-        group: the shard's group.
-        store: this node's payloads.
-        members: the members of the shard by zone; bit i of a manifest's zones is member i's.
-        own: which of them this node is.
-        peers: the others.
-        find: returns a namespace, deleted or not; None if there never was one.
-        namespaces: returns all that exist.
-        far: returns the members of another shard, nearest first; none if there is no such shard.
+        members: the shard's members sorted by zone. Member i has bit i in a manifest's zones.
+        own: this node's index in `members`.
+        peers: clients for the other members.
+        find: returns a namespace, even a deleted one; None if it never existed.
+        namespaces: returns all live namespaces.
+        remote_peers: returns another shard's members, nearest first; empty for an unknown shard.
     """
 
     group: Group[ShardMachine]
@@ -49,63 +47,59 @@ class StrongContext:
 
     @property
     def territory(self) -> SlotOwnership:
-        """What the shard's group owns, and which slots come or go.
+        """The slots that the shard's group owns or is migrating.
 
         Raises:
-            UnavailableError: it was born just now, and has not learned it yet.
+            UnavailableError: the group is new and has no slots assigned yet.
         """
         territory = self.group.machine.territory
         if not territory.ownership.epoch:
-            raise UnavailableError("the shard does not know yet what it owns", retry_after_s=0.5)
+            raise UnavailableError(
+                "the shard's slot ownership is not initialized yet", retry_after_s=0.5
+            )
         return territory
 
     @property
     def ownership(self) -> Ownership:
-        """What the shard's group owns; raises as `territory` does."""
+        """The shard's slot assignment. Raises like `slot_ownership`."""
         return self.territory.ownership
 
     @property
     def zones_min(self) -> int:
-        """Zones that must hold a payload before a manifest may name it.
-
-        Raises:
-            UnavailableError: as `ownership`.
-        """
+        """Zones that must hold a payload before its manifest commits. Raises like `ownership`."""
         return self.ownership.zones_min
 
     def reads(self, slot: int, *, is_mapped: bool) -> bool:
-        """Whether a slot is read here: its shard's group knows best, whatever the map says.
+        """Whether this shard serves reads of a slot. The group's state overrides the map.
 
-        Args:
-            slot: which.
-            is_mapped: what this node's map says, for a group that has not learned what it owns.
+        `is_mapped` is the cluster map's answer, used until the group has slots assigned.
         """
         territory = self.group.machine.territory
         return territory.answers(slot) if territory.ownership.epoch else is_mapped
 
     def writes(self, slot: int, *, is_mapped: bool) -> bool:
-        """Whether a write of a slot may take effect here, by and by; see `reads`."""
+        """Whether this shard accepts writes to a slot, now or once a migration completes."""
         awaited = self.group.machine.territory.is_awaited(slot)
         return self.reads(slot, is_mapped=is_mapped) or (is_mapped and awaited)
 
     def former(self, slot: int) -> Sequence[PeerClient]:
-        """Return the members of the shard that a slot came from; none if it always was here."""
+        """Return the members of the shard that a slot migrated from, if any."""
         passage = self.group.machine.territory.passages.find(slot)
         return () if passage is None or passage.origin == NOWHERE else self.far(passage.origin)
 
     def zones_of(self, bits: int) -> list[str]:
-        """Return the names of the zones of a manifest."""
+        """Return the zone names for a manifest's zone bits."""
         return [member.zone for at, member in enumerate(self.members) if bits >> at & 1]
 
 
 def payload_ids(manifest: Manifest) -> Iterator[PayloadId]:
-    """Yield the names of all parts of a block's payload."""
+    """Yield the payload IDs of all parts of a block."""
     for part in range(manifest.parts):
         yield PayloadId(manifest.write_id, part)
 
 
 def named_records(machine: ShardMachine) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and the record of every named value, in one go."""
+    """Yield the key and record of every named value. Do not await while iterating."""
     view = machine.named.view(frozen=False)
     try:
         for part in view.parts():

@@ -1,7 +1,7 @@
-"""Fanout: payloads on their way into several zones at once, as their bytes arrive.
+"""Streams incoming payloads to the local store and to the other zones in parallel.
 
-Each zone takes the bytes from a short queue of its own. One that is slow is waited for as long as
-it is needed for a quorum; beyond that it is given up after a moment, and fetches later.
+Each zone has its own short queue. A slow zone is waited for while the quorum needs it. Otherwise it
+is dropped after `LAG_S` and fetches the payload later.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import from_detail, from_rpc_error
 
 QUEUE_FRAMES: Final = 1
-"""Messages of at most 1 MiB that wait for one zone."""
+"""Queued messages per zone, each of at most 1 MiB."""
 BRIEF_BYTES: Final = 64 << 10
-"""Bytes that are checked sooner than another thread has begun to."""
+"""Up to this size, verifying inline is faster than passing the chunk to a thread."""
 LAG_S: Final = 0.5
-"""Seconds for which a zone that is not needed for a quorum may hold the others up."""
+"""How long a zone outside the quorum may delay the others."""
 
 
 class PayloadChunk(NamedTuple):
-    """Bytes of one payload: its index, their offset, and they themselves."""
+    """A chunk of the payload with index `item`."""
 
     item: int
     offset: int
@@ -48,18 +48,18 @@ class PayloadChunk(NamedTuple):
 
 
 class _Message(NamedTuple):
-    """What is sent to every zone alike: the wire bytes, and how many payloads end with them."""
+    """An encoded message for all zones, and the number of payloads that it completes."""
 
     wire: bytes
     ends: int
 
 
 class _Remote:
-    """One staging at a peer.
+    """Stages payloads on one peer.
 
     Attributes:
-        results: what became of each payload; None while that is open.
-        over: ends with the call.
+        results: by payload index, None if durable or else the error; absent while pending.
+        task: finishes when the call does.
     """
 
     def __init__(self, peer: PeerClient, payloads: int, deadline_s: float) -> None:
@@ -71,7 +71,7 @@ class _Remote:
         self.over = asyncio.ensure_future(self._run())
 
     async def push(self, message: _Message | None) -> None:
-        """Queue a message; None ends the call. A call that is over takes everything at once."""
+        """Queue a message; None ends the call. Returns immediately if the call has finished."""
         if self.over.done() or self.try_push(message):
             return
         waiting = asyncio.ensure_future(self._queue.put(message))
@@ -81,7 +81,7 @@ class _Remote:
             waiting.cancel()
 
     def try_push(self, message: _Message | None) -> bool:
-        """Queue a message if there is room at once; return whether there was."""
+        """Queue a message without waiting; return whether there was room."""
         if self._queue.full():
             return False
         self._queue.put_nowait(message)
@@ -103,10 +103,10 @@ class _Remote:
                 call.cancel()
 
     async def _talk(self, call: Staging) -> bool:
-        """Stage the payloads; return whether the call may be used again."""
+        """Stage the payloads and return whether the stream can be reused."""
         name = self.peer.member.name
         answering = asyncio.ensure_future(call.read())
-        answering.add_done_callback(looked_at)  # gRPC raises what ended the call, even if cancelled
+        answering.add_done_callback(looked_at)  # gRPC raises the call's error even if cancelled
         try:
             ends = await self._send(call, answering)
             answer: Any = await answering
@@ -117,37 +117,40 @@ class _Remote:
         finally:
             answering.cancel()
         if answer is grpc.aio.EOF or len(answer.results) != self._payloads:
-            raise UnavailableError(f"{name} answered what is no answer", field="results")
+            raise UnavailableError(
+                f"invalid stage response from {name}: expected {self._payloads} results",
+                field="results",
+            )
         for index, result in enumerate(answer.results):
             self.results[index] = None if result.durable else _refusal(name, result)
         return ends == self._payloads and not any(self.results.values())
 
     async def _send(self, call: Staging, answering: asyncio.Future[Any]) -> int:
-        """Send what is queued until all of it was, or an answer came; return how many ended."""
+        """Send until the queue ends or a response arrives; return the completed payloads."""
         ends = 0
         try:
             while (message := await self._queue.get()) is not None and not answering.done():
                 await call.write(message.wire)
                 ends += message.ends
-            if ends < self._payloads:  # the peer has to be told that no more comes
+            if ends < self._payloads:  # the peer is still expecting payload
                 await call.done_writing()
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError, grpc.aio.InternalError):
-            pass  # the call is over; its result says why
+            pass  # the pending read reports the error
         return ends
 
 
 def _late(name: str) -> KvorumError:
-    return DeadlineError(f"{name} did not take the payload in time", field="payload")
+    return DeadlineError(f"staging the payload on {name} timed out", field="payload")
 
 
 def _refusal(name: str, result: strong_pb2.StageResult) -> KvorumError:
     if result.HasField("error"):
         return from_detail(result.error)
-    return UnavailableError(f"{name} did not say why it refused", field="results")
+    return UnavailableError(f"{name} rejected the payload without a reason", field="results")
 
 
 class _Item:
-    """One payload as this node stages it."""
+    """The local staging state of one payload."""
 
     def __init__(self, payload: Payload) -> None:
         self.payload = payload
@@ -159,45 +162,40 @@ class _Item:
 
 
 class Fanout:
-    """Stages payloads at this node and at its peers.
+    """Stages payloads on this node and its peers before the monotonic deadline `end`.
 
     Attributes:
-        digests: SHA-256 of each payload that is complete, by index.
-
-    Args:
-        ground: what the tier stands on.
-        payloads: what is staged.
-        end: when to stop, in seconds of the monotonic clock.
+        digests: SHA-256 of each complete payload, by index.
     """
 
-    def __init__(self, ground: StrongContext, payloads: Sequence[Payload], end: float) -> None:
+    def __init__(self, context: StrongContext, payloads: Sequence[Payload], end: float) -> None:
         self.digests: dict[int, bytes] = {}
-        self._ground = ground
-        self._store = ground.store
-        self._needed = ground.zones_min
+        self._context = context
+        self._store = context.store
+        self._needed = context.zones_min
         self._items = [_Item(payload) for payload in payloads]
         self._end = end
         left_s = max(end - time.monotonic(), 0.001)
-        peers = ground.peers if payloads else ()
+        peers = context.peers if payloads else ()
         self._remotes = [_Remote(peer, len(payloads), left_s) for peer in peers]
         self._finishing: set[asyncio.Task[None]] = set()
         self._ends: list[strong_pb2.StageEnd] = []
         self._is_open = False
 
     async def take(self, runs: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
-        """Take bytes, at most 1 MiB; nobody may change them any more.
+        """Stage up to 1 MiB of chunks, which must not be modified afterwards.
 
         Returns:
-            Payloads that turned out not to be what was announced, with their errors.
+            The errors of payloads that failed verification, by index.
 
         Raises:
-            DeadlineError: too few zones took them in time.
+            DeadlineError: too few zones accepted the chunks in time.
         """
         head = strong_pb2.StageRequest()
         for run in runs:
             head.chunks.add(item=run.item, offset=run.offset, length=run.data.nbytes)
         pieces = [run.data for run in runs]
-        if self._is_last(runs):  # digests go along with the bytes
+        if self._is_last(runs):  # send the digests in the same message
             bad = await self._write_all(runs)
             head.ends.extend(self._ends)
             self._ends.clear()
@@ -214,7 +212,7 @@ class Fanout:
     def _message(
         self, head: strong_pb2.StageRequest, pieces: Sequence[memoryview] = ()
     ) -> _Message | None:
-        """Return a message as it is sent; the first one says what is staged."""
+        """Encode a message. The first one also declares the payloads."""
         if not self._remotes:
             return None
         if not self._is_open:
@@ -224,7 +222,7 @@ class Fanout:
         return _Message(encode(Frame(head, pieces=pieces)), len(head.ends))
 
     def _is_last(self, runs: Sequence[PayloadChunk]) -> bool:
-        """Whether these bytes are all that was still missing."""
+        """Whether these chunks complete all payloads."""
         missing = sum(item.payload.size_bytes - item.written for item in self._items)
         return sum(run.data.nbytes for run in runs) >= missing
 
@@ -239,32 +237,33 @@ class Fanout:
         return bad
 
     async def _write(self, run: PayloadChunk) -> None:
-        """Check bytes and write them here.
+        """Verify a chunk and write it to the local store.
 
         Raises:
-            InvalidArgumentError: they are not the next ones.
-            ChecksumError: they are not what was announced.
+            InvalidArgumentError: it is out of order.
+            ChecksumError: verification failed.
         """
         item, data = self._items[run.item], run.data
         size = item.payload.size_bytes
         if run.offset != item.written or run.offset + data.nbytes > size:
             raise InvalidArgumentError(
-                f"bytes of offset {run.offset} came after {item.written} of {size}",
+                f"invalid chunk of {data.nbytes} bytes at offset {run.offset}: received "
+                f"{item.written} of {size} so far",
                 field="chunks.offset",
-                limit="in order, without a gap, and no more than announced",
+                hint="send chunks in order, without gaps and within the declared size",
             )
         item.written += data.nbytes
         self._open(item)
-        if self._store.broken is not None:  # it would refuse the bytes before they are checked
+        if self._store.broken is not None:  # it would reject the chunk without verifying it
             self._give_up(item, self._store.broken)
         try:
             if item.incoming is None or item.local.done():
                 await self._store.work(lambda: item.check.feed(data))
             else:
-                feed, is_brief = partial(item.check.feed, data), data.nbytes <= BRIEF_BYTES
-                await self._store.write(item.incoming, data, feed, is_brief=is_brief)
+                feed, inline = partial(item.check.feed, data), data.nbytes <= BRIEF_BYTES
+                await self._store.write(item.incoming, data, feed, inline=inline)
         except (ArenaFullError, UnavailableError) as error:
-            self._give_up(item, error)  # other zones may still take it
+            self._give_up(item, error)  # other zones may still accept it
         except KvorumError as error:
             self._give_up(item, error)
             raise
@@ -302,7 +301,7 @@ class Fanout:
             item.local.set_result(None)
 
     async def _push(self, message: _Message | None) -> None:
-        """Hand a message to every zone; wait for those that are slow no longer than need be."""
+        """Queue a message for every zone, waiting for slow ones only if the quorum needs them."""
         full = [r for r in self._remotes if not (r.over.done() or r.try_push(message))]
         pushes = {asyncio.ensure_future(r.push(message)): r for r in full}
         if not pushes:
@@ -316,12 +315,14 @@ class Fanout:
                     task.cancel()
                     pushes[task].over.cancel()
                 if not spare:
-                    raise DeadlineError("too few zones took the payload in time", field="payload")
+                    raise DeadlineError(
+                        "too few zones accepted the payload in time", field="payload"
+                    )
                 return
             _, slow = await asyncio.wait(slow, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
     async def settle(self) -> None:
-        """No more bytes come: wait until enough zones have every payload, or cannot get it."""
+        """End the input and wait until a quorum has every payload, or can no longer get it."""
         if self._ends:
             await self._push(self._message(strong_pb2.StageRequest(ends=self._ends)))
             self._ends.clear()
@@ -344,22 +345,24 @@ class Fanout:
         """Return the bits of the zones in which a payload is durable."""
         bits, local = 0, self._items[index].local
         if local.done() and not local.cancelled() and local.result() is None:
-            bits |= self._ground.own_bit
+            bits |= self._context.own_bit
         for remote in self._remotes:
             if index in remote.results and remote.results[index] is None:
                 bits |= 1 << remote.peer.bit
         return bits
 
     def error(self, index: int) -> KvorumError:
-        """Return why too few zones hold a payload."""
+        """Return the reason why a payload missed its quorum."""
         local = self._items[index].local
         found = [local.result()] if local.done() and not local.cancelled() else []
         found += [remote.results.get(index) for remote in self._remotes]
         told = next((error for error in found if error is not None), None)
-        return told or DeadlineError("too few zones were durable in time", field="payload")
+        return told or DeadlineError(
+            "the payload did not become durable in enough zones in time", field="payload"
+        )
 
     async def rest(self, wait_s: float = float("inf")) -> None:
-        """Wait until every zone has said what became of the payloads, or the time is over."""
+        """Wait for the result from every zone, up to `wait_s` or the deadline."""
         waited = [*(r.over for r in self._remotes), *self._finishing]
         pending = [future for future in waited if not future.done()]
         left_s = max(min(self._end - time.monotonic(), wait_s), 0)
@@ -367,7 +370,7 @@ class Fanout:
             await asyncio.wait(pending, timeout=left_s)
 
     def close(self) -> None:
-        """End what is under way; what is not durable is given up."""
+        """Cancel the remote calls and abort incomplete local writes."""
         for remote in self._remotes:
             remote.over.cancel()
         for item in self._items:

@@ -1,17 +1,12 @@
-"""Collector: removes from this node's store what no manifest names, and none ever will.
+"""Garbage collection of unreferenced payloads, and expiry of strong-tier blocks.
 
-There is one rule for all payloads, whether they were staged and never committed, deleted, replaced,
-expired or invalidated: `may_collect` of the shard's machine. Until a payload's deadline has passed
-by the log's clock a commit may still name it, so what is deleted early stays until then.
+One rule, `ShardMachine.may_collect`, covers payloads that were never committed, deleted, replaced,
+expired or invalidated. A commit may reference a payload until its deadline in log time, so no
+payload is removed before then. Evaluating the rule needs the payload's header from disk, so each
+cycle first marks the referenced payloads and checks only the rest.
 
-To ask that of a payload takes its head from the disk. So a round marks what is named, and asks of
-the others alone.
-
-Expiry: the leader deletes what has outlived its namespace's TTL, and sweeps what is dead.
-
-Whoever reads looks at the TTL itself, so nothing expired is ever read; this returns its room. Times
-are those of the log's clock. A deletion names the version that expired, so that it cannot meet a
-newer one.
+Readers check the TTL themselves; expiry only reclaims space. Each delete names the expired version,
+so it cannot remove a newer one.
 """
 
 from __future__ import annotations
@@ -35,34 +30,27 @@ from kvorum.node.strong.payload import Payload, PayloadId
 _LOG: Final = logging.getLogger(__name__)
 
 STEP_ENTRIES: Final = 512
-"""Manifests or payloads that are looked at in one go."""
+"""Manifests or payloads scanned between pauses."""
 STEP_S: Final = 0.05
-"""Seconds between two of them, so that a million payloads take a twentieth of a core."""
+"""Length of a pause, so that a million payloads cost a twentieth of a core."""
 CYCLE_S: Final = 5.0
-"""Seconds from the end of one round to the next."""
+"""Pause between collection cycles."""
 
 EXPIRY_CYCLE_S: Final = 1.0
-"""Seconds from the end of one round to the next."""
+"""Pause between expiry cycles."""
 EXPIRY_STEP_S: Final = 0.02
-"""Seconds between two parts of a round over many manifests."""
+"""Pause between partitions when there are many manifests."""
 _SUBMIT_S: Final = 10.0
 
 
 class PayloadCollector:
-    """See the module.
-
-    Attributes:
-        collected: payloads that were removed.
-
-    Args:
-        ground: what the tier stands on.
-    """
+    """Removes local payloads that no manifest references or ever will."""
 
     def __init__(
-        self, ground: StrongContext, step_s: float = STEP_S, cycle_s: float = CYCLE_S
+        self, context: StrongContext, step_s: float = STEP_S, cycle_s: float = CYCLE_S
     ) -> None:
         self.collected = 0
-        self._ground = ground
+        self._context = context
         self._step_s = step_s
         self._cycle_s = cycle_s
         self._looked = 0
@@ -73,17 +61,17 @@ class PayloadCollector:
             try:
                 await self.cycle()
             except KvorumError as error:
-                _LOG.warning("payloads are not collected: %s", error)
+                _LOG.warning("payload collection failed: %s", error)
             await asyncio.sleep(self._cycle_s)
 
     async def cycle(self) -> int:
-        """Look at every payload once; return how many went.
+        """Run one mark-and-sweep cycle and return the number of payloads removed.
 
         Raises:
             PayloadDiskError: the disk failed.
         """
-        before, machine = self.collected, self._ground.group.machine
-        store, clock_ms = self._ground.store, machine.clock_ms
+        before, machine = self.collected, self._context.group.machine
+        store, clock_ms = self._context.store, machine.clock_ms
         if not len(store):
             return 0
         for part in range(MANIFEST_PARTS):
@@ -111,10 +99,10 @@ class PayloadCollector:
             await asyncio.sleep(self._step_s)
 
     async def _collect(self, unnamed: Sequence[PayloadId]) -> None:
-        """Remove those of some payloads that may go."""
-        store = self._ground.store
+        """Remove those of the unreferenced payloads that are collectable."""
+        store = self._context.store
         heads = await store.heads(unnamed)
-        # What has no head is damaged, or was removed shortly before a crash.
+        # A payload without a header is corrupt, or was removed shortly before a crash.
         gone = [
             payload_id
             for payload_id, head in zip(unnamed, heads, strict=True)
@@ -124,7 +112,7 @@ class PayloadCollector:
         self.collected += len(gone)
 
     def _may_collect(self, payload: Payload) -> bool:
-        machine, (write_id, _) = self._ground.group.machine, payload.id
+        machine, (write_id, _) = self._context.group.machine, payload.id
         namespace, deadline_ms = payload.namespace, payload.deadline_ms
         if payload.is_named:
             name = payload.key.decode()
@@ -133,37 +121,30 @@ class PayloadCollector:
 
 
 class ExpirySweeper:
-    """See the module.
+    """On the shard's leader, deletes blocks that have outlived their namespace's TTL."""
 
-    Attributes:
-        expired: blocks that this node deleted because of their age.
-
-    Args:
-        ground: what the tier stands on.
-    """
-
-    def __init__(self, ground: StrongContext) -> None:
+    def __init__(self, context: StrongContext) -> None:
         self.expired = 0
-        self._ground = ground
+        self._context = context
 
     async def run(self) -> NoReturn:
-        """Delete what expires until cancelled."""
+        """Run until cancelled."""
         while True:
             await asyncio.sleep(EXPIRY_CYCLE_S)
-            if not self._ground.group.is_leader:
+            if not self._context.group.is_leader:
                 continue
             try:
                 await self.cycle()
             except KvorumError as error:
-                _LOG.info("expired blocks are deleted later: %s", error)
+                _LOG.info("expiry cycle failed: %s", error)
 
     async def cycle(self) -> None:
-        """Look at every manifest once.
+        """Scan every manifest once.
 
         Raises:
-            KvorumError: the group did not take a deletion.
+            KvorumError: a delete was not committed.
         """
-        mortal = {e.number: e for e in self._ground.namespaces() if e.policy.ttl_ms}
+        mortal = {e.number: e for e in self._context.namespaces() if e.policy.ttl_ms}
         if not mortal:
             return
         batch: list[DeleteItem] = []
@@ -173,13 +154,13 @@ class ExpirySweeper:
                 await self._delete(batch[: limits.BATCH_ITEMS_MAX])
                 del batch[: limits.BATCH_ITEMS_MAX]
             await asyncio.sleep(
-                EXPIRY_STEP_S if len(self._ground.group.machine.manifests) > PARTS else 0
+                EXPIRY_STEP_S if len(self._context.group.machine.manifests) > PARTS else 0
             )
         if batch:
             await self._delete(batch)
 
     def _expired(self, part: int, mortal: Mapping[int, NamespaceEntry]) -> list[DeleteItem]:
-        machine = self._ground.group.machine
+        machine = self._context.group.machine
         found = []
         for key, manifest in machine.manifests.items(part):
             namespace, block = split_key(key)
@@ -195,6 +176,6 @@ class ExpirySweeper:
         return found
 
     async def _delete(self, items: list[DeleteItem]) -> None:
-        body = encode_delete(self._ground.group.machine.ownership.epoch, items)
-        await self._ground.group.submit(Kind.DELETE, body, _SUBMIT_S)
+        body = encode_delete(self._context.group.machine.ownership.epoch, items)
+        await self._context.group.submit(Kind.DELETE, body, _SUBMIT_S)
         self.expired += len(items)

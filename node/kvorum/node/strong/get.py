@@ -1,12 +1,9 @@
-"""Source: the payload of a manifest, from this node's store, else from a zone that holds it.
+"""Reads strong-tier payloads, locally or from another zone, and streams them to clients.
 
-No byte counts before it was compared with its checksums. What fits into a few MiB is verified whole
-before the first byte is handed out, and another zone is asked where it is damaged. Of what is
-larger, each frame is verified before its last byte is handed out, and all is void if one is not.
-
-StrongGet: sends parts of blocks of a strong namespace as frames.
-
-The client's own checks are the same as on the eventual tier: every layer frame has its checksum.
+A payload of up to `WHOLE_BYTES_MAX` is verified completely before its first byte is returned, so a
+corrupt copy can fall back to another zone. In a larger one, each frame is verified before its last
+byte is returned, and a mismatch invalidates the whole read. Clients verify frame checksums too, as
+on the eventual tier.
 """
 
 from __future__ import annotations
@@ -32,43 +29,34 @@ from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
 WHOLE_BYTES_MAX: Final = 4 << 20
-"""The largest payload that is verified whole before any of it is handed out."""
+"""The largest payload that is verified completely before any of it is returned."""
 Send: TypeAlias = "Callable[[Frame[cache_pb2.GetResponse]], Awaitable[None]]"
 
 _NOTHING: Final = memoryview(b"")
 
 
 class PayloadReader:
-    """Reads payloads.
+    """Reads verified payloads. `on_lost` is called when a local copy is found corrupt.
 
     Attributes:
-        remote_bytes: bytes that came from other zones.
-
-    Args:
-        ground: what the tier stands on.
-        lost: is told of a payload that turned out to be damaged here.
+        remote_bytes: bytes read from other zones.
     """
 
-    def __init__(self, ground: StrongContext, lost: Callable[[PayloadId], None]) -> None:
+    def __init__(self, context: StrongContext, lost: Callable[[PayloadId], None]) -> None:
         self.remote_bytes = 0
-        self._ground = ground
-        self._store = ground.store
+        self._context = context
+        self._store = context.store
         self._lost = lost
-        self._known: tuple[bytes, Sequence[bytes]] = b"", ()  # a write id, its parts' digests
+        self._known: tuple[bytes, Sequence[bytes]] = b"", ()  # cached: write ID, part digests
 
     async def read(
         self, manifest: Manifest, part: int, end: float
     ) -> AsyncGenerator[Payload | memoryview, None]:
-        """Yield what a part is, then its bytes.
-
-        Args:
-            manifest: which block.
-            part: which of its parts.
-            end: when to stop, in seconds of the monotonic clock.
+        """Yield a part's header, then its bytes. `end` is a monotonic deadline.
 
         Raises:
-            ChecksumError: what was yielded is void.
-            KvorumError: no zone that holds the payload could hand it out.
+            ChecksumError: the bytes yielded so far are invalid.
+            KvorumError: no zone could provide the payload.
         """
         payload_id = PayloadId(manifest.write_id, part)
         error: KvorumError | None = None
@@ -85,7 +73,7 @@ class PayloadReader:
                 error = error or failed
             else:
                 return
-        raise error or UnavailableError("no zone that holds the payload can be asked")
+        raise error or UnavailableError("no reachable zone holds the payload")
 
     def _ways(
         self, manifest: Manifest, payload_id: PayloadId, end: float
@@ -93,9 +81,9 @@ class PayloadReader:
         found = []
         if self._store.find(payload_id) is not None:
             found.append(self._own(payload_id))
-        holders = [peer for peer in self._ground.peers if manifest.zones >> peer.bit & 1]
-        others = [peer for peer in self._ground.peers if peer not in holders]
-        far = self._ground.former(manifest.slot)  # a slot that came just now has payloads there
+        holders = [peer for peer in self._context.peers if manifest.zones >> peer.bit & 1]
+        others = [peer for peer in self._context.peers if peer not in holders]
+        far = self._context.former(manifest.slot)  # the source of a recent migration
         found += [self._from_peer(peer, payload_id, end) for peer in (*holders, *far, *others)]
         return found
 
@@ -135,7 +123,7 @@ class PayloadReader:
     async def _verified(
         self, way: AsyncGenerator[Payload | memoryview, None], manifest: Manifest, part: int
     ) -> AsyncGenerator[Payload | memoryview, None]:
-        """Yield what comes; what is small only once all of it was verified."""
+        """Pass `source` through, buffering a small payload until all of it is verified."""
         held: list[Payload | memoryview] = []
         is_small = False
         async for piece in way:
@@ -151,11 +139,7 @@ class PayloadReader:
             yield each
 
     async def _check_named(self, payload: Payload, manifest: Manifest, part: int) -> None:
-        """Check that a payload is the one that a manifest names.
-
-        Raises:
-            ChecksumError: it is another one.
-        """
+        """Raise `ChecksumError` unless `payload` is the one that the manifest references."""
         is_it = payload.id == (manifest.write_id, part) and payload.parts == manifest.parts
         if manifest.parts == 1:
             is_it = is_it and payload.digest == manifest.digest
@@ -163,11 +147,14 @@ class PayloadReader:
             is_it = is_it and block_digest(digests) == manifest.digest
             is_it = is_it and payload.digest == digests[part]
         if not is_it:
-            raise ChecksumError("the payload is not the one of the manifest", field="digest")
+            raise ChecksumError(
+                f"payload does not match part {part} of manifest {manifest.write_id.hex()}",
+                field="digest",
+            )
 
     async def _digests(self, manifest: Manifest) -> Sequence[bytes]:
-        """Return the digests of all parts, if all of them are here; else nothing."""
-        write_id, digests = self._known  # whoever reads one part mostly reads the others, too
+        """Return the digests of all parts, or nothing unless all are stored locally."""
+        write_id, digests = self._known  # the parts of a block are usually read together
         if write_id == manifest.write_id:
             return digests
         ids = [PayloadId(manifest.write_id, number) for number in range(manifest.parts)]
@@ -182,20 +169,15 @@ class PayloadReader:
 
 
 class StrongGet:
-    """One `Get`, behind its read barrier.
+    """One `Get` call on a strong namespace, after its read barrier.
 
-    Args:
-        ground: what the tier stands on.
-        source: reads payloads.
-        entry: the namespace.
-        send: hands a frame to gRPC, which has copied the bytes when it returns.
-        end: when the call ends, in seconds of the monotonic clock.
-        staleness_ms: how old what is read may be; None if it is not.
+    `send` passes a frame to gRPC, which has copied the payload when it returns. `end` is a
+    monotonic deadline. `staleness_ms` is None for a linearizable read.
     """
 
     def __init__(
         self,
-        ground: StrongContext,
+        context: StrongContext,
         source: PayloadReader,
         entry: NamespaceEntry,
         send: Send,
@@ -203,8 +185,8 @@ class StrongGet:
         *,
         staleness_ms: int | None,
     ) -> None:
-        self._ground = ground
-        self._machine = ground.group.machine
+        self._context = context
+        self._machine = context.group.machine
         self._source = source
         self._entry = entry
         self._send = send
@@ -213,17 +195,17 @@ class StrongGet:
         self._frame = FramePacker(cache_pb2.GetResponse())
 
     async def run(self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool]) -> None:
-        """Send every item, in order; `owned` says which slots are this shard's by the map.
+        """Send every item in order. `owned` says which slots the map assigns to this shard.
 
-        All manifests are looked at before the first byte leaves, in one go behind the barrier.
+        All manifests are looked up before the first await, so the barrier covers them all.
 
         Raises:
-            InvalidArgumentError: a range of layers that the part does not have.
-            KvorumError: no zone could hand a payload out.
+            InvalidArgumentError: a frame range exceeds its part.
+            KvorumError: no zone could provide a payload.
         """
         found = [
             self._find(item)
-            if self._ground.reads(item.block.slot, is_mapped=ours)
+            if self._context.reads(item.block.slot, is_mapped=ours)
             else Miss.STALE_EPOCH
             for item, ours in zip(items, owned, strict=True)
         ]
@@ -304,11 +286,7 @@ class StrongGet:
 
 
 class _PartSender:
-    """The frames of a part that were asked for, as its bytes pass by.
-
-    Attributes:
-        sent: bytes that were sent.
-    """
+    """Selects the requested frames from a part's byte stream."""
 
     def __init__(self, index: int, item: cache_pb2.GetItem, payload: Payload) -> None:
         frames = len(payload.frame_sizes)
@@ -316,7 +294,7 @@ class _PartSender:
         for name in ("frame_begin", "frame_end"):
             if getattr(item, name) > frames - (name == "frame_begin"):
                 raise InvalidArgumentError(
-                    f"{name} is {getattr(item, name)}",
+                    f"{name} {getattr(item, name)} is out of range",
                     field=f"items[{index}].{name}",
                     limit=f"the part has {frames} frames",
                 )
@@ -329,6 +307,6 @@ class _PartSender:
         self._seen = 0
 
     def wanted(self, piece: memoryview) -> memoryview:
-        """Return what was asked for of the next bytes of the part."""
+        """Return the requested bytes within the part's next chunk."""
         start, self._seen = self._seen, self._seen + piece.nbytes
         return piece[max(self._begin - start, 0) : max(self._end - start, 0)]

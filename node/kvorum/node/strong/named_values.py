@@ -1,9 +1,8 @@
-"""Naming: reads and writes of named values, in the log or beside it, through the shard's group.
+"""Strong-tier named values: small ones inline in the shard's log, large ones as payloads.
 
-Values: large named values as payloads, staged before a `PUT_NAMED` refers to them.
-
-The rules are those of blocks: durable in two zones before the command that names the write id,
-whose deadline lies no later than the payload's; collected when `may_collect_named` says so.
+A large value follows the rules for blocks. It is durable in two zones before a `PUT_NAMED`
+references it, the command's deadline is no later than the payload's, and it is collected when
+`may_collect_named` allows.
 """
 
 from __future__ import annotations
@@ -46,57 +45,47 @@ from kvorum.node.strong.put import STAGE_MS, new_write_id
 _FRAME_BYTES: Final = limits.FRAME_BYTES
 
 CHANGES_MAX: Final = 256
-"""Changes in one message of a watch."""
+"""Changes per watch update."""
 STAGE_SHARE: Final = 0.6
-"""Share of a write's time that staging may take."""
+"""Share of a write's timeout that staging may use."""
 
 
 class StagedValue(NamedTuple):
-    """A value that is durable in enough zones.
-
-    Attributes:
-        reference: what a `PUT_NAMED` has in its place.
-        until_ms: the latest deadline, by the log's clock, that the command may carry.
-    """
+    """A durable value's reference, and the latest log time at which it may be committed."""
 
     reference: Reference
     until_ms: int
 
 
 async def stage_value(
-    ground: StrongContext, namespace: int, name: str, value: memoryview, deadline_s: float
+    context: StrongContext, namespace: int, name: str, value: memoryview, deadline_s: float
 ) -> StagedValue:
-    """Stage a value in as many zones as must hold it.
-
-    Args:
-        ground: what the tier stands on.
-        namespace: number of the namespace.
-        name: of the value.
-        value: 1 byte to 64 MiB; nobody may change it until this returns.
-        deadline_s: seconds from now.
+    """Make a value durable in a quorum of zones. It must not change until this returns.
 
     Raises:
-        TooLargeError: the value is empty or over 64 MiB.
-        KvorumError: too few zones took it in time; nothing refers to it, so it took no effect.
+        TooLargeError: the value is empty or larger than 64 MiB.
+        KvorumError: too few zones accepted it in time; the write has no effect.
     """
     if not 1 <= value.nbytes <= NAMED_SIZE_MAX:
         raise TooLargeError(
-            f"a value of {value.nbytes} bytes", field="value", limit=f"1 to {NAMED_SIZE_MAX} bytes"
+            f"value size {value.nbytes} bytes is out of range",
+            field="value",
+            limit=f"1 to {NAMED_SIZE_MAX} bytes",
         )
     pieces = [value[at : at + _FRAME_BYTES] for at in range(0, value.nbytes, _FRAME_BYTES)]
-    until_ms = ground.group.now_ms + STAGE_MS
+    until_ms = context.group.now_ms + STAGE_MS
     payload = Payload(
         PayloadId(new_write_id(), 0),
         1,
         namespace,
         name.encode(),
         is_named=True,
-        epoch=ground.ownership.epoch,
+        epoch=context.ownership.epoch,
         deadline_ms=until_ms,
         frame_sizes=tuple(piece.nbytes for piece in pieces),
         frame_crc32c=tuple(crc32c(piece) for piece in pieces),
     )
-    fanout = Fanout(ground, [payload], time.monotonic() + deadline_s)
+    fanout = Fanout(context, [payload], time.monotonic() + deadline_s)
     try:
         for number, piece in enumerate(pieces):
             bad = await fanout.take([PayloadChunk(0, number * _FRAME_BYTES, piece)])
@@ -104,7 +93,7 @@ async def stage_value(
                 raise bad[0]
         await fanout.settle()
         zones = fanout.zones(0)
-        if zones.bit_count() < ground.zones_min:
+        if zones.bit_count() < context.zones_min:
             raise fanout.error(0)
     finally:
         fanout.close()
@@ -113,21 +102,16 @@ async def stage_value(
 
 
 async def load_value(source: PayloadReader, value: NamedValue, deadline_s: float) -> bytes:
-    """Return the bytes that a named value refers to, every one of them verified.
-
-    Args:
-        source: reads payloads.
-        value: a value whose data is a reference.
-        deadline_s: seconds from now.
+    """Return the verified bytes of a value that is stored as a payload.
 
     Raises:
-        InternalError: its data is no reference.
-        ChecksumError: what came is damaged.
-        KvorumError: no zone that holds it could hand it out.
+        InternalError: the value is inline.
+        ChecksumError: the payload is corrupt.
+        KvorumError: no zone could provide it.
     """
     reference = value.reference
     if reference is None:
-        raise InternalError("the value is no reference")
+        raise InternalError("expected a payload reference, got an inline value")
     manifest = as_manifest(value, reference)
     end, data = time.monotonic() + deadline_s, bytearray()
     async with aclosing(source.read(manifest, 0, end)) as pieces:
@@ -138,7 +122,7 @@ async def load_value(source: PayloadReader, value: NamedValue, deadline_s: float
 
 
 def as_manifest(value: NamedValue, reference: Reference) -> Manifest:
-    """Return a manifest that names a value's payload, to read it by."""
+    """Return a manifest through which `PayloadReader` can read a value's payload."""
     return Manifest(
         value.version, reference.digest, reference.size_bytes, 1, reference.zones, value.slot,
         value.generation, 0, reference.write_id, 0,
@@ -146,12 +130,7 @@ def as_manifest(value: NamedValue, reference: Reference) -> Manifest:
 
 
 def named_payload(kind: int, record: bytes) -> Manifest | None:
-    """Return what names the payload of an entry; None if it has none.
-
-    Args:
-        kind: `BLOCK` or `NAMED` of `kvorum.consensus.machines.shard.slot_export`.
-        record: of the entry.
-    """
+    """Return the manifest for a `BLOCK` or `NAMED` record, or None if it has no payload."""
     if kind == BLOCK:
         manifest = manifest_of(record)
         return None if manifest.deleted else manifest
@@ -161,13 +140,7 @@ def named_payload(kind: int, record: bytes) -> Manifest | None:
 
 
 class ValueName(NamedTuple):
-    """Which value.
-
-    Attributes:
-        entry: its namespace, of the strong tier.
-        name: its name.
-        slot: its slot.
-    """
+    """Identifies a named value in the strong namespace `entry`."""
 
     entry: NamespaceEntry
     name: str
@@ -175,14 +148,14 @@ class ValueName(NamedTuple):
 
 
 class WriteResult(NamedTuple):
-    """What became of a write: whether it took effect, and the version that is there now."""
+    """Whether a write was applied, and the current version."""
 
     applied: bool
     version: int
 
 
 class WatchUpdate(NamedTuple):
-    """A step of a watch: changes of values, up to which revision, and whether some were missed."""
+    """The changes up to `revision`. `missed` means that earlier ones are no longer available."""
 
     changes: Sequence[Change]
     revision: int
@@ -190,17 +163,12 @@ class WatchUpdate(NamedTuple):
 
 
 class NamedValueStore:
-    """The named values of one node's shard.
+    """Reads, writes and watches the named values of this node's shard."""
 
-    Args:
-        ground: what the strong tier stands on.
-        source: reads payloads.
-    """
-
-    def __init__(self, ground: StrongContext, source: PayloadReader) -> None:
-        self._ground = ground
+    def __init__(self, context: StrongContext, source: PayloadReader) -> None:
+        self._context = context
         self._source = source
-        self._changes = ChangeNotifier(ground.group)
+        self._changes = ChangeNotifier(context.group)
 
     async def put(
         self,
@@ -213,72 +181,72 @@ class NamedValueStore:
         """Write a value.
 
         Args:
-            name: which.
-            value: its bytes, at most 64 MiB; nobody may change them until this returns.
-            when: the condition, and the version that it may name.
-            ttl_ms: milliseconds of the log's clock after which it ends; 0 for never.
-            left_s: seconds that it may take.
+            name: the value to write.
+            value: at most 64 MiB; must not change until this returns.
+            when: the condition, and the expected version if it needs one.
+            ttl_ms: lifetime in log time; 0 for no expiry.
+            left_s: the timeout.
 
         Raises:
-            OutcomeUnknownError: it may have taken effect.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: it may have been applied.
+            KvorumError: it was not applied.
         """
         until_ms = None
-        epoch = self._ground.ownership.epoch
+        epoch = self._context.ownership.epoch
         data: bytes | Reference = b""
         if value.nbytes <= INLINE_BYTES_MAX:
             data = bytes(value)
         else:
             number, share_s = name.entry.number, left_s * STAGE_SHARE
-            data, until_ms = await stage_value(self._ground, number, name.name, value, share_s)
+            data, until_ms = await stage_value(self._context, number, name.name, value, share_s)
             left_s -= share_s
         entry = name.entry
         body = NamedPut(
             epoch, entry.number, entry.generation, name.slot, name.name, data, *when, ttl_ms
         ).encode()
         what = Kind.PUT_NAMED, body
-        return _written(await submit(self._ground, what, name.slot, left_s, until_ms))
+        return _written(await submit(self._context, what, name.slot, left_s, until_ms))
 
     async def delete(self, name: ValueName, if_version: int, left_s: float) -> WriteResult:
-        """Delete a value, at a version unless that is 0.
+        """Delete a value if it has `if_version`, or unconditionally if that is 0.
 
         Raises:
-            OutcomeUnknownError: it may have taken effect.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: it may have been applied.
+            KvorumError: it was not applied.
         """
         condition = Condition.IF_VERSION if if_version else Condition.OVERWRITE
-        epoch = self._ground.ownership.epoch
+        epoch = self._context.ownership.epoch
         body = NamedDelete(
             epoch, name.entry.number, name.slot, name.name, condition, if_version
         ).encode()
-        return _written(await submit(self._ground, (Kind.DELETE_NAMED, body), name.slot, left_s))
+        return _written(await submit(self._context, (Kind.DELETE_NAMED, body), name.slot, left_s))
 
     def find(self, name: ValueName) -> NamedValue | None:
-        """Return a value as this replica has it; right behind a barrier it is linearizable.
+        """Return this replica's value, which is linearizable right after a read barrier.
 
         Raises:
             NotOwnerError: another shard owns the slot.
-            UnavailableError: the group does not know yet what it owns.
+            UnavailableError: the shard's slot ownership is not initialized.
         """
-        machine = self._ground.group.machine
-        if not self._ground.territory.answers(name.slot):
-            raise NotOwnerError("another shard owns the name's slot", field="ref.name")
+        machine = self._context.group.machine
+        if not self._context.territory.answers(name.slot):
+            raise NotOwnerError("the name's slot belongs to another shard", field="ref.name")
         key = named_key(name.entry.number, name.name)
         return machine.named.find(key, machine.clock_ms)
 
     async def load(self, value: NamedValue, left_s: float) -> bytes:
-        """Return the bytes of a value.
+        """Return a value's bytes.
 
         Raises:
-            KvorumError: no zone could hand them out, undamaged and in time.
+            KvorumError: no zone provided an intact copy in time.
         """
         return await load_value(self._source, value, left_s) if value.is_reference else value.data
 
     def page(
         self, entry: NamespaceEntry, prefix: str, after: str, count: int
     ) -> tuple[list[tuple[str, NamedValue]], int]:
-        """Return a page of values with their names, and the revision that it is of."""
-        machine = self._ground.group.machine
+        """Return a page of (name, value) pairs and the revision at which it was read."""
+        machine = self._context.group.machine
         found = machine.named.page(
             named_key(entry.number, prefix),
             named_key(entry.number, after) if after else b"",
@@ -291,9 +259,9 @@ class NamedValueStore:
     async def watch(
         self, entry: NamespaceEntry, prefix: str, after: int
     ) -> AsyncIterator[WatchUpdate]:
-        """Yield what happens after a revision, 0 for now, without an end; nothing each second."""
+        """Yield the changes after a revision (0 for now), and an empty update when idle."""
         start = named_key(entry.number, prefix)
-        revision = after or self._ground.group.machine.revision
+        revision = after or self._context.group.machine.revision
         pace = KeepaliveTimer()
         async for machine in self._changes.rounds():
             while True:
@@ -312,13 +280,13 @@ class NamedValueStore:
 
 
 def size_of(value: NamedValue) -> int:
-    """Return the bytes of a value."""
+    """Return a value's size in bytes."""
     reference = value.reference
     return len(value.data) if reference is None else reference.size_bytes
 
 
 def changed(change: Change) -> tuple[str, NamedValue | None]:
-    """Return the name of a change's value, and the value; None if it is gone."""
+    """Decode a change into the name and the new value, which is None for a delete."""
     value = named_of(change.value) if change.value else None
     return change.name[4:].decode(), value
 
@@ -330,14 +298,18 @@ def _written(result: Result) -> WriteResult:
         case Outcome.CONDITION | Outcome.NOT_FOUND:
             return WriteResult(applied=False, version=Reader(result.body).u64())
         case Outcome.NOT_OWNER:
-            raise NotOwnerError("another shard owns the name's slot", field="ref.name")
+            raise NotOwnerError("the name's slot belongs to another shard", field="ref.name")
         case Outcome.STALE_GENERATION:
             raise UnavailableError(
-                "the namespace was invalidated meanwhile", field="ref.namespace", retry_after_s=0.5
+                "the namespace was invalidated during the write",
+                field="ref.namespace",
+                retry_after_s=0.5,
             )
         case Outcome.CAPACITY:
-            raise OverloadedError("the shard has as many named values as it may", field="ref.name")
+            raise OverloadedError(
+                "the shard has reached its limit of named values", field="ref.name"
+            )
         case Outcome.FORBIDDEN:
-            raise InternalError("a value was committed that too few zones hold")
+            raise InternalError("a named value was submitted before enough zones held it")
         case other:
             raise batch_error(other)

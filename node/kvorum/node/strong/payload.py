@@ -1,9 +1,9 @@
-"""Payload: bytes that are staged under a write id, what they are for, and how a disk holds them.
+"""Payload metadata and the header of its record on disk.
 
-A record is a head and the bytes behind it. The head is `StrongService`'s message `Payload` behind
-its length and its CRC-32C, so that what travels between zones and what lies on their disks is the
-same. The checksum begins with a *seal* of the record's place, which nobody but the disk knows: no
-bytes that a client made up are ever taken for a head.
+A record is a header followed by the payload. The header is the protobuf message `Payload`, prefixed
+by its length and CRC-32C, so the wire and disk forms are the same. The CRC is seeded with a *seal*,
+derived from the record's position and a secret per-file salt, so that client data can never be
+mistaken for a header.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from kvorum.v1 import strong_pb2
 
 GRANULE_BYTES: Final = 4_096
 
-_HEAD: Final = struct.Struct("<4sIQQI")  # magic, bytes of the message, batch, durable, CRC-32C
+_HEAD: Final = struct.Struct("<4sIQQI")  # magic, message size, batch, durable, CRC-32C
 _MAGIC: Final = b"KVP2"
 _UNSEALED: Final = _HEAD.size - 4
 _CRC: Final = struct.Struct("<I")
 _MESSAGE_BYTES_MAX: Final = 64 << 10
 _DIGEST_FIELD: Final = DIGEST_BYTES + 2
-"""What the field `digest` takes in the message: its number, its length, and its bytes."""
+"""Encoded size of the `digest` field: tag, length and bytes."""
 
 
 class PayloadId(NamedTuple):
-    """Names one payload of one node: the write id under which it was staged, and which part."""
+    """Identifies a payload by the write ID under which it was staged and its part number."""
 
     write_id: bytes
     part: int
@@ -44,20 +44,16 @@ class PayloadId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """What a payload is, and what it is staged for.
+    """Metadata of a staged payload.
 
     Attributes:
-        id: its name.
-        parts: parts of the block; 1 for a named value.
-        namespace: number of the namespace.
-        key: the block key, 64 bytes; or the name of a named value as UTF-8.
-        is_named: whether it is a named value's.
-        epoch: of the slot map under which it was staged.
-        deadline_ms: latest deadline, by the log's clock, of a commit that may name it.
-        frame_sizes: bytes of each layer frame.
-        frame_crc32c: CRC-32C of each layer frame.
-        codec: of the frames, a number of `kvorum.core.codecs.Codec`.
-        digest: SHA-256 of the bytes; empty while they are not known.
+        parts: number of parts in the block; 1 for a named value.
+        namespace: the namespace's number.
+        key: the 64-byte block key, or a named value's name in UTF-8.
+        epoch: the slot map epoch at staging time.
+        deadline_ms: the latest log time at which a commit may reference it.
+        codec: a `kvorum.core.codecs.Codec` value.
+        digest: SHA-256 of the payload; empty until known.
     """
 
     id: PayloadId
@@ -74,11 +70,11 @@ class Payload:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all frames."""
+        """Total size of all frames."""
         return sum(self.frame_sizes)
 
     def to_message(self) -> strong_pb2.Payload:
-        """Return it as it travels."""
+        """Convert to protobuf."""
         return strong_pb2.Payload(
             write_id=self.id.write_id,
             part=self.id.part,
@@ -96,11 +92,11 @@ class Payload:
 
     @classmethod
     def of_message(cls, message: strong_pb2.Payload, field: str = "payload") -> Payload:
-        """Return what a message says.
+        """Validate and convert a protobuf message.
 
         Raises:
-            InvalidArgumentError: a field is malformed or out of its range.
-            TooLargeError: it has too many frames or bytes.
+            InvalidArgumentError: a field is malformed or out of range.
+            TooLargeError: there are too many frames or bytes.
         """
         _check_ids(message, field)
         check_range(message.parts, 1, limits.PARTS_MAX, f"{field}.parts")
@@ -111,7 +107,7 @@ class Payload:
             raise InvalidArgumentError(
                 f"{len(message.frame_crc32c)} checksums for {len(message.frame_sizes)} frames",
                 field=f"{field}.frame_crc32c",
-                limit="one for each frame",
+                limit="one per frame",
             )
         check_range(min(message.frame_sizes), 1, limits.PART_BYTES_MAX, f"{field}.frame_sizes")
         check_range(sum(message.frame_sizes), 1, limits.PART_BYTES_MAX, f"{field}.frame_sizes")
@@ -143,18 +139,17 @@ def _check_ids(message: strong_pb2.Payload, field: str) -> None:
 
 
 def block_digest(digests: Sequence[bytes]) -> bytes:
-    """Return what names a block of these parts: the one part's digest, else SHA-256 of them all."""
+    """Return a block's digest: that of its only part, or SHA-256 over its parts' digests."""
     return digests[0] if len(digests) == 1 else hashlib.sha256(b"".join(digests)).digest()
 
 
 class RecordHeader(NamedTuple):
-    """What a record's first bytes tell.
+    """A decoded record header.
 
     Attributes:
-        payload: what the record holds.
-        size_bytes: bytes of the head itself.
-        batch: number of the sync that made it durable, counted by the store.
-        durable: a batch up to which all were durable when this one was written.
+        size_bytes: size of the header itself.
+        batch: number of the group commit that wrote the record.
+        durable: all batches up to this one were durable when the record was written.
     """
 
     payload: Payload
@@ -164,43 +159,43 @@ class RecordHeader(NamedTuple):
 
 
 def room_bytes(size_bytes: int) -> int:
-    """Return what a record of so many bytes takes of the disk."""
+    """Round a record size up to whole granules."""
     return -(-size_bytes // GRANULE_BYTES) * GRANULE_BYTES
 
 
 def head_bytes(payload: Payload) -> int:
-    """Return how many bytes of a payload's record lie before its first byte."""
+    """Return the size of a payload's record header."""
     return _HEAD.size + payload.to_message().ByteSize() + (0 if payload.digest else _DIGEST_FIELD)
 
 
 def encode_head(payload: Payload, seal: int, batch: int, durable: int) -> bytes:
-    """Return the head of a payload's record; `payload` has its digest."""
+    """Encode a record header. `payload` must have its digest."""
     message = payload.to_message().SerializeToString(deterministic=True)
     start = _HEAD.pack(_MAGIC, len(message), batch, durable, 0)[:_UNSEALED]
     return start + _CRC.pack(crc32c(message, crc32c(start, seal))) + message
 
 
 def decode_head(data: bytes, seal: int) -> RecordHeader:
-    """Return what a record's first bytes tell.
+    """Decode a record header.
 
     Raises:
-        ChecksumError: they are not what was written there, or are cut off.
+        ChecksumError: it is corrupt or truncated.
     """
     if len(data) < _HEAD.size or data[:4] != _MAGIC:
-        raise ChecksumError("no payload begins here", field="payload")
+        raise ChecksumError("bad magic in payload record header", field="payload")
     _, size, batch, durable, checksum = _HEAD.unpack_from(data)
     message = data[_HEAD.size : _HEAD.size + size]
     if len(message) != size or crc32c(message, crc32c(data[:_UNSEALED], seal)) != checksum:
-        raise ChecksumError("the head of a payload is damaged", field="payload")
+        raise ChecksumError("payload record header is corrupt", field="payload")
     try:
         found = Payload.of_message(strong_pb2.Payload.FromString(message))
     except (DecodeError, InvalidArgumentError) as error:
-        raise ChecksumError("a payload has no head", field="payload") from error
+        raise ChecksumError("cannot decode payload record header", field="payload") from error
     return RecordHeader(found, _HEAD.size + size, batch, durable)
 
 
 def head_length(data: bytes) -> int:
-    """Return how long the head says it is that begins with `data`; nothing of it is checked."""
+    """Return the unverified header length that `data` declares."""
     return min(int.from_bytes(data[4:8], "little") + _HEAD.size, HEAD_BYTES_MAX)
 
 

@@ -1,4 +1,4 @@
-"""Peers: the other members of the shard, to stage payloads at and to fetch them from."""
+"""The gRPC client that stages payloads on, and fetches them from, another member."""
 
 from __future__ import annotations
 
@@ -19,24 +19,17 @@ from kvorum.v1.frames import Frame, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
 
 IDLE_MAX: Final = 16
-"""Calls to one peer that wait for their next staging, at most."""
+"""Idle stage streams kept per peer."""
 IDLE_S: Final = 20.0
-"""Seconds after which such a call is not used any more: the peer may be about to end it."""
+"""An idle stream is not reused after this long, because the peer may be about to close it."""
 PIECE_S: Final = 2.0
-"""Seconds in which the next bytes of a fetch must come."""
+"""Timeout for each chunk of a fetch."""
 
 Staging: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
 
 class PeerClient:
-    """One other member of the shard.
-
-    Args:
-        member: which.
-        bit: its number among the members, by zone.
-        channels: opens connections, with this node's credentials.
-        map_digest: digest of the cluster map, on which both must agree.
-    """
+    """Client of one member's `StrongService`. `bit` is its index in a manifest's zones."""
 
     def __init__(self, member: Member, bit: int, channels: PeerChannels, map_digest: bytes) -> None:
         self.member = member
@@ -49,16 +42,13 @@ class PeerClient:
         self._fetch = strong_fetch_frames(channels.open(member))
 
     def context(self) -> common_pb2.RequestContext:
-        """Return what every request says about its caller."""
+        """Return the request context for calls to the peer."""
         return common_pb2.RequestContext(
             protocol_version=limits.PROTOCOL_VERSION, map_digest=self._map_digest
         )
 
     def stage(self) -> Staging:
-        """Return a call to stage payloads by: an idle one, if there is any.
-
-        It is the caller's alone until it was cancelled, or given to `keep`.
-        """
+        """Take a stage stream from the pool or open one. The caller must release or cancel it."""
         while self._idle:
             call, since = self._idle.pop()
             if time.monotonic() - since < IDLE_S and not call.done():
@@ -67,7 +57,7 @@ class PeerClient:
         return self._stage(metadata=self._metadata)
 
     def keep(self, call: Staging) -> None:
-        """Take a call back whose last staging was durable as a whole."""
+        """Return a stream to the pool. All payloads of its last staging must be durable."""
         if len(self._idle) < IDLE_MAX:
             self._idle.append((call, time.monotonic()))
         else:
@@ -76,11 +66,11 @@ class PeerClient:
     async def fetch(
         self, payload_id: PayloadId, deadline_s: float
     ) -> AsyncGenerator[Payload | memoryview, None]:
-        """Yield what a payload is, then its bytes, at most 1 MiB at once; nothing is verified yet.
+        """Yield a payload's header, then its unverified bytes in chunks of at most 1 MiB.
 
         Raises:
-            ChecksumError: the peer does not hold it, or its copy is damaged.
-            KvorumError: what became of the call.
+            ChecksumError: the peer has no intact copy.
+            KvorumError: the RPC failed.
         """
         request = strong_pb2.FetchRequest(
             context=self.context(), write_id=payload_id.write_id, part=payload_id.part
@@ -89,10 +79,10 @@ class PeerClient:
         try:
             first = await self._next(call)
             if first is None or not first.head.HasField("head"):
-                raise ChecksumError(f"{self.member.name} sent no payload", field="head")
+                raise ChecksumError(f"{self.member.name} sent no payload header", field="head")
             payload = Payload.of_message(first.head.head, "head")
             if payload.id != payload_id:
-                raise ChecksumError(f"{self.member.name} sent another payload", field="head")
+                raise ChecksumError(f"{self.member.name} sent the wrong payload", field="head")
             yield payload
             frame: Frame[strong_pb2.FetchResponse] | None = first
             while frame is not None:
@@ -120,10 +110,10 @@ class PeerClient:
 
 
 def closed(name: str, error: asyncio.CancelledError) -> KvorumError:
-    """Return the error for a call whose channel was closed under it.
+    """Return the error for a call that was cancelled because its channel closed.
 
     Raises:
-        CancelledError: it was no such thing: somebody cancelled the task that runs.
+        CancelledError: the current task itself was cancelled.
     """
     task = asyncio.current_task()
     if task is None or task.cancelling():

@@ -1,4 +1,4 @@
-"""StrongService: takes payloads from the other members of the shard, and hands them out."""
+"""`StrongService`: receives payloads from other members and serves payloads to them."""
 
 from __future__ import annotations
 
@@ -25,22 +25,17 @@ from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
 from kvorum.v1.frames import Frame
 
 STAGES_MAX: Final = 64
-"""Calls that stage payloads at once; each takes up to 3 MB of memory."""
+"""Concurrent stagings; each uses up to 3 MB of memory."""
 FETCHES_MAX: Final = 32
-"""Calls that fetch payloads at once; the same holds."""
+"""Concurrent fetches; each uses up to 3 MB of memory."""
 SILENCE_S_MAX: Final = 10.0
-"""Seconds without a message after which a staging is over."""
+"""Timeout between the messages of one staging."""
 IDLE_S_MAX: Final = 60.0
-"""Seconds for which a call waits for its next staging; its caller gives it up sooner."""
+"""Timeout for an idle stream. The client stops using it earlier."""
 
 
 class StrongService(strong_pb2_grpc.StrongServiceServicer):
-    """The handlers of `StrongService`.
-
-    Args:
-        desk: what the handlers share.
-        store: returns this node's payloads, or raises `UnavailableError` while there are none.
-    """
+    """Handlers of `StrongService`. `store` raises `UnavailableError` until the store is open."""
 
     def __init__(self, desk: ServiceContext, store: Callable[[], PayloadStore]) -> None:
         self._desk = desk
@@ -51,7 +46,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         self._ended = False
 
     def end(self) -> None:
-        """End the calls that wait for their next staging: the node goes."""
+        """Close the idle stage streams."""
         self._ended = True
         for waiting in self._idle:
             waiting.reschedule(0)
@@ -59,13 +54,13 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
     async def Stage(  # type: ignore[override]  # frames, not messages  # noqa: N802
         self, requests: AsyncIterator[Frame[strong_pb2.StageRequest]], context: Context
     ) -> None:
-        """Make payloads durable here, one staging behind another."""
+        """Serve a sequence of stagings on one stream."""
         while (first := await self._first(requests)) is not None:
             answer = await self.stage(first, requests, context)
             await context.write(answer)
             if not all(result.durable for result in answer.results):
-                # What else of it is on its way cannot be told from the next one. The caller has to
-                # end the call: gRPC may forget the answer if this end does.
+                # Leftover messages cannot be distinguished from the next staging, so drain the
+                # stream. The client must close it: gRPC may drop the response if we do.
                 while await _next(requests) is not None:
                     pass
                 return
@@ -73,7 +68,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
     async def _first(
         self, requests: AsyncIterator[Frame[strong_pb2.StageRequest]]
     ) -> Frame[strong_pb2.StageRequest] | None:
-        """Return the message that opens the next staging; None if there is none."""
+        """Return the first message of the next staging, or None if the stream is over."""
         waiting = asyncio.timeout(0 if self._ended else IDLE_S_MAX)
         try:
             async with waiting:
@@ -90,10 +85,10 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         requests: AsyncIterator[Frame[strong_pb2.StageRequest]],
         context: Context,
     ) -> strong_pb2.StageResponse:
-        """Take one staging; return what became of every payload.
+        """Receive one staging and return each payload's result.
 
         Raises:
-            KvorumError: it was malformed, or its caller is no member.
+            KvorumError: it is malformed, or the caller is not a member.
         """
         with self._stages.enter():
             frame: Frame[strong_pb2.StageRequest] | None = first
@@ -125,7 +120,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
     async def Fetch(  # type: ignore[override]  # frames, not messages  # noqa: N802
         self, request: strong_pb2.FetchRequest, context: Context
     ) -> None:
-        """Send one payload; what is damaged here is removed, and the caller told."""
+        """Stream one payload. A corrupt copy is removed and reported to the caller."""
         with self._fetches.enter():
             self._desk.gatekeeper.peer(request.context, context)
             check_range(len(request.write_id), WRITE_ID_BYTES, WRITE_ID_BYTES, "write_id")
@@ -133,7 +128,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             payload_id = PayloadId(request.write_id, request.part)
             store = self._open_store()
             if store.find(payload_id) is None:
-                raise ChecksumError("the payload is not here", field="write_id")
+                raise ChecksumError("payload not found", field="write_id")
             try:
                 head = await store.head(payload_id)
                 frame = Frame(strong_pb2.FetchResponse(head=head.to_message()))
@@ -147,7 +142,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
 
 
 class _StageReceiver:
-    """The payloads of one staging as they arrive."""
+    """Writes the payloads of one staging to the store as they arrive."""
 
     def __init__(self, store: PayloadStore, payloads: Sequence[Payload]) -> None:
         self._store = store
@@ -158,15 +153,15 @@ class _StageReceiver:
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing more can come."""
+        """Whether every payload has been completed or rejected."""
         return len(self._finishing.keys() | self._results.keys()) == len(self._payloads)
 
     async def take(self, frame: Frame[strong_pb2.StageRequest]) -> None:
-        """Take one message.
+        """Process one message.
 
         Raises:
-            InvalidArgumentError: it does not fit the stream.
-            TooLargeError: more than 1 MiB of payload.
+            InvalidArgumentError: it is malformed.
+            TooLargeError: it has more than 1 MiB of payload.
         """
         check_payload(frame.payload.nbytes, [chunk.length for chunk in frame.head.chunks])
         last = len(self._payloads) - 1
@@ -195,11 +190,11 @@ class _StageReceiver:
         incoming, check = self._incoming[index]
         if offset != incoming.written:
             raise InvalidArgumentError(
-                f"bytes of offset {offset} came after {incoming.written} bytes",
+                f"chunk out of order: expected offset {incoming.written}, got {offset}",
                 field="chunks.offset",
-                limit="in order and without a gap",
+                hint="send chunks in order and without gaps",
             )
-        await self._store.write(incoming, data, lambda: check.feed(data), is_brief=True)
+        await self._store.write(incoming, data, lambda: check.feed(data), inline=True)
 
     def _end(self, index: int, digest: bytes) -> None:
         if index in self._incoming and index not in self._results:
@@ -212,7 +207,7 @@ class _StageReceiver:
             self._store.abort(self._incoming[index][0])
 
     async def settle(self) -> list[KvorumError | None]:
-        """Return why each payload is not durable, or None, once that is known."""
+        """Wait for the syncs and return each payload's error, or None if it is durable."""
         for index, task in self._finishing.items():
             try:
                 await task
@@ -220,11 +215,11 @@ class _StageReceiver:
                 self._refuse(index, error)
             else:
                 self._results[index] = None
-        cut_short = UnavailableError("the payload was not sent to its end", field="chunks")
+        cut_short = UnavailableError("the payload is incomplete", field="chunks")
         return [self._results.get(index, cut_short) for index in range(len(self._payloads))]
 
     def close(self) -> None:
-        """Give up what is not durable, or on its way to it."""
+        """Abort the payloads that are not being committed."""
         for index, (incoming, _) in self._incoming.items():
             if index not in self._finishing:
                 self._store.abort(incoming)
@@ -238,13 +233,13 @@ async def _next(
             return await anext(requests, None)
     except TimeoutError as error:
         raise UnavailableError(
-            f"nothing came for {SILENCE_S_MAX:g} s", field="chunks", limit=f"{SILENCE_S_MAX:g} s"
+            f"no stage message received for {SILENCE_S_MAX:g} s",
+            field="chunks",
+            limit=f"{SILENCE_S_MAX:g} s",
         ) from error
 
 
 def _opening(frame: Frame[strong_pb2.StageRequest]) -> strong_pb2.StageOpen:
     if not frame.head.HasField("open"):
-        raise InvalidArgumentError(
-            "the first message does not open the staging", field="open", limit="the first message"
-        )
+        raise InvalidArgumentError("the first message of a staging must set open", field="open")
     return frame.head.open

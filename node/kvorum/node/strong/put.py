@@ -1,13 +1,10 @@
-"""StrongPut: one store of blocks: staged in several zones, then named by the shard's log.
+"""A strong-tier store: stage the payloads in several zones, then commit their manifests.
 
-What a client is told is definite. `STORED` has the version and the zones that hold the payload. A
-refusal took no effect and never will: its commit was not proposed, or was answered so. Anything
-else is `OutcomeUnknownError`.
+Results are definite. `STORED` includes the version and the zones that hold the payload. A rejected
+item was not applied and never will be. Anything else is an `OutcomeUnknownError`.
 
-PartGroups: parts of one block that different ranks bring, until all of them are here.
-
-The parts of a block are staged under one write id, and one manifest names them all, so that they
-become visible together. All ranks store at the same node; whoever brings the last part commits.
+When several ranks store the parts of one block, they use the same node. The parts share a write ID
+and one manifest, so they become visible together. The call that brings the last part commits it.
 """
 
 from __future__ import annotations
@@ -42,16 +39,16 @@ from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
 GROUPS_MAX: Final = 4_096
-"""Blocks of which some parts are here and others are not."""
+"""Maximum number of incomplete part groups."""
 GROUP_S: Final = 30.0
-"""Seconds for which the first part waits for the others."""
+"""How long the first part waits for the others."""
 
 STAGE_MS: Final = 90_000
-"""By the log's clock, how long after it was staged a payload may be named by a commit."""
+"""How long after staging, in log time, a commit may reference a payload."""
 ANSWER_SHARE: Final = 0.9
-"""Share of the time left that a commit may take, so that its outcome still reaches the client."""
+"""Share of the remaining time that a commit may use, so that its result reaches the client."""
 PARTS_S: Final = 1.0
-"""Seconds for which a part waits for more zones than it needs itself."""
+"""How long a part of a multi-part block waits for zones beyond the quorum."""
 
 _CONDITIONS: Final = {
     cache_pb2.PUT_CONDITION_UNSPECIFIED: Condition.IF_ABSENT,
@@ -62,7 +59,7 @@ _CONDITIONS: Final = {
 
 
 class GroupKey(NamedTuple):
-    """Which writer's block it is."""
+    """Identifies one writer's version of a block."""
 
     namespace: int
     generation: int
@@ -71,7 +68,7 @@ class GroupKey(NamedTuple):
 
 
 class StagedPart(NamedTuple):
-    """A part that is durable: its digest, its size, and the bits of the zones that hold it."""
+    """A durable part. `zones` is the bit set of the zones that hold it."""
 
     digest: bytes
     size_bytes: int
@@ -80,14 +77,13 @@ class StagedPart(NamedTuple):
 
 @dataclass(slots=True)
 class PartGroup:
-    """The parts of one block that one group of writers has brought so far.
+    """The parts of one block that a writer's ranks have stored so far.
 
     Attributes:
-        write_id: under which they are staged.
-        deadline_ms: by the log's clock, when the payload may be collected.
-        ends_s: when it is too late for more parts, in seconds of the monotonic clock.
-        parts: those that are durable.
-        begun: those that are on their way, or durable.
+        deadline_ms: log time after which the payloads may be collected.
+        ends_s: monotonic time after which no part may join.
+        parts: the durable parts.
+        begun: the parts that are in flight or durable.
     """
 
     write_id: bytes
@@ -98,7 +94,7 @@ class PartGroup:
 
     @property
     def zones(self) -> int:
-        """Bits of the zones that hold every part that is durable."""
+        """The bit set of the zones that hold every durable part."""
         bits = -1
         for part in self.parts.values():
             bits &= part.zones
@@ -106,18 +102,14 @@ class PartGroup:
 
 
 class PartGroups:
-    """All groups of one node.
-
-    Args:
-        now_s: a clock that never goes back, in seconds.
-    """
+    """The incomplete part groups on this node. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._groups: dict[GroupKey, PartGroup] = {}
 
     def join(self, key: GroupKey, part: int, deadline_ms: int) -> PartGroup:
-        """Return the group that a part belongs to; a part that comes again begins a new one.
+        """Add a part to its group and return the group. A repeated part starts a new one.
 
         Raises:
             OverloadedError: too many groups are incomplete.
@@ -127,7 +119,7 @@ class PartGroups:
         if group is None or part in group.begun:
             if group is None and len(self._groups) >= GROUPS_MAX:
                 raise OverloadedError(
-                    f"{GROUPS_MAX} blocks wait for parts",
+                    f"{GROUPS_MAX} blocks are waiting for more parts",
                     field="parts",
                     limit=f"{GROUPS_MAX} blocks",
                 )
@@ -138,13 +130,13 @@ class PartGroups:
         return group
 
     def leave(self, key: GroupKey, group: PartGroup, part: int) -> None:
-        """Note that a part will not come after all."""
+        """Remove a part whose staging failed."""
         group.begun.discard(part)
         if not group.begun and self._groups.get(key) is group:
             del self._groups[key]
 
     def end(self, key: GroupKey, group: PartGroup) -> None:
-        """A group is complete: nobody joins it any more."""
+        """Close a complete group to new parts."""
         if self._groups.get(key) is group:
             del self._groups[key]
 
@@ -158,13 +150,13 @@ class PartGroups:
 
 
 def new_write_id() -> bytes:
-    """Return what no other payload is staged under."""
+    """Return a unique write ID."""
     return os.urandom(WRITE_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What became of one item that was not refused."""
+    """The result of an item that was not rejected."""
 
     outcome: cache_pb2.PutOutcome.ValueType
     version: int = 0
@@ -172,7 +164,7 @@ class Stored:
 
 
 class _Placed(NamedTuple):
-    """One item on its way: its place in the fanout, the group of its parts if it has several."""
+    """An item being staged, with its part group if the block has several parts."""
 
     payload: Payload
     group: PartGroup | None
@@ -180,23 +172,18 @@ class _Placed(NamedTuple):
 
 
 class StrongPut:
-    """One `Put` on a strong namespace.
+    """One `Put` call on a strong namespace.
 
-    Args:
-        ground: what the tier stands on.
-        groups: parts that wait for others.
-        entry: the namespace.
-        opening: what was announced, validated.
-        owned: whether each item's slot is this shard's by the map.
-        end: when the call ends, in seconds of the monotonic clock.
+    `opening` is validated, `owned` says which items the map assigns to this shard, and `end` is a
+    monotonic deadline.
 
     Raises:
-        UnavailableError: the shard's group has not learned yet what it owns.
+        UnavailableError: the shard's slot ownership is not initialized.
     """
 
     def __init__(
         self,
-        ground: StrongContext,
+        context: StrongContext,
         groups: PartGroups,
         entry: NamespaceEntry,
         opening: cache_pb2.PutOpen,
@@ -204,33 +191,33 @@ class StrongPut:
         end: float,
     ) -> None:
         self.results: dict[int, Stored | KvorumError] = {}
-        self._ground = ground
-        self._machine = ground.group.machine
+        self._context = context
+        self._machine = context.group.machine
         self._groups = groups
         self._entry = entry
         self._opening = opening
         self._end = end
         self._epoch = self._machine.ownership.epoch
-        self._deadline_ms = ground.group.now_ms + STAGE_MS
+        self._deadline_ms = context.group.now_ms + STAGE_MS
         self._present: list[int] = []
         self._placed: dict[int, _Placed] = {}
         for index, ours in enumerate(owned):
             self._place(index, ours=ours)
         self._at = {index: at for at, index in enumerate(self._placed)}
         payloads = [placed.payload for placed in self._placed.values()]
-        self.fanout = Fanout(ground, payloads, end)
+        self.fanout = Fanout(context, payloads, end)
         self.confirmed: list[tuple[ConfirmItem, int]] = []
 
-    # ------------------------------------------------------------ what is to be staged
+    # Staging
 
     def _place(self, index: int, *, ours: bool) -> None:
         item = self._opening.items[index]
-        if not self._ground.writes(item.block.slot, is_mapped=ours):
+        if not self._context.writes(item.block.slot, is_mapped=ours):
             self.results[index] = _not_owner(index)
             return
         if (
             self._condition(item)[0] is Condition.IF_ABSENT
-            and self._ground.reads(item.block.slot, is_mapped=ours)
+            and self._context.reads(item.block.slot, is_mapped=ours)
             and isinstance(manifest_ops.find(self._machine, self._entry, item.block.key), Manifest)
         ):
             self._present.append(index)
@@ -267,14 +254,14 @@ class StrongPut:
         if condition is Condition.IF_ABSENT:
             manifest = self._machine.block(self._entry.number, item.block.key)
             if manifest and manifest_ops.is_expired(self._entry, manifest, self._machine.clock_ms):
-                return Condition.IF_VERSION, manifest.version  # it is as good as absent
+                return Condition.IF_VERSION, manifest.version  # an expired block counts as absent
         return condition, 0
 
     async def take(self, frame: Frame[cache_pb2.PutRequest]) -> None:
-        """Take one message's payload, checked to be what its chunks say.
+        """Stage the payload of one validated message.
 
         Raises:
-            DeadlineError: too few zones took it in time.
+            DeadlineError: too few zones accepted it in time.
         """
         runs, start = [], 0
         for chunk in frame.head.chunks:
@@ -287,13 +274,13 @@ class StrongPut:
             indices = list(self._placed)
             self.results.update({indices[at]: error for at, error in bad.items()})
 
-    # ------------------------------------------------------------ what becomes of it
+    # Committing
 
     async def finish(self) -> None:
-        """Wait for the zones, and commit what enough of them hold."""
+        """Wait for the zones, then commit the items that reached a quorum."""
         await self.fanout.settle()
         if any(placed.group is not None for placed in self._placed.values()):
-            # The zones of a block are those that hold all its parts: every zone counts.
+            # A block counts only zones that hold all its parts, so wait for every zone.
             await self.fanout.rest(PARTS_S)
         items = {
             index: item
@@ -306,16 +293,18 @@ class StrongPut:
             await self._check_present()
 
     def _staged(self, index: int) -> CommitItem | None:
-        """Return what to commit; None if there is nothing to commit, whose result is set then."""
+        """Return an item's commit, or set its result and return None if there is none."""
         placed, at = self._placed[index], self._at[index]
         size = placed.payload.size_bytes
         if at not in self.fanout.digests:
             self.results[index] = InvalidArgumentError(
-                "not all bytes came", field=f"open.items[{index}]", limit=f"{size} bytes"
+                "the item's payload is incomplete",
+                field=f"open.items[{index}]",
+                limit=f"{size} bytes",
             )
             return None
         zones = self.fanout.zones(at)
-        if zones.bit_count() < self._ground.zones_min:
+        if zones.bit_count() < self._context.zones_min:
             self.results[index] = self._too_few(index, zones)
             return None
         part = StagedPart(self.fanout.digests[at], size, zones)
@@ -354,9 +343,9 @@ class StrongPut:
         if error.retryable:
             return error
         return UnavailableError(
-            f"{zones.bit_count()} zones hold the payload: {error.message}",
+            f"only {zones.bit_count()} zones hold the payload: {error.message}",
             field=f"open.items[{index}]",
-            limit=f"{self._ground.zones_min} zones",
+            limit=f"{self._context.zones_min} zones",
         )
 
     async def _commit(self, items: dict[int, CommitItem]) -> None:
@@ -364,12 +353,12 @@ class StrongPut:
 
         async def attempt(waiting: Sequence[int], left_s: float) -> list[ItemResult]:
             body = encode_commit(self._epoch, [items[index] for index in waiting])
-            result = await self._ground.group.submit(Kind.COMMIT, body, left_s, until_ms=until_ms)
+            result = await self._context.group.submit(Kind.COMMIT, body, left_s, until_ms=until_ms)
             return manifest_ops.item_results(result, len(waiting))
 
         slots = {index: item.slot for index, item in items.items()}
         end = self._end - (self._end - time.monotonic()) * (1 - ANSWER_SHARE)
-        answers = await manifest_ops.submit_items(self._ground, slots, attempt, end)
+        answers = await manifest_ops.submit_items(self._context, slots, attempt, end)
         for index, answer in answers.items():
             if isinstance(answer, KvorumError):
                 self.results[index] = answer
@@ -390,16 +379,16 @@ class StrongPut:
         return manifest_ops.item_error(answer, f"open.items[{index}]")
 
     async def _check_present(self) -> None:
-        """Say of blocks that seemed to be here that they are, once that is sure."""
+        """Confirm, after a read barrier, that the blocks skipped as present still are."""
         try:
-            await self._ground.group.barrier(max(self._end - time.monotonic(), 0.001))
+            await self._context.group.barrier(max(self._end - time.monotonic(), 0.001))
         except KvorumError as error:
             self.results.update(dict.fromkeys(self._present, error))
             return
         for index in self._present:
             block = self._opening.items[index].block
             found = manifest_ops.find(self._machine, self._entry, block.key)
-            if not self._ground.reads(block.slot, is_mapped=True):
+            if not self._context.reads(block.slot, is_mapped=True):
                 self.results[index] = _not_owner(index)
             elif isinstance(found, Manifest):
                 self.results[index] = Stored(
@@ -407,11 +396,11 @@ class StrongPut:
                 )
             else:
                 self.results[index] = UnavailableError(
-                    "the block went while it was stored", field=f"open.items[{index}]"
+                    "the block was removed during the store", field=f"open.items[{index}]"
                 )
 
     async def rest(self) -> list[ConfirmItem]:
-        """Wait for the zones that were not waited for; return what they hold besides."""
+        """Wait for the zones outside the quorum and return the confirmations for them."""
         await self.fanout.rest()
         gained = []
         for item, at in self.confirmed:
@@ -422,19 +411,19 @@ class StrongPut:
         return gained
 
     def close(self) -> None:
-        """End what is under way, and forget parts that did not come."""
+        """Abort unfinished staging and remove its parts from their groups."""
         self.fanout.close()
         for index, placed in self._placed.items():
             if placed.group is not None and placed.payload.id.part not in placed.group.parts:
                 self._groups.leave(placed.key, placed.group, placed.payload.id.part)
             self.results.setdefault(
-                index, UnavailableError("the store was ended", field=f"open.items[{index}]")
+                index, UnavailableError("the store was aborted", field=f"open.items[{index}]")
             )
 
 
 def _not_owner(index: int) -> NotOwnerError:
     return NotOwnerError(
-        "another shard owns the slot",
+        "the slot belongs to another shard",
         field=f"open.items[{index}].block.slot",
-        limit="a slot of this shard",
+        hint="refresh the cluster map",
     )

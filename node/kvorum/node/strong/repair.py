@@ -1,24 +1,12 @@
-"""Repair: fetches the payloads that this zone should hold and does not, and says so in the log.
+"""Fetches the payloads that this zone lacks, and records in the log which zones hold them.
 
-Whoever commits a block waits for two zones. What the others missed they fetch from those: soon
-after they hear of the commit, or when a round over all manifests comes to it. A copy that turned
-out to be damaged is fetched anew; if nobody has another one, the log is told that it is lost.
+A commit waits for two zones. The others fetch the payload shortly after they apply the commit, or
+when a periodic scan finds it missing. A corrupt copy is fetched again, and the zone is recorded as
+having lost it if that fails. `Scrubber` finds corruption before the loss of another zone makes it
+permanent.
 
-Agenda: which blocks and named values are to be looked at, and when.
-
-Confirmer: tells the shard's log which zones have fetched, or lost, payloads; many at once.
-
-Nothing depends on a confirmation but the count of blocks that too few zones hold, and where readers
-look first: one that fails is forgotten, and made again by whoever looks at the block next.
-
-Arrivals: fetches the payloads of slots that come from another shard, where they were.
-
-The entries come through the log, and nobody here has their payloads at first. Until it has one, a
-member hands out what it gets from the slot's former owner.
-
-Scrubber: reads payloads that nobody asks for, slowly, and has damaged ones fetched again.
-
-What one zone has lost without knowing, the loss of another would make final.
+Migrated entries arrive through the log without payloads. `MigrationFetcher` copies those from the
+source shard; until then, reads are served from there.
 """
 
 from __future__ import annotations
@@ -48,53 +36,54 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 
 QUEUED_MAX: Final = 65_536
-"""What waits at most; rounds find what is beyond."""
+"""Maximum queued repairs. The periodic scan finds any that are dropped."""
 
 Subject: TypeAlias = tuple[int, bytes]
-"""What kind of thing it is, and its key in the shard's machine."""
+"""An entry's kind, `BLOCK` or `NAMED`, and its key in the shard's state machine."""
 
 _LOG: Final = logging.getLogger(__name__)
 
 WAIT_S: Final = 0.6
-"""Seconds for which confirmations are collected: every command costs each replica a sync of its
-disk. A zone that has not been confirmed after `repair.DELAY_S` does so itself."""
+"""How long confirmations are batched, since each command costs every replica an fsync.
+
+A zone that is still unconfirmed after `DELAY_S` confirms itself.
+"""
 CONFIRMATIONS_MAX: Final = 16_384
-"""Confirmations that wait; those beyond are forgotten."""
+"""Maximum pending confirmations; further ones are dropped."""
 _SUBMIT_S: Final = 10.0
 
 DELAY_S: Final = 1.0
-"""Seconds after a commit in which its coordinator may still bring the payload."""
+"""Delay after a commit, during which its coordinator may still deliver the payload."""
 ROUND_S: Final = 30.0
-"""Seconds from the end of one round over all manifests to the next."""
+"""Pause between scans of all manifests."""
 STEP_S: Final = 0.02
-"""Seconds between two parts of a round."""
+"""Pause between the partitions of a scan."""
 FETCH_S: Final = 60.0
-"""Seconds that one fetch may take."""
 _POLL_S: Final = 0.25
 _CHANGES: Final = 1_024
 
 TOGETHER: Final = 8
-"""Entries whose payloads are fetched at one time."""
+"""Entries fetched concurrently during a migration."""
 STEP_ENTRIES: Final = 4_096
-"""Entries of all slots that are looked at in one go."""
+"""Entries scanned between yields to the event loop."""
 _ASK_S: Final = 5.0
 
 REST_S: Final = 1_800.0
-"""Seconds from the start, and from the end of a pass, until the next one begins."""
+"""Delay before the first scrub and between scrubs."""
 
 
 class RepairQueue:
-    """See the module. Times are seconds of any clock that does not go back."""
+    """Entries to repair and the monotonic time at which each is due."""
 
     def __init__(self) -> None:
         self._times: dict[Subject, float] = {}
 
     def add(self, subject: Subject) -> None:
-        """Have something looked at now, unless it waits for its time."""
+        """Queue an entry as due now, unless it is already scheduled."""
         self._set(subject, self._times.get(subject, 0.0))
 
     def put(self, subject: Subject, due: float | None) -> None:
-        """Have something looked at when it is due, whatever was said before; None for never."""
+        """Reschedule an entry, or remove it if `due` is None."""
         self._times.pop(subject, None)
         if due is not None:
             self._set(subject, due)
@@ -104,24 +93,24 @@ class RepairQueue:
             self._times[subject] = due
 
     def due(self, now: float) -> list[Subject]:
-        """Return what is to be looked at by now; it stays until `put` says otherwise."""
+        """Return the due entries. They stay queued until `put` removes them."""
         return [subject for subject, due in self._times.items() if due <= now]
 
 
 class ZoneConfirmer:
-    """See the module.
+    """Records in the log, in batches, which zones have gained or lost payloads.
 
-    Args:
-        ground: what the tier stands on.
+    Confirmations affect only the under-replication count and the order in which readers try zones.
+    A failed one is dropped, and the next scan repeats it.
     """
 
-    def __init__(self, ground: StrongContext) -> None:
-        self._ground = ground
+    def __init__(self, context: StrongContext) -> None:
+        self._context = context
         self._waiting: dict[tuple[int, bytes, int], ConfirmItem] = {}
         self._wake = asyncio.Event()
 
     def add(self, items: Iterable[ConfirmItem]) -> None:
-        """Have zones confirmed soon; what is known of the same version is put together."""
+        """Queue confirmations, merging those for the same version."""
         for item in items:
             key = (item.namespace, item.key, item.version)
             known = self._waiting.get(key)
@@ -135,7 +124,7 @@ class ZoneConfirmer:
             self._wake.set()
 
     async def run(self) -> NoReturn:
-        """Confirm until cancelled."""
+        """Submit confirmations until cancelled."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -147,29 +136,20 @@ class ZoneConfirmer:
         batch = list(self._waiting)[: limits.BATCH_ITEMS_MAX]
         items = [self._waiting.pop(key) for key in batch]
         try:
-            await self._ground.group.submit(Kind.CONFIRM, encode_confirm(items), _SUBMIT_S)
+            await self._context.group.submit(Kind.CONFIRM, encode_confirm(items), _SUBMIT_S)
         except KvorumError as error:
-            _LOG.info("%d blocks were not confirmed: %s", len(items), error)
+            _LOG.info("zone confirmation failed: blocks=%d: %s", len(items), error)
 
 
 class PayloadRepair:
-    """See the module.
-
-    Attributes:
-        fetched: payloads that were fetched.
-
-    Args:
-        ground: what the tier stands on.
-        source: reads payloads of other zones.
-        confirmer: tells the log.
-    """
+    """Follows the log and scans the manifests for payloads that this zone lacks."""
 
     def __init__(
-        self, ground: StrongContext, source: PayloadReader, confirmer: ZoneConfirmer
+        self, context: StrongContext, source: PayloadReader, confirmer: ZoneConfirmer
     ) -> None:
         self.fetched = 0
-        self._ground = ground
-        self._machine = ground.group.machine
+        self._context = context
+        self._machine = context.group.machine
         self._source = source
         self._confirmer = confirmer
         self._revision = self._machine.revision
@@ -177,19 +157,19 @@ class PayloadRepair:
         self._again = asyncio.Event()
 
     def soon(self) -> None:
-        """Look at all manifests again now: a payload of this zone is gone."""
+        """Start a scan now, because a local payload was lost."""
         self._again.set()
 
     async def run(self) -> NoReturn:
         """Repair until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._rounds(), name="strong rounds")
+            tasks.create_task(self._rounds(), name="strong repair scan")
             while True:
                 self._hear()
                 await self._work()
                 await asyncio.sleep(_POLL_S)
 
-    # ------------------------------------------------------------ what is to be looked at
+    # Finding missing payloads
 
     async def _rounds(self) -> NoReturn:
         while True:
@@ -207,8 +187,8 @@ class PayloadRepair:
                     await self._again.wait()
 
     def _hear(self) -> None:
-        """Note what the log has brought since."""
-        # It is greater where another state was put in the place of this one.
+        """Queue repairs for the changes applied since the last call."""
+        # The machine's revision can go back when a snapshot replaces its state.
         self._revision = min(self._revision, self._machine.revision)
         while True:
             changes = self._machine.feed.since(self._revision, _CHANGES)
@@ -227,29 +207,29 @@ class PayloadRepair:
             is_wanting = self._is_wanting(manifest_of(change.value))
         else:
             is_wanting = bool(change.value) and self._wants_named(change.value)
-        # A later version is given as long as the one before it: its payload is on its way, too.
+        # A newer version restarts the delay: its payload is still being delivered too.
         due = time.monotonic() + DELAY_S if is_wanting else None
         self._agenda.put((change.kind, change.name), due)
 
     def _is_wanting(self, manifest: Manifest) -> bool:
         if manifest.deleted or not self._is_settled(manifest):
             return False
-        return not manifest.zones & self._ground.own_bit or bool(self.missing(manifest))
+        return not manifest.zones & self._context.own_bit or bool(self.missing(manifest))
 
     def _is_settled(self, manifest: Manifest) -> bool:
-        """Whether a slot doesn't move: payloads that come are fetched at the pace of their move."""
+        """Whether this shard owns the slot. Incoming slots are fetched at the migration's rate."""
         return self._machine.ownership.owns(manifest.slot)
 
     def missing(self, manifest: Manifest) -> list[PayloadId]:
-        """Return which parts of a payload are not here."""
-        store = self._ground.store
+        """Return the parts of a manifest that are not stored locally."""
+        store = self._context.store
         return [each for each in payload_ids(manifest) if store.find(each) is None]
 
     def _wants_named(self, record: bytes) -> bool:
         found = named_payload(NAMED, record)
         return found is not None and self._is_settled(found) and bool(self.missing(found))
 
-    # ------------------------------------------------------------ what is done about it
+    # Fetching them
 
     async def _work(self) -> None:
         for kind, key in self._agenda.due(time.monotonic()):
@@ -257,17 +237,17 @@ class PayloadRepair:
             try:
                 await self.mend(kind, key)
             except ArenaFullError as error:
-                _LOG.warning("this zone has no room for what it should hold: %s", error)
+                _LOG.warning("payload repair stopped, the store is full: %s", error)
                 return
             except KvorumError as error:
-                _LOG.info("a payload is still missing: %s", error)
+                _LOG.info("payload repair failed: %s", error)
 
     async def mend(self, kind: int, key: bytes) -> None:
-        """Fetch what this zone lacks of the block, or the named value, under a key.
+        """Fetch the missing payloads of a block or named value.
 
         Raises:
-            ArenaFullError: there is no room.
-            KvorumError: no zone could hand it out.
+            ArenaFullError: the store is full.
+            KvorumError: no zone could provide a payload.
         """
         await (self._mend_block(key) if kind == BLOCK else self._mend_named(key))
 
@@ -276,7 +256,7 @@ class PayloadRepair:
         if manifest is None:
             return
         namespace, block = split_key(key)
-        own = self._ground.own_bit
+        own = self._context.own_bit
         for payload_id in self.missing(manifest):
             try:
                 await self._bring(manifest, payload_id)
@@ -301,19 +281,14 @@ class PayloadRepair:
             await self._bring(manifest, payload_id)
 
     async def _bring(self, manifest: Manifest, payload_id: PayloadId) -> None:
-        """Fetch one payload into the store.
-
-        Raises:
-            ArenaFullError: there is no room.
-            KvorumError: no zone could hand it out.
-        """
-        store, incoming = self._ground.store, None
+        """Fetch one payload into the local store."""
+        store, incoming = self._context.store, None
         end = time.monotonic() + FETCH_S
         payload: Payload | None = None
         try:
             async for piece in self._source.read(manifest, payload_id.part, end):
                 if isinstance(piece, Payload):
-                    payload = _arrived(piece, self._ground.group.now_ms)
+                    payload = _arrived(piece, self._context.group.now_ms)
                     incoming = store.begin(payload)
                 elif incoming is not None:
                     await store.write(incoming, piece)
@@ -324,42 +299,32 @@ class PayloadRepair:
                 store.abort(incoming)
 
     async def _keep(self, incoming: IncomingPayload, payload: Payload) -> None:
-        await self._ground.store.finish(incoming, payload.digest)
+        await self._context.store.finish(incoming, payload.digest)
         self.fetched += 1
 
 
 def _arrived(payload: Payload, now_ms: int) -> Payload:
-    """Return a payload as it is kept here: no commit is still to come that names it.
+    """Cap a fetched payload's deadline at the current log time.
 
-    Its deadline may be by the clock of another shard's log, too.
+    It is already committed, and its original deadline may be in another shard's log time.
     """
     return replace(payload, deadline_ms=max(min(payload.deadline_ms, now_ms), 1))
 
 
 class MigrationFetcher:
-    """See the module.
+    """Fetches the payloads of migrated slots at the migration's rate limit."""
 
-    Args:
-        ground: what the tier stands on.
-        repair: fetches what this zone lacks of an entry.
-    """
-
-    def __init__(self, ground: StrongContext, repair: PayloadRepair) -> None:
-        self._ground = ground
+    def __init__(self, context: StrongContext, repair: PayloadRepair) -> None:
+        self._context = context
         self._repair = repair
 
     async def fetch(self, slots: Collection[int], bytes_per_s: int, end: float) -> int:
-        """Fetch what this member lacks of some slots.
-
-        Args:
-            slots: which.
-            bytes_per_s: how fast, above 0.
-            end: when to stop, in seconds of the monotonic clock.
+        """Fetch the missing payloads of `slots` until the monotonic deadline `end`.
 
         Returns:
-            Entries that still lack a payload that somebody has.
+            The number of entries that still lack a payload, excluding those lost everywhere.
         """
-        machine, bits = self._ground.group.machine, slot_export.encode_slot_set(slots)
+        machine, bits = self._context.group.machine, slot_export.encode_slot_set(slots)
         left = looked = 0
         for number in range(slot_export.SECTIONS):
             kind, rows = slot_export.read_section(machine, number, bits)
@@ -381,29 +346,29 @@ class MigrationFetcher:
         return left
 
     async def _fetch(self, kind: int, key: bytes, named: Manifest, end: float) -> bool:
-        """Fetch what is missing of one entry; return False if it may come later."""
+        """Fetch one entry's missing payloads; return False if a retry may succeed."""
         try:
             async with asyncio.timeout(max(end - time.monotonic(), 0.001)):
                 await self._repair.mend(kind, key)
         except ChecksumError:
             if not await self._is_lost(named):
                 return False
-            _LOG.warning("nobody has a payload any more: write=%s", named.write_id.hex())
+            _LOG.warning("payload lost in all zones: write=%s", named.write_id.hex())
         except (KvorumError, TimeoutError) as error:
-            _LOG.info("a payload comes later: write=%s: %s", named.write_id.hex(), error)
+            _LOG.info("payload fetch failed, will retry: write=%s: %s", named.write_id.hex(), error)
             return False
         return True
 
     async def _is_lost(self, named: Manifest) -> bool:
-        """Whether all members of both shards say that they have not got a payload."""
-        peers = (*self._ground.peers, *self._ground.former(named.slot))
+        """Whether every member of both shards reports that it lacks the payload."""
+        peers = (*self._context.peers, *self._context.former(named.slot))
         missing = self._repair.missing(named)
         answers = [await _lacks(peer, missing[0]) for peer in peers if missing]
         return bool(answers) and all(answers)
 
 
 async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
-    """Whether a member is sure not to have a payload."""
+    """Whether a member definitely has no intact copy of a payload."""
     try:
         async with aclosing(peer.fetch(payload_id, _ASK_S)) as pieces:
             async for _ in pieces:
@@ -416,13 +381,7 @@ async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
 
 
 class Scrubber:
-    """Goes over all payloads of this zone.
-
-    Args:
-        store: has them.
-        lost: is told of each that is gone.
-        bytes_per_s: what it reads in a second.
-    """
+    """Periodically verifies all local payloads, and calls `on_lost` for each corrupt one."""
 
     def __init__(
         self, store: PayloadStore, lost: Callable[[PayloadId], None], bytes_per_s: int
@@ -438,13 +397,13 @@ class Scrubber:
             try:
                 wrong = await self.pass_once()
             except KvorumError as error:
-                _LOG.info("payloads cannot be read now: %s", error)
+                _LOG.info("payload scrub failed: %s", error)
                 continue
             if wrong:
-                _LOG.warning("scrubbing found damaged payloads: count=%d", wrong)
+                _LOG.warning("scrub found corrupt payloads: count=%d", wrong)
 
     async def pass_once(self) -> int:
-        """Read every payload; return how many were damaged.
+        """Verify every payload and return the number of corrupt ones.
 
         Raises:
             PayloadDiskError: the disk failed.
@@ -452,7 +411,7 @@ class Scrubber:
         wrong = 0
         for payload_id in self._store.places.ids():
             if self._store.find(payload_id) is None:
-                continue  # it went meanwhile
+                continue  # removed during the scan
             try:
                 async for piece in self._store.pieces(payload_id):
                     await asyncio.sleep(len(piece) / self._bytes_per_s)

@@ -1,8 +1,7 @@
-"""StrongTier: the strong tier of one node: reads and writes of blocks, and what goes on beside.
+"""The strong tier of one node: entry points for reads and writes, and its background tasks.
 
-Any member of a shard coordinates: the group hands commands and read barriers on to its leader.
-
-StrongHost: opens the strong tier of a node once its group is there, and closes it.
+Any member of a shard can coordinate a request. Its group forwards commands and read barriers to the
+leader.
 """
 
 from __future__ import annotations
@@ -38,9 +37,9 @@ from kvorum.v1.frames import Frame
 
 TIER_STRONG: Final = 2
 FOLLOW_MAX: Final = 16
-"""Stores whose last zone is still waited for after they were answered."""
+"""Completed stores that may still be waiting for zones outside the quorum."""
 BARRIER_SHARE: Final = 0.8
-"""Share of a call's time that its read barrier may take, so that a refusal still gets through."""
+"""Share of a call's timeout for its read barrier, so that an error still reaches the client."""
 _REPLICA: Final = common_pb2.READ_CONSISTENCY_REPLICA
 
 Results = Sequence[Stored | KvorumError]
@@ -49,44 +48,32 @@ _LOG: Final = logging.getLogger(__name__)
 
 FOLDER: Final = "payload"
 SHARE: Final = 0.5
-"""Of the disk, if `payload_max` is 0: what the payloads may take of what is free at the start."""
+"""Share of the free disk space that payloads may use if `payload_max` is 0."""
 
 
 class StrongTier:
-    """See the module.
+    """Serves strong-tier requests. A `scrub_bytes_per_s` of 0 disables scrubbing."""
 
-    Attributes:
-        ground: what the tier stands on.
-        source: reads payloads.
-        naming: the named values.
-        arrivals: fetches the payloads of slots that come from another shard.
-
-    Args:
-        ground: what the tier stands on.
-        shard: this node's.
-        scrub_bytes_per_s: how fast payloads are read that nobody asks for; 0 for not at all.
-    """
-
-    def __init__(self, ground: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
-        self.ground = ground
-        self.source = PayloadReader(ground, self._lost)
-        self.naming = NamedValueStore(ground, self.source)
+    def __init__(self, context: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
+        self.context = context
+        self.source = PayloadReader(context, self._lost)
+        self.naming = NamedValueStore(context, self.source)
         self._shard = shard
         self._groups = PartGroups(time.monotonic)
-        self._confirmer = ZoneConfirmer(ground)
-        self._repair = PayloadRepair(ground, self.source, self._confirmer)
-        self.arrivals = MigrationFetcher(ground, self._repair)
-        self._collector = PayloadCollector(ground)
-        self._expiry = ExpirySweeper(ground)
+        self._confirmer = ZoneConfirmer(context)
+        self._repair = PayloadRepair(context, self.source, self._confirmer)
+        self.arrivals = MigrationFetcher(context, self._repair)
+        self._collector = PayloadCollector(context)
+        self._expiry = ExpirySweeper(context)
         self._scrubber = None
         if scrub_bytes_per_s:
-            self._scrubber = Scrubber(ground.store, self._lost, scrub_bytes_per_s)
+            self._scrubber = Scrubber(context.store, self._lost, scrub_bytes_per_s)
         self._following: set[asyncio.Task[None]] = set()
         self._applied_at = time.monotonic()
-        ground.group.subscribe(self._hear)
+        context.group.subscribe(self._hear)
 
     async def run(self) -> NoReturn:
-        """Collect, repair, confirm and expire until cancelled."""
+        """Run the background tasks until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._collector.run(), name="strong collector")
@@ -107,15 +94,15 @@ class StrongTier:
             self._applied_at = time.monotonic()
 
     def namespace(self, identity: NamespaceId) -> NamespaceEntry | None:
-        """Return a namespace of the strong tier; None if it is of the other one, or unknown."""
-        entry = self.ground.find(identity)
+        """Return a live strong-tier namespace, or None."""
+        entry = self.context.find(identity)
         if entry is None or entry.deleted or entry.policy.tier != TIER_STRONG:
             return None
         return entry
 
     def counters(self) -> Mapping[str, int]:
-        """Return what the node's status tells of the tier."""
-        store, manifests = self.ground.store, self.ground.group.machine.manifests
+        """Return the tier's status counters."""
+        store, manifests = self.context.store, self.context.group.machine.manifests
         return {
             "strong_blocks": len(manifests),
             "strong_under_replicated": manifests.under_replicated,
@@ -130,7 +117,7 @@ class StrongTier:
             "strong_remote_bytes": self.source.remote_bytes,
         }
 
-    # ------------------------------------------------------------ reads
+    # Reads
 
     async def settle(
         self,
@@ -138,20 +125,17 @@ class StrongTier:
         left_s: float,
         slots: Collection[int] = (),
     ) -> int | None:
-        """Wait until this replica may be read; return how old it may be, None if it is not.
+        """Prepare for a read and return its staleness in ms, or None if it is linearizable.
 
-        Args:
-            consistency: how fresh the read must be.
-            left_s: seconds that the call may take.
-            slots: what is read of those that are this shard's by the map.
+        `slots` are the slots to be read that the map assigns to this shard.
 
         Raises:
-            UnavailableError: no leader that a majority follows can be reached.
+            UnavailableError: no leader with a quorum is reachable.
         """
         if consistency == _REPLICA:
             return min(round((time.monotonic() - self._applied_at) * 1000), 2**32 - 1)
         end = time.monotonic() + left_s * BARRIER_SHARE
-        await manifest_ops.read_barrier(self.ground, slots, end)
+        await manifest_ops.read_barrier(self.context, slots, end)
         return None
 
     def look_up(
@@ -161,22 +145,22 @@ class StrongTier:
         shards: Sequence[int],
         block_tokens: int,
     ) -> list[cache_pb2.BlockState]:
-        """Return the blocks of a prompt; right behind `settle`."""
-        return manifest_ops.look_up(self.ground, entry, keys, shards, self._shard, block_tokens)
+        """Return the state of a prompt's blocks. Call it right after `prepare_read`."""
+        return manifest_ops.look_up(self.context, entry, keys, shards, self._shard, block_tokens)
 
     def describe(
         self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef]
     ) -> list[cache_pb2.BlockStat]:
-        """Return blocks as `Stat` answers them; right behind `settle`."""
-        return manifest_ops.describe(self.ground, entry, refs)
+        """Return the `Stat` results for `refs`. Call it right after `prepare_read`."""
+        return manifest_ops.describe(self.context, entry, refs)
 
     def get(
         self, entry: NamespaceEntry, send: Send, end: float, staleness_ms: int | None
     ) -> StrongGet:
-        """Return a reading of parts; it must `run` right behind `settle`."""
-        return StrongGet(self.ground, self.source, entry, send, end, staleness_ms=staleness_ms)
+        """Create a `Get` call. Run it right after `prepare_read`."""
+        return StrongGet(self.context, self.source, entry, send, end, staleness_ms=staleness_ms)
 
-    # ------------------------------------------------------------ writes
+    # Writes
 
     async def put(
         self,
@@ -186,24 +170,19 @@ class StrongTier:
         frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
         end: float,
     ) -> Results:
-        """Store parts of blocks; return what became of each item.
+        """Store block parts and return each item's result; see `StrongPut`.
 
-        Args:
-            entry: the namespace.
-            opening: what was announced, validated.
-            owned: whether each item's slot is this shard's by the map.
-            frames: the payload, each message validated.
-            end: when the call ends, in seconds of the monotonic clock.
+        `frames` must yield validated messages.
 
         Raises:
-            KvorumError: nothing was stored, and why.
+            KvorumError: nothing was stored.
         """
-        put = StrongPut(self.ground, self._groups, entry, opening, owned, end)
+        put = StrongPut(self.context, self._groups, entry, opening, owned, end)
         is_followed = False
         try:
             async for frame in frames:
                 await put.take(frame)
-                del frame  # before the next one is read
+                del frame  # release it before the next one is read
             await put.finish()
             results = [put.results[index] for index in range(len(opening.items))]
             if len(self._following) < FOLLOW_MAX:
@@ -217,7 +196,7 @@ class StrongTier:
         return results
 
     async def _follow(self, put: StrongPut) -> None:
-        """Confirm the zones that come after the answer."""
+        """Confirm the zones that finish after the response was sent."""
         try:
             self._confirmer.add(await put.rest())
         finally:
@@ -226,13 +205,13 @@ class StrongTier:
     async def delete(
         self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef], left_s: float
     ) -> list[int]:
-        """Delete blocks; see `lookup.delete`."""
+        """Delete blocks; see `manifest_ops.delete`."""
         return await manifest_ops.delete(
-            self.ground, entry, refs, max(left_s * BARRIER_SHARE, 0.001)
+            self.context, entry, refs, max(left_s * BARRIER_SHARE, 0.001)
         )
 
     def put_result(self, result: Stored | KvorumError) -> cache_pb2.PutResult:
-        """Return what became of one item as it travels."""
+        """Convert one item's result to protobuf."""
         if isinstance(result, KvorumError):
             return cache_pb2.PutResult(
                 outcome=cache_pb2.PUT_OUTCOME_REFUSED, error=status.to_detail(result)
@@ -242,20 +221,13 @@ class StrongTier:
             tier=common_pb2.TIER_STRONG,
             group=result.version,
             version=result.version,
-            zones=self.ground.zones_of(result.zones),
-            replicas=self.ground.group.machine.ownership.zones_target,
+            zones=self.context.zones_of(result.zones),
+            replicas=self.context.group.machine.ownership.zones_target,
         )
 
 
 class StrongHost:
-    """The strong tier of one node, which is there while the node serves.
-
-    Args:
-        config: says where payloads lie, and how many.
-        cluster: says who the members of the shard are.
-        channels: opens connections.
-        groups: the consensus groups of this node.
-    """
+    """Opens and closes the strong tier and its payload store."""
 
     def __init__(
         self, config: NodeConfig, cluster: ClusterFile, channels: PeerChannels, groups: Groups
@@ -267,14 +239,14 @@ class StrongHost:
         self._member = cluster.map.member(config.name)
         self._store: PayloadStore | None = None
         self._tier: StrongTier | None = None
-        self._peers: dict[int, Sequence[PeerClient]] = {}  # of other shards
+        self._peers: dict[int, Sequence[PeerClient]] = {}  # members of other shards
 
     @property
     def store(self) -> PayloadStore:
-        """This node's payloads.
+        """The payload store.
 
         Raises:
-            UnavailableError: the node is starting, or ends.
+            UnavailableError: the node is starting or stopping.
         """
         if self._store is None:
             raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
@@ -285,23 +257,25 @@ class StrongHost:
         """The tier.
 
         Raises:
-            UnavailableError: the node is starting, or ends.
+            UnavailableError: the node is starting or stopping.
         """
         if self._tier is None:
             raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
         return self._tier
 
     async def open(self) -> None:
-        """Open the store, behind the groups.
+        """Open the store and create the tier. The groups must be open.
 
         Raises:
-            PayloadDiskError: the folder cannot be used.
+            PayloadDiskError: the directory is unusable.
         """
         state = self._config.state_folder
         folder = state / FOLDER
         capacity = self._config.payload_max or round(shutil.disk_usage(state).free * SHARE)
         self._store = await PayloadStore.open(folder, capacity)
-        _LOG.info("payloads: count=%d bytes=%d", len(self._store), self._store.used_bytes)
+        _LOG.info(
+            "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
+        )
         members = members_of(self._cluster.map, self._member.shard)
         digest = self._cluster.digest()
         peers = [
@@ -310,7 +284,7 @@ class StrongHost:
             if member is not self._member
         ]
         view = self._groups.view
-        ground = StrongContext(
+        context = StrongContext(
             self._groups.shard,
             self._store,
             members,
@@ -320,7 +294,7 @@ class StrongHost:
             view.namespaces.values,
             self._far,
         )
-        self._tier = StrongTier(ground, self._member.shard, self._config.scrub_max)
+        self._tier = StrongTier(context, self._member.shard, self._config.scrub_max)
 
     def _far(self, shard: int) -> Sequence[PeerClient]:
         """Return the members of another shard, nearest first."""
@@ -337,11 +311,11 @@ class StrongHost:
         return found
 
     async def run(self) -> None:
-        """Do what the tier does by itself until cancelled."""
+        """Run the tier's background tasks until cancelled."""
         await self.tier.run()
 
     def counters(self) -> Mapping[str, int]:
-        """Return what the node's status tells of the tier; nothing while it starts."""
+        """Return the tier's status counters; none during startup."""
         return {} if self._tier is None else self._tier.counters()
 
     async def close(self) -> None:

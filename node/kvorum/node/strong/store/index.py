@@ -1,8 +1,7 @@
-"""Places: where each payload of a node lies on its disk, in 37 bytes each. Pure.
+"""The in-memory index of payload locations on disk, at 37 bytes per payload. Pure.
 
-The rows of a part stand behind one another in no order; a payload's name is found by a search for
-its bytes. So a million payloads are four thousand objects, and what a checkpoint holds is taken in
-without looking at a single one.
+Each partition is a bytearray of unordered rows, searched by the bytes of the payload ID. A million
+payloads therefore take about 4,000 objects, and a checkpoint loads without parsing rows.
 """
 
 from __future__ import annotations
@@ -15,23 +14,17 @@ from kvorum.core.errors import ChecksumError
 from kvorum.node.strong.payload import GRANULE_BYTES, PayloadId
 
 PARTS: Final = 4_096
-"""Parts of the index, by the first 12 bits of the write id."""
+"""Number of partitions, selected by the first 12 bits of the write ID."""
 
 _NAME: Final = struct.Struct(">16sH")
 _PLACE: Final = struct.Struct(">IIHQ")  # segment, granule, granules, deadline
-_ROW: Final = struct.Struct(_NAME.format + _PLACE.format[1:] + "B")  # and whether it is marked
+_ROW: Final = struct.Struct(_NAME.format + _PLACE.format[1:] + "B")  # plus the GC mark
 _ROW_BYTES: Final = _ROW.size
 _MARK: Final = _ROW_BYTES - 1
 
 
 class Extent(NamedTuple):
-    """Room in a segment file; extents sort by when they were reserved.
-
-    Attributes:
-        segment: number of the file.
-        granule: where it begins, in granules of 4 KiB.
-        granules: how long it is.
-    """
+    """A range in a segment file, in 4 KiB granules. Extents sort in reservation order."""
 
     segment: int
     granule: int
@@ -39,24 +32,24 @@ class Extent(NamedTuple):
 
     @property
     def offset(self) -> int:
-        """Where it begins in its file, in bytes."""
+        """Byte offset in the segment file."""
         return self.granule * GRANULE_BYTES
 
     @property
     def room_bytes(self) -> int:
-        """What it takes of the disk."""
+        """Size on disk."""
         return self.granules * GRANULE_BYTES
 
 
 class IndexEntry(NamedTuple):
-    """Where a payload lies, and until when, by the log's clock, a commit may name it."""
+    """A payload's location, and the latest log time at which a commit may reference it."""
 
     extent: Extent
     deadline_ms: int
 
 
 class PayloadIndex:
-    """See the module."""
+    """Maps payload IDs to extents."""
 
     def __init__(self) -> None:
         self._parts = [bytearray() for _ in range(PARTS)]
@@ -66,12 +59,12 @@ class PayloadIndex:
         return self._count
 
     def find(self, payload_id: PayloadId) -> IndexEntry | None:
-        """Return where a payload lies, or None."""
+        """Return a payload's entry, or None."""
         part, at = self._seek(payload_id)
         return None if at < 0 else _place(part, at)
 
     def put(self, payload_id: PayloadId, place: IndexEntry) -> IndexEntry | None:
-        """Note where a payload lies; return where it lay before."""
+        """Set a payload's entry and return the previous one."""
         part, at = self._seek(payload_id)
         row = _NAME.pack(*payload_id) + _PLACE.pack(*place.extent, place.deadline_ms) + b"\0"
         if at < 0:
@@ -83,7 +76,7 @@ class PayloadIndex:
         return before
 
     def remove(self, payload_id: PayloadId) -> IndexEntry | None:
-        """Forget a payload; return where it lay."""
+        """Remove a payload and return its entry."""
         part, at = self._seek(payload_id)
         if at < 0:
             return None
@@ -94,23 +87,23 @@ class PayloadIndex:
         self._count -= 1
         return before
 
-    # ------------------------------------------------------------ what nothing names
+    # Mark and sweep
 
     def mark(self, payload_id: PayloadId) -> None:
-        """Note that something names a payload."""
+        """Mark a payload as referenced."""
         part, at = self._seek(payload_id)
         if at >= 0:
             part[at + _MARK] = 1
 
     def filled(self) -> list[int]:
-        """Return the numbers of the parts that have any payloads."""
+        """Return the numbers of the non-empty partitions."""
         return [number for number, part in enumerate(self._parts) if part]
 
     def unmarked(self, number: int, clock_ms: int) -> tuple[int, list[PayloadId]]:
-        """Clear the marks of one part.
+        """Clear the marks of one partition.
 
         Returns:
-            How many payloads it has, and those without a mark whose deadline has passed.
+            Its number of payloads, and the unmarked ones whose deadline has passed.
         """
         part = self._parts[number]
         marks = part[_MARK::_ROW_BYTES]
@@ -123,15 +116,15 @@ class PayloadIndex:
             row = marks.find(0, row + 1)
         return len(marks), found
 
-    # ------------------------------------------------------------ all of them
+    # Bulk operations
 
     def ids(self) -> Iterator[PayloadId]:
-        """Yield the name of every payload, a part at once; what changes meanwhile may be missed."""
+        """Yield every payload ID, one partition at a time. Concurrent changes may be missed."""
         for part in self._parts:
             yield from [_name(part, at) for at in range(0, len(part), _ROW_BYTES)]
 
     def rooms(self) -> dict[int, list[int]]:
-        """Return the payloads and the granules of each segment file."""
+        """Return [payloads, granules] for each segment."""
         found: dict[int, list[int]] = {}
         for part in self._parts:
             for _, _, segment, _, granules, _, _ in _ROW.iter_unpack(part):
@@ -141,26 +134,29 @@ class PayloadIndex:
         return found
 
     def drop(self, segments: Collection[int]) -> None:
-        """Forget all payloads of some segment files."""
+        """Remove all payloads in the given segments."""
         for payload_id in list(self.ids()) if segments else ():
             place = self.find(payload_id)
             if place is not None and place.extent.segment in segments:
                 self.remove(payload_id)
 
     def encoded(self) -> Iterator[tuple[int, bytes]]:
-        """Yield number and rows of each part that has any, as it is then; safe in any thread."""
+        """Yield the number and a copy of each non-empty partition. Thread-safe."""
         for number, part in enumerate(self._parts):
             if part:
                 yield number, bytes(part)
 
     def load(self, number: int, data: bytes) -> None:
-        """Take a part back that `encoded` yielded.
+        """Restore a partition that `encoded` yielded.
 
         Raises:
-            ChecksumError: it is no such thing.
+            ChecksumError: `data` is not a whole number of rows.
         """
         if len(data) % _ROW_BYTES:
-            raise ChecksumError("a part of the payloads' index is cut off", field="payload")
+            raise ChecksumError(
+                f"payload index partition {number} is truncated at {len(data)} bytes",
+                field="payload",
+            )
         self._count += (len(data) - len(self._parts[number])) // _ROW_BYTES
         self._parts[number] = bytearray(data)
 
@@ -168,7 +164,7 @@ class PayloadIndex:
         name = _NAME.pack(*payload_id)
         part = self._parts[name[0] << 4 | name[1] >> 4]
         at = part.find(name)
-        while at > 0 and at % _ROW_BYTES:  # other bytes that happen to be the same
+        while at > 0 and at % _ROW_BYTES:  # the match is not at the start of a row
             at = part.find(name, at + 1)
         return part, at
 

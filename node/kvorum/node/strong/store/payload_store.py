@@ -1,13 +1,9 @@
-"""PayloadStore: the payloads of one node, durable on its disk, and an index of them in memory.
+"""The durable local payload store, with an in-memory index.
 
-A payload is staged in three steps: `begin` reserves its room, `write` takes its bytes in order,
-`finish` returns once it survives a loss of power. Those that finish at the same time share their
-syncs. A read gives nothing out that was not compared with its writer's checksums. After a failed
-write or sync the store takes nothing more: nobody can say what is on the disk then.
-
-Incoming: a payload on its way into the store.
-
-Syncing: payloads that finish at the same time are made durable together.
+Staging has three steps: `begin` reserves space, `write` takes the bytes in order, and `finish`
+returns once they would survive a power loss. Concurrent finishes share a sync. Reads are verified
+against the writer's checksums. After a failed write or sync the store rejects all writes, because
+the state of the disk is unknown.
 """
 
 from __future__ import annotations
@@ -65,27 +61,21 @@ from kvorum.node.strong.store.segments import (
 _LOG: Final = logging.getLogger(__name__)
 
 BATCH_RECORDS_MAX: Final = 512
-"""Payloads that are made durable together, at most."""
+"""Maximum payloads per group commit."""
 _LANES: Final = 2
-"""Batches at once: while the disk syncs one, the next one is written."""
+"""Concurrent batches: the next is written while one is being synced."""
 
 Work: TypeAlias = "Callable[[Callable[[], list[CommitResult]]], Awaitable[list[CommitResult]]]"
 
 PIECE_BYTES: Final = 1 << 20
-"""Bytes that a read hands out at once, at most."""
+"""Maximum chunk size of a read."""
 _THREADS: Final = 4
 
 T = TypeVar("T")
 
 
 class IncomingPayload:
-    """A payload on its way into the store.
-
-    Attributes:
-        payload: what it is.
-        written: bytes that came so far.
-        room_bytes: what it takes of the store.
-    """
+    """A payload being written. `disk_bytes` is the space reserved for its record."""
 
     def __init__(self, payload: Payload) -> None:
         self.payload = payload
@@ -100,12 +90,12 @@ class IncomingPayload:
 
 
 class Syncing:
-    """See the module.
+    """Group commit for completed payloads.
 
     Args:
-        segments: where they go.
-        work: runs a call in a thread.
-        settle: is told what became of each, in the event loop, whether or not anybody waits.
+        segments: the files to write.
+        run_in_thread: runs a blocking call.
+        on_result: called on the event loop for each payload, even if its caller was cancelled.
     """
 
     def __init__(
@@ -121,10 +111,9 @@ class Syncing:
         self._lanes: set[asyncio.Task[None]] = set()
 
     async def commit(self, whole: CompletedPayload) -> None:
-        """Make a payload durable; raises what `settle` raises.
+        """Make a payload durable, raising whatever `on_result` raises.
 
-        Once begun it is carried to its end whatever becomes of the caller: there may be no record
-        that the index does not know.
+        Cancellation does not stop the commit, so the index learns of every record on disk.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         done.add_done_callback(looked_at)
@@ -134,7 +123,7 @@ class Syncing:
         await asyncio.shield(done)
 
     async def end(self) -> None:
-        """Wait for what is under way."""
+        """Wait for pending commits."""
         while self._lanes:
             await asyncio.wait(self._lanes)
 
@@ -148,33 +137,32 @@ class Syncing:
                 for (whole, done), outcome in zip(batch, outcomes, strict=True):
                     try:
                         self._settle(whole, outcome)
-                    except Exception as error:  # noqa: BLE001  # it is the caller's to hear
+                    except Exception as error:  # noqa: BLE001  # passed to the caller
                         done.set_exception(error)
                     else:
                         done.set_result(None)
         finally:
             task = asyncio.current_task()
-            if task is not None:  # at once: whoever comes next begins another one
+            if task is not None:  # not in a callback: the next commit must start a new task
                 self._lanes.discard(task)
 
     async def _committed(self, records: list[CompletedPayload]) -> list[CommitResult]:
         try:
             return await self._work(partial(self._segments.commit, records))
-        except Exception as error:  # noqa: BLE001  # else who waits for them does so for ever
-            _LOG.exception("payloads could not be written")
-            failed = PayloadDiskError(f"payloads could not be written: {error}", field="state_dir")
+        except Exception as error:  # noqa: BLE001  # otherwise the callers would wait forever
+            _LOG.exception("payload commit failed")
+            failed = PayloadDiskError(f"cannot write payloads: {error}", field="state_dir")
             return [CommitResult(None, failed)] * len(records)
 
 
 class PayloadStore:
-    """See the module. Its methods belong to one event loop; `open` makes it.
+    """Stores, reads and removes payloads. Create it with `open` and use it on one event loop.
 
     Attributes:
-        capacity_bytes: what all payloads may take.
-        used_bytes: what they take, those on their way included.
-        corrupt: payloads that were not what was written.
-        broken: why nothing more is taken; None while all is well.
-        places: where they lie; nobody else changes it.
+        used_bytes: space used, including payloads being written.
+        corrupt: number of corrupt payloads found.
+        failure: the disk error that stopped writes, or None.
+        index: payload locations; only the store adds or removes entries.
     """
 
     def __init__(self, segments: Segments, capacity_bytes: int) -> None:
@@ -188,14 +176,14 @@ class PayloadStore:
         self._syncing = Syncing(segments, self.work, self._settle)
         self._checkpoints = recovery.Checkpointer(segments, self.work)
         self._readers: Counter[Extent] = Counter()
-        self._doomed: set[Extent] = set()  # removed, and still read
+        self._doomed: set[Extent] = set()  # removed, but still being read
 
     @classmethod
     async def open(cls, path: Path, capacity_bytes: int) -> PayloadStore:
-        """Return the store of a folder, with all whole payloads that are in it.
+        """Open the store in a directory and recover all complete payloads.
 
         Raises:
-            PayloadDiskError: the folder cannot be used, or another process holds it.
+            PayloadDiskError: the directory is unusable or locked by another process.
         """
         segments = await asyncio.to_thread(Segments, path)
         store = cls(segments, capacity_bytes)
@@ -207,7 +195,7 @@ class PayloadStore:
         return store
 
     def _rebuild(self) -> int:
-        """Fill the index; return how many payloads were not in its checkpoint."""
+        """Rebuild the index and return the number of payloads that the checkpoint lacked."""
         segments = self._segments
         places, since = recovery.load_checkpoint(segments.path) or (
             self.places,
@@ -226,39 +214,40 @@ class PayloadStore:
         return found.records
 
     async def close(self) -> None:
-        """End what is under way, and let go of the folder."""
+        """Finish pending work, write a checkpoint and unlock the directory."""
         await self._syncing.end()
         await self._checkpoints.end(self.places)
         await asyncio.to_thread(self._pool.shutdown, wait=True)
         await asyncio.to_thread(self._segments.close)
 
     async def work(self, call: Callable[[], T]) -> T:
-        """Return what `call` returns, in one of the store's threads. Once begun, it ends."""
+        """Run `call` in the store's thread pool. Once started, it cannot be cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._pool, call)
 
-    # ------------------------------------------------------------ the index
+    # Index
 
     def __len__(self) -> int:
         return len(self.places)
 
     def find(self, payload_id: PayloadId) -> IndexEntry | None:
-        """Return where a payload that is durable here lies, or None."""
+        """Return the index entry of a durable payload, or None."""
         return self.places.find(payload_id)
 
-    # ------------------------------------------------------------ staging
+    # Staging
 
     def begin(self, payload: Payload) -> IncomingPayload:
-        """Reserve the room of a payload. End it by `finish` or `abort`.
+        """Reserve space for a payload. The caller must `finish` or `abort` it.
 
         Raises:
             ArenaFullError: the store is full.
-            PayloadDiskError: the disk failed before.
+            PayloadDiskError: the disk has failed.
         """
         self._check_disk()
         incoming = IncomingPayload(payload)
         if self.used_bytes + incoming.room_bytes > self.capacity_bytes:
             raise ArenaFullError(
-                f"{self.used_bytes} bytes of payload are stored",
+                f"payload store is full: {self.used_bytes} bytes used, {incoming.room_bytes} "
+                "requested",
                 field="payload_max",
                 limit=f"{self.capacity_bytes} bytes",
             )
@@ -269,21 +258,20 @@ class PayloadStore:
         self,
         incoming: IncomingPayload,
         data: memoryview,
-        first: Callable[[], None] | None = None,
+        verify: Callable[[], None] | None = None,
         *,
-        is_brief: bool = False,
+        inline: bool = False,
     ) -> None:
-        """Take the next bytes of a payload; nobody may change them any more.
+        """Append a chunk to a payload.
 
         Args:
-            incoming: from `begin`.
-            data: the bytes.
-            first: what to do before in the same thread, such as checking them; what it raises
-                is raised.
-            is_brief: whether that takes so little that the loop may do it.
+            incoming: the result of `begin`.
+            data: the chunk; must not be modified afterwards.
+            verify: called before the write, in the same thread. Its errors propagate.
+            inline: `verify` is cheap enough to run on the event loop.
 
         Raises:
-            TooLargeError: they are more than was announced.
+            TooLargeError: the chunk exceeds the declared size.
             ArenaFullError: the disk is full.
             PayloadDiskError: the disk failed.
         """
@@ -291,20 +279,22 @@ class PayloadStore:
         size, start = incoming.payload.size_bytes, incoming.written
         if start + data.nbytes > size:
             raise TooLargeError(
-                f"{start + data.nbytes} bytes came", field="payload", limit=f"{size} bytes"
+                f"chunk ends at {start + data.nbytes} bytes, beyond the declared size",
+                field="payload",
+                limit=f"{size} bytes",
             )
         incoming.written += data.nbytes
-        if data.nbytes == size <= PIECE_BYTES:  # it is written in one go with its syncs
-            if first is not None and is_brief:
-                first()
-            elif first is not None:
-                await self.work(first)
+        if data.nbytes == size <= PIECE_BYTES:  # the group commit writes it along with its header
+            if verify is not None and inline:
+                verify()
+            elif verify is not None:
+                await self.work(verify)
             incoming.held = data
             return
 
         def write() -> None:
-            if first is not None:
-                first()
+            if verify is not None:
+                verify()
             if incoming.extent is None:
                 incoming.extent = self._segments.reserve(incoming.offset + size)
                 incoming.fd = self._segments.open(incoming.extent.segment)
@@ -329,7 +319,8 @@ class PayloadStore:
         payload = replace(incoming.payload, digest=digest)
         if incoming.written != payload.size_bytes or incoming.is_over:
             raise InvalidArgumentError(
-                f"{incoming.written} bytes came",
+                f"cannot finish a payload that is incomplete or closed: {incoming.written} bytes "
+                "written",
                 field="payload",
                 limit=f"{payload.size_bytes} bytes",
             )
@@ -340,15 +331,15 @@ class PayloadStore:
         await self._syncing.commit(whole)
 
     def _settle(self, whole: CompletedPayload, outcome: CommitResult) -> None:
-        """Put a payload into the index, or raise why it is not durable."""
+        """Add a committed payload to the index, or raise its error."""
         extent, error = outcome
-        if error is None and self.broken is not None:  # another sync heard of it first
+        if error is None and self.broken is not None:  # a concurrent sync received the disk error
             error = self.broken
         if error is None and extent is not None:
             payload = whole.payload
             replaced = self.places.put(payload.id, IndexEntry(extent, payload.deadline_ms))
             self._segments.settle([extent])
-            if replaced is not None:  # by the same bytes
+            if replaced is not None:  # a duplicate with the same bytes
                 self.used_bytes -= replaced.extent.room_bytes
                 self._let_go([replaced.extent])
             self._checkpoints.changed(self.places, 1)
@@ -359,15 +350,15 @@ class PayloadStore:
             self._check_disk()
         if extent is not None:
             self._let_go([extent])
-        raise error or InternalError("a payload was neither written nor refused")
+        raise error or InternalError("payload commit returned neither an extent nor an error")
 
     def abort(self, incoming: IncomingPayload) -> None:
-        """Give up a payload that is not finished; called again, or after that, it does nothing."""
+        """Abort an unfinished payload. Has no effect after `finish` or `abort`."""
         if incoming.is_over:
             return
         incoming.is_over = True
         self.used_bytes -= incoming.room_bytes
-        if incoming.busy is not None:  # a write whose caller was cancelled goes on in its thread
+        if incoming.busy is not None:  # a cancelled write keeps running in its thread
             incoming.busy.add_done_callback(lambda _: self._discard(incoming))
 
     def _discard(self, incoming: IncomingPayload) -> None:
@@ -376,18 +367,14 @@ class PayloadStore:
         if incoming.extent is not None:
             self._free([incoming.extent])
 
-    # ------------------------------------------------------------ reading
+    # Reading
 
     @contextmanager
     def _reading(self, payload_id: PayloadId) -> Iterator[Extent]:
-        """Keep the bytes of a payload where they are for the time of a `with`.
-
-        Raises:
-            ChecksumError: it is not here.
-        """
+        """Keep a payload's extent from being freed within the context."""
         place = self.find(payload_id)
         if place is None:
-            raise ChecksumError("the payload is not here", field="payload")
+            raise ChecksumError("payload not found", field="payload")
         extent = place.extent
         self._readers[extent] += 1
         try:
@@ -403,11 +390,11 @@ class PayloadStore:
     def _head(self, fd: int, extent: Extent, payload_id: PayloadId) -> RecordHeader:
         head = self._segments.head(fd, extent)
         if head.payload.id != payload_id:
-            raise ChecksumError("another payload lies here", field="payload")
+            raise ChecksumError("the record belongs to another payload", field="payload")
         return head
 
     async def heads(self, ids: Sequence[PayloadId]) -> list[Payload | None]:
-        """Return what is known of payloads; None for one that is damaged, or not here.
+        """Read payload metadata; None for a payload that is corrupt or missing.
 
         Raises:
             PayloadDiskError: the disk failed.
@@ -426,22 +413,22 @@ class PayloadStore:
         return await self.work(lambda: list(map(read, ids, places)))
 
     async def head(self, payload_id: PayloadId) -> Payload:
-        """Return all that is known of a payload.
+        """Read one payload's metadata.
 
         Raises:
-            ChecksumError: it is damaged, or not here.
+            ChecksumError: it is corrupt or missing.
             PayloadDiskError: the disk failed.
         """
         (found,) = await self.heads([payload_id])
         if found is None:
-            raise ChecksumError("the payload is damaged, or not here", field="payload")
+            raise ChecksumError("the payload is corrupt or missing", field="payload")
         return found
 
     async def load(self, payload_id: PayloadId) -> tuple[Payload, bytearray]:
-        """Return a payload with all its bytes, every one of them verified.
+        """Read and verify a whole payload.
 
         Raises:
-            ChecksumError: it is damaged, or not here.
+            ChecksumError: it is corrupt or missing.
             PayloadDiskError: the disk failed.
         """
         with self._reading(payload_id) as extent:
@@ -458,10 +445,10 @@ class PayloadStore:
             return await self.work(read)
 
     async def pieces(self, payload_id: PayloadId) -> AsyncIterator[memoryview]:
-        """Yield the bytes of a payload, at most 1 MiB at once, each frame verified at its end.
+        """Yield a payload in chunks of at most 1 MiB, verifying each frame as it completes.
 
         Raises:
-            ChecksumError: it is damaged or not here; what was yielded is void then.
+            ChecksumError: it is corrupt or missing; the chunks yielded so far are invalid.
             PayloadDiskError: the disk failed.
         """
         with self._reading(payload_id) as extent:
@@ -483,10 +470,10 @@ class PayloadStore:
             finally:
                 os.close(fd)
 
-    # ------------------------------------------------------------ removing
+    # Removing
 
     async def remove(self, ids: Iterable[PayloadId]) -> None:
-        """Remove payloads; their room is free when it returns, or nobody reads them any more.
+        """Remove payloads. Their disk space is freed now, or when the last reader finishes.
 
         Raises:
             PayloadDiskError: the disk failed.
@@ -499,10 +486,10 @@ class PayloadStore:
         self._checkpoints.changed(self.places, len(gone))
 
     async def spoiled(self, payload_id: PayloadId) -> None:
-        """Count and remove a payload that turned out to be damaged."""
+        """Count and remove a corrupt payload."""
         self.corrupt += 1
         await self.remove([payload_id])
-        self._checkpoints.soon(self.places)  # or the next start takes it for a whole one
+        self._checkpoints.soon(self.places)  # or a restart would load it as intact
 
     def _let_go(self, extents: Collection[Extent]) -> None:
         self._pool.submit(self._free, extents)
@@ -511,7 +498,7 @@ class PayloadStore:
         try:
             self._segments.free(extents)
         except (PayloadDiskError, ArenaFullError, ChecksumError) as error:
-            _LOG.warning("the room of a payload stays taken until the next start: %s", error)
+            _LOG.warning("failed to free payload space: %s", error)
 
     def _check_disk(self) -> None:
         if self.broken is not None:

@@ -1,17 +1,16 @@
-"""What a start finds in the files of payloads: whole records, and room that nobody uses.
+"""Crash recovery of the payload store, and the index checkpoints that shorten it.
 
-A record counts if its head is sound and, for those of the last syncs, of which nobody can say that
-they ended, if all its bytes are what its writer announced. What was ever called durable is among
-them. The room in between is given back to the disk.
+A record is recovered if its header is valid. Records in the last batches, whose sync may not have
+completed, must also pass payload verification. Every record that was reported durable meets these
+conditions. The space between records is deallocated.
 
-The index of the payloads on disk, so that a start reads it and not the head of every payload.
+A checkpoint is written while the index keeps changing. It names the record from which recovery must
+scan; payloads removed since are detected when read. Without a valid checkpoint, all segments are
+scanned. Its format:
 
-It is written while the index goes on changing, and says from which record on a start has to look
-for itself: what comes behind it is found in the files, and what was removed meanwhile is noticed by
-whoever looks for it. If the file is lost or damaged, all of it is found in the files.
-
-    head    magic KVPI, segment and granule of that record, number of the last sync, CRC-32C
-    parts   each: number, length, CRC-32C, rows; behind the last one the number of all parts
+    header      magic KVPI, segment and granule of that record, last batch, CRC-32C
+    partitions  each: number, length, CRC-32C, rows
+    trailer     a partition header whose number is the partition count
 """
 
 from __future__ import annotations
@@ -39,15 +38,15 @@ from kvorum.node.strong.store.segments import (
 )
 
 FIRST: Final = Extent(0, 1, 0)
-"""Before all records that there can be."""
+"""Sorts before every record."""
 
 _LOG: Final = logging.getLogger(__name__)
 
 NAME: Final = "index"
 CHANGES_MIN: Final = 4_096
-"""Payloads that come or go before the index is written again, at least."""
+"""Minimum number of index changes between checkpoints."""
 CHANGES_SHARE: Final = 64
-"""One of so many payloads must have come or gone, too."""
+"""The changes must also amount to one in this many payloads."""
 
 _HEAD: Final = struct.Struct("<4sIIQI")
 _PART: Final = struct.Struct("<III")
@@ -55,7 +54,7 @@ _MAGIC: Final = b"KVPI"
 
 
 class Recovered(NamedTuple):
-    """How many records were found, and the number of the last sync."""
+    """The number of records recovered, and the highest batch number seen."""
 
     records: int
     batch: int
@@ -69,7 +68,7 @@ class _Found(NamedTuple):
 
 
 def recover(segments: Segments, places: PayloadIndex, since: Extent) -> Recovered:
-    """Add the records from an extent on to the index; all of them are durable when it returns.
+    """Index the records from `since` on. All of them are durable on return.
 
     Raises:
         PayloadDiskError: the disk failed.
@@ -99,7 +98,7 @@ def recover(segments: Segments, places: PayloadIndex, since: Extent) -> Recovere
 
 
 def _scan(segments: Segments, number: int, granule: int) -> Iterator[tuple[_Found, int]]:
-    """Yield the records of a file with sound heads, each with the last sync known to have ended."""
+    """Yield a segment's records with valid headers, each with its last known durable batch."""
     with segments.opened(number) as fd:
         with disk_errors("read payloads"):
             size = os.fstat(fd).st_size
@@ -117,11 +116,11 @@ def _scan(segments: Segments, number: int, granule: int) -> Iterator[tuple[_Foun
 
 
 def _next_data(fd: int, granule: int) -> int:
-    """Return the next granule that is no hole."""
+    """Return the next granule that is not in a hole."""
     try:
         return os.lseek(fd, granule * GRANULE_BYTES, os.SEEK_DATA) // GRANULE_BYTES
     except OSError as error:
-        if error.errno == errno.ENXIO:  # there is none
+        if error.errno == errno.ENXIO:  # no more data
             return 1 << 40
         with disk_errors("read payloads"):
             raise
@@ -147,13 +146,13 @@ def _put(segments: Segments, places: PayloadIndex, found: _Found) -> None:
 
 
 def _give_back(segments: Segments, extent: Extent) -> None:
-    with segments.opened(extent.segment) as fd, disk_errors("give room back"):
+    with segments.opened(extent.segment) as fd, disk_errors("free payload space"):
         punch(fd, extent.offset, extent.room_bytes)
 
 
 def _tidy(segments: Segments, number: int, granule: int, extents: Sequence[Extent]) -> None:
-    """Make what was found in a file durable, and give back what lies in between."""
-    with segments.opened(number) as fd, disk_errors("give room back"):
+    """Sync a segment and deallocate the space between and after its records."""
+    with segments.opened(number) as fd, disk_errors("free payload space"):
         for extent in extents:
             if extent.granule > granule:
                 size = (extent.granule - granule) * GRANULE_BYTES
@@ -164,11 +163,11 @@ def _tidy(segments: Segments, number: int, granule: int, extents: Sequence[Exten
 
 
 class ReplayPoint(NamedTuple):
-    """What a checkpoint does not tell.
+    """Where recovery resumes after loading a checkpoint.
 
     Attributes:
-        extent: records from here on may be missing in it.
-        batch: number of the last sync before it.
+        extent: records from here on may be missing from the checkpoint.
+        batch: the last batch number before the checkpoint.
     """
 
     extent: Extent
@@ -176,15 +175,15 @@ class ReplayPoint(NamedTuple):
 
 
 def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> None:
-    """Write the index; `since` was read before any of it. Safe in any thread.
+    """Write the index. `since` must be read before the index. Thread-safe.
 
     Raises:
-        ArenaFullError: the disk is full; the checkpoint before is still there.
+        ArenaFullError: the disk is full; the previous checkpoint is intact.
         PayloadDiskError: the disk failed.
     """
     aside = folder / f"{NAME}.new"
     head = _HEAD.pack(_MAGIC, since.extent.segment, since.extent.granule, since.batch, 0)[:-4]
-    with disk_errors("write the index of the payloads"):
+    with disk_errors("write the payload index"):
         with aside.open("wb", buffering=1 << 20) as file:
             file.write(head + crc32c(head).to_bytes(4, "little"))
             for number, part in places.encoded():
@@ -198,13 +197,13 @@ def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> N
 
 
 def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
-    """Return what was saved last; None if there is nothing sound.
+    """Return the last checkpoint, or None if it is missing or corrupt.
 
     Raises:
         PayloadDiskError: the disk failed.
     """
     places = PayloadIndex()
-    with disk_errors("read the index of the payloads"):
+    with disk_errors("read the payload index"):
         try:
             with (folder / NAME).open("rb", buffering=1 << 20) as file:
                 head = file.read(_HEAD.size)
@@ -227,12 +226,7 @@ def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
 
 
 class Checkpointer:
-    """Writes the index again once it has changed enough for the next start to notice.
-
-    Args:
-        segments: the files that it is about.
-        work: runs a call in a thread.
-    """
+    """Writes a checkpoint in the background once the index has changed enough."""
 
     def __init__(
         self, segments: Segments, work: Callable[[Callable[[], None]], Awaitable[None]]
@@ -243,19 +237,19 @@ class Checkpointer:
         self._saving: asyncio.Task[None] | None = None
 
     def changed(self, places: PayloadIndex, changes: int) -> None:
-        """So many payloads came or went."""
+        """Count added or removed payloads, and start a checkpoint if it is due."""
         self._changes += changes
         if self._changes >= max(CHANGES_MIN, len(places) // CHANGES_SHARE):
             self.soon(places)
 
     def soon(self, places: PayloadIndex) -> None:
-        """Write the index now, unless that is going on."""
+        """Start a checkpoint unless one is running."""
         if self._saving is None:
             self._changes = 0
             self._saving = asyncio.ensure_future(self._save(places))
 
     async def end(self, places: PayloadIndex) -> None:
-        """Wait for what is under way; write what is not written yet."""
+        """Wait for a running checkpoint, and write a final one if needed."""
         if self._saving is not None:
             await asyncio.wait((self._saving,))
         if self._changes:
@@ -263,12 +257,12 @@ class Checkpointer:
 
     async def _save(self, places: PayloadIndex) -> None:
         def write() -> None:
-            since = ReplayPoint(*self._segments.position())  # before any of the index is read
+            since = ReplayPoint(*self._segments.position())  # must precede reading the index
             save_checkpoint(self._segments.path, places, since)
 
         try:
             await self._work(write)
         except (PayloadDiskError, ArenaFullError) as error:
-            _LOG.warning("the next start takes longer: %s", error)
+            _LOG.warning("payload index checkpoint failed: %s", error)
         finally:
             self._saving = None

@@ -1,13 +1,8 @@
-"""Segments: the files that hold the payloads of one node, many in each, written one behind another.
+"""Append-only segment files that hold a node's payloads. All I/O here is blocking.
 
-Everything here blocks and runs in the store's threads. A record is reserved, written, and durable
-once `commit` has returned; those that are committed together share a sync. Its room goes back to
-the disk when it is freed, and its file when nothing in it is left. After a crash `recover` finds
-all records that were ever called durable, and none that is not whole.
-
-What the payload store asks of the kernel, with its answers as typed errors. All of it blocks.
-
-Check: the bytes of a payload, compared with its writer's checksums as they pass by.
+A record is reserved, written, and durable once `commit` returns; records in one commit share a
+sync. Freeing a record punches a hole, and an empty segment is deleted. After a crash, `recover`
+finds every record that was reported durable and no incomplete one.
 """
 
 from __future__ import annotations
@@ -40,15 +35,15 @@ from kvorum.node.strong.payload import (
 from kvorum.node.strong.store.index import Extent
 
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_KEEP_SIZE: Final = 1  # of linux/falloc.h
+_KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2
 
 _fallocate: Final = ctypes.CDLL(None, use_errno=True).fallocate
 
 SEGMENT_GRANULES: Final = (256 << 20) // GRANULE_BYTES
-"""Room of one file; what does not fit any more begins the next one."""
+"""Target size of a segment. A record that does not fit starts the next one."""
 STEP_GRANULES: Final = (8 << 20) // GRANULE_BYTES
-"""Room that is taken from the disk at once, ahead of what needs it."""
+"""Preallocation step."""
 SUFFIX: Final = ".seg"
 
 _OLDER: Final = re.compile(r"[0-9a-f]{32}\.[0-9]+")
@@ -59,16 +54,16 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 
 class PayloadDiskError(UnavailableError):
-    """The payload store's disk failed: nothing is staged here any more, until a new start."""
+    """The payload store's disk failed. The node stages no payloads until it restarts."""
 
 
 @contextmanager
 def disk_errors(action: str) -> Iterator[None]:
-    """Turn what the kernel says into a typed error: a full disk is told from a failed one.
+    """Convert `OSError` to a typed error.
 
     Raises:
-        ArenaFullError: the disk, or its quota, is full.
-        PayloadDiskError: anything else.
+        ArenaFullError: the disk or its quota is full.
+        PayloadDiskError: any other failure.
     """
     try:
         yield
@@ -76,17 +71,15 @@ def disk_errors(action: str) -> Iterator[None]:
         code = errno.errorcode.get(error.errno or 0, "EIO")
         if error.errno in _NO_SPACE:
             raise ArenaFullError(
-                f"cannot {action}: {code}", field="state_dir", limit="room on its disk"
+                f"cannot {action}: {code}",
+                field="state_dir",
+                hint="free space on the disk of state_dir",
             ) from error
         raise PayloadDiskError(f"cannot {action}: {code}", field="state_dir") from error
 
 
 def write_at(fd: int, pieces: list[memoryview], offset: int) -> None:
-    """Write all pieces, one behind the other; at most a few of them.
-
-    Raises:
-        OSError: they could not be written.
-    """
+    """Write a few buffers consecutively at `offset`, retrying short writes."""
     while pieces:
         done = os.pwritev(fd, pieces, offset)
         offset += done
@@ -97,10 +90,10 @@ def write_at(fd: int, pieces: list[memoryview], offset: int) -> None:
 
 
 def read_at(fd: int, size: int, offset: int) -> bytearray:
-    """Return so many bytes of a file.
+    """Read exactly `size` bytes.
 
     Raises:
-        ChecksumError: the file ends before that.
+        ChecksumError: the file is too short.
         PayloadDiskError: the disk failed.
     """
     data = bytearray(size)
@@ -109,16 +102,19 @@ def read_at(fd: int, size: int, offset: int) -> bytearray:
         while left.nbytes:
             done = os.preadv(fd, [left], offset)
             if not done:
-                raise ChecksumError("a payload is cut off", field="payload")
+                raise ChecksumError(
+                    f"payload is truncated: {left.nbytes} of {size} bytes are missing",
+                    field="payload",
+                )
             left, offset = left[done:], offset + done
     return data
 
 
 def punch(fd: int, offset: int, size: int) -> None:
-    """Give the room of a part of a file back to the disk; it reads as zeros from now on.
+    """Deallocate a range of a file, which then reads as zeros.
 
     Raises:
-        OSError: the file system cannot do that, or the disk failed.
+        OSError: the file system does not support it, or the disk failed.
     """
     if _fallocate(fd, _PUNCH_HOLE | _KEEP_SIZE, offset, size):
         number = ctypes.get_errno()
@@ -142,14 +138,15 @@ Refusal = PayloadDiskError | ArenaFullError
 
 
 class CompletedPayload(NamedTuple):
-    """A payload that is complete, and waits to be made durable.
+    """A fully received payload that is waiting for its commit.
 
     Attributes:
-        payload: what it is, with its digest.
-        offset: bytes of its record's head.
-        data: all its bytes, if none of them is written yet.
-        extent: where they are written, if they are.
-        fd: through which they were, so that it hears of all that went wrong; closed by `commit`.
+        payload: its metadata, including the digest.
+        offset: size of the record header.
+        data: the whole payload, if it is not written yet.
+        extent: its location, if it is written.
+        fd: the descriptor used for the writes, which must also be synced so that write errors are
+            seen. `commit` closes it.
     """
 
     payload: Payload
@@ -160,37 +157,31 @@ class CompletedPayload(NamedTuple):
 
 
 class CommitResult(NamedTuple):
-    """What became of a record: its room, if it got any, and why it is not durable, or None."""
+    """A record's extent, if it got one, and its error, or None if it is durable."""
 
     extent: Extent | None
     error: Refusal | None
 
 
 class Segments:
-    """The files of one folder. Only one process at a time may hold it.
-
-    Attributes:
-        path: the folder.
-
-    Args:
-        path: of the folder; made if its parent is there.
+    """The segment files in one directory, which is created if needed and locked.
 
     Raises:
-        PayloadDiskError: it cannot be used, or another process holds it.
+        PayloadDiskError: the directory is unusable or locked by another process.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = threading.Lock()
         self._salts: dict[int, int] = {}
-        self._live: Counter[int] = Counter()  # records of each file, those on their way included
+        self._live: Counter[int] = Counter()  # records per segment, including reserved ones
         self._unsettled: set[Extent] = set()
         self._active = 0
         self._next = 1
         self._end = self._allocated = 0  # of the active file, in granules
         self._batch = 0
         self._running: set[int] = set()
-        with disk_errors("open the payload folder"):
+        with disk_errors("open the payload directory"):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -201,32 +192,32 @@ class Segments:
                 f"{path} is in use by another process", field="state_dir"
             ) from error
         try:
-            with disk_errors("open the payload folder"):
-                sync_folder(path.parent)  # or a power loss takes the folder with all that is in it
+            with disk_errors("open the payload directory"):
+                sync_folder(path.parent)  # or a power loss could lose the whole directory
                 _check_folder(path)
         except BaseException:
             os.close(self._fd)
             raise
 
     def close(self) -> None:
-        """Give back what no record took, and let go of the folder."""
+        """Release preallocated space and unlock the directory."""
         try:
             with self._lock:
                 self._retire()
         finally:
             os.close(self._fd)
 
-    # ------------------------------------------------------------ room
+    # Space
 
     def reserve(self, size_bytes: int) -> Extent:
-        """Reserve the room of a record; `free` gives it back.
+        """Reserve space for a record; `free` releases it.
 
         Raises:
-            ArenaFullError: the disk has no room.
+            ArenaFullError: the disk is full.
             PayloadDiskError: the disk failed.
         """
         granules = -(-size_bytes // GRANULE_BYTES)
-        with self._lock, disk_errors("make room for a payload"):
+        with self._lock, disk_errors("reserve space for a payload"):
             if not self._active or (self._end > 1 and self._end + granules > SEGMENT_GRANULES):
                 self._retire()
                 self._begin()
@@ -240,18 +231,18 @@ class Segments:
         return extent
 
     def settle(self, extents: Iterable[Extent]) -> None:
-        """The index knows what became of some records; see `position`."""
+        """Record that the index now contains these extents; see `position`."""
         with self._lock:
             self._unsettled.difference_update(extents)
 
     def position(self) -> tuple[Extent, int]:
-        """Return the first record that the index may not know, and the number of the last sync."""
+        """Return the first record that the index may lack, and the last batch number."""
         with self._lock:
             end = Extent(self._active or self._next, self._end or 1, 0)
             return min(self._unsettled, default=end), self._batch
 
     def free(self, extents: Collection[Extent]) -> None:
-        """Give the room of records back to the disk. A crash may bring records back.
+        """Deallocate records. This is not synced, so a crash may restore them.
 
         Raises:
             PayloadDiskError: the disk failed.
@@ -269,17 +260,17 @@ class Segments:
                     punch(fd, extent.offset, extent.room_bytes)
 
     def _retire(self) -> None:
-        """End the active file."""
+        """Close the active segment, trimming it or deleting it if it is empty."""
         number, self._active = self._active, 0
         if number and self._live[number]:
-            with suppress(FileNotFoundError):  # somebody removed it: its payloads are found missing
+            with suppress(FileNotFoundError):  # deleted externally; reads will report it
                 os.truncate(self.name(number), self._end * GRANULE_BYTES)
         elif number:
             self._unlink(number)
         self._end = self._allocated = 0
 
     def _begin(self) -> None:
-        """Begin the next file. It appears whole, and durably."""
+        """Create the next segment atomically and durably."""
         number, salt = self._next, int.from_bytes(os.urandom(8), "little")
         head = _HEAD.pack(_MAGIC, number, salt, 0)[:-4]
         aside = self.path / "next"
@@ -300,7 +291,7 @@ class Segments:
             wanted = max(end, self._allocated + STEP_GRANULES)
             try:
                 os.posix_fallocate(fd, start, wanted * GRANULE_BYTES - start)
-            except OSError:  # the last room of a disk is for what needs it
+            except OSError:  # nearly full: allocate only what is needed
                 wanted = end
                 os.posix_fallocate(fd, start, wanted * GRANULE_BYTES - start)
             self._allocated = wanted
@@ -310,18 +301,18 @@ class Segments:
         self._salts.pop(number, None)
         del self._live[number]
 
-    # ------------------------------------------------------------ writing and reading
+    # Writing and reading
 
     def name(self, number: int) -> Path:
-        """Return the path of a file."""
+        """Return a segment's path."""
         return self.path / f"{number:08x}{SUFFIX}"
 
     @contextmanager
     def opened(self, number: int) -> Iterator[int]:
-        """Open a file for the time of a `with`.
+        """Open a segment for the duration of the context.
 
         Raises:
-            ChecksumError: it is gone.
+            ChecksumError: the file is missing.
             PayloadDiskError: the disk failed.
         """
         fd = self.open(number)
@@ -331,20 +322,22 @@ class Segments:
             os.close(fd)
 
     def open(self, number: int) -> int:
-        """Open a file; raises as `opened`."""
-        with disk_errors("open a file of payloads"):
+        """Open a segment and return its descriptor. Raises like `opened`."""
+        with disk_errors("open a payload segment"):
             try:
                 return os.open(self.name(number), os.O_RDWR | os.O_CLOEXEC)
             except FileNotFoundError as error:
-                raise ChecksumError("a file of payloads is gone", field="payload") from error
+                raise ChecksumError(
+                    f"payload segment {number} is missing", field="payload"
+                ) from error
 
     def commit(self, records: Sequence[CompletedPayload]) -> list[CommitResult]:
-        """Make records durable, with one sync for all that were not written before."""
+        """Make records durable. Those not written yet share one sync per segment."""
         with self._lock:
             self._batch += 1
             batch, durable = self._batch, min(self._running, default=self._batch) - 1
             self._running.add(batch)
-        files: dict[int, int] = {}  # by the number of the segment
+        files: dict[int, int] = {}  # descriptors by segment
         fds = {record.fd for record in records if record.extent is not None}
         try:
             outcomes = [self._write(record, batch, durable, files) for record in records]
@@ -356,7 +349,7 @@ class Segments:
             if extent is not None and error is None:
                 fd = files[extent.segment] if record.extent is None else record.fd
                 outcomes[at] = CommitResult(extent, synced[fd])
-        if not any(error for _, error in outcomes):  # else no later record says that it ended
+        if not any(error for _, error in outcomes):  # a failed batch must never count as durable
             with self._lock:
                 self._running.discard(batch)
         return outcomes
@@ -364,7 +357,7 @@ class Segments:
     def _write(
         self, record: CompletedPayload, batch: int, durable: int, files: dict[int, int]
     ) -> CommitResult:
-        """Write a record's head, and its bytes if they are not there yet."""
+        """Write a record's header, and its payload if that is not written yet."""
         extent, fd, pieces = record.extent, record.fd, []
         try:
             if extent is None:
@@ -380,10 +373,10 @@ class Segments:
         return CommitResult(extent, None)
 
     def head(self, fd: int, extent: Extent) -> RecordHeader:
-        """Return the head of a record in an open file.
+        """Read a record's header from an open segment.
 
         Raises:
-            ChecksumError: it is damaged.
+            ChecksumError: it is corrupt.
             PayloadDiskError: the disk failed.
         """
         with disk_errors("read a payload"):
@@ -393,30 +386,22 @@ class Segments:
         return decode_head(data, self.seal(fd, extent))
 
     def seal(self, fd: int, extent: Extent) -> int:
-        """Return what the checksum of a record's head begins with; raises as `head`."""
+        """Return the seed of a record header's CRC. Raises like `read_header`."""
         salt = self._salts.get(extent.segment)
         if salt is None:
             salt = self._salts[extent.segment] = _read_salt(fd, extent.segment)
         return crc32c(_SEAL.pack(salt, extent.segment, extent.granule))
 
-    # ------------------------------------------------------------ at the start
+    # Startup
 
     def numbers(self) -> list[int]:
-        """Return the numbers of all files, the oldest first.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
-        with disk_errors("read the payload folder"):
+        """Return all segment numbers, oldest first."""
+        with disk_errors("read the payload directory"):
             names = [Path(entry.name) for entry in os.scandir(self.path)]
         return sorted(int(name.stem, 16) for name in names if name.suffix == SUFFIX)
 
     def adopt(self, live: Mapping[int, int], batch: int) -> None:
-        """Go on with so many records in each file, and behind a batch; files without any go.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
+        """Resume after recovery with these record counts and last batch; delete empty segments."""
         self._live.update(live)
         self._batch = batch
         numbers = self.numbers()
@@ -430,8 +415,8 @@ class Segments:
 def _check_folder(path: Path) -> None:
     if any(_OLDER.fullmatch(entry.name) for entry in path.iterdir()):
         raise PayloadDiskError(
-            f"{path} has payloads of a build before 1.0: move it away, one node after the other; "
-            "each fetches what it lacks from the other zones",
+            f"{path} holds payloads in an unsupported older format: move it aside, one node at a "
+            "time, and each node will refetch its payloads from the other zones",
             field="state_dir",
         )
     probe = path / "probe"
@@ -440,8 +425,8 @@ def _check_folder(path: Path) -> None:
         punch(fd, 0, GRANULE_BYTES)
     except OSError as error:
         raise PayloadDiskError(
-            f"the file system of {path} cannot give back a part of a file; ext4, XFS, Btrfs and "
-            "tmpfs can",
+            f"the file system of {path} does not support hole punching; use ext4, XFS, Btrfs or "
+            "tmpfs",
             field="state_dir",
         ) from error
     finally:
@@ -451,7 +436,7 @@ def _check_folder(path: Path) -> None:
 
 def _sync(fd: int) -> Refusal | None:
     try:
-        with disk_errors("make payloads durable"):
+        with disk_errors("sync payloads"):
             os.fdatasync(fd)
     except (PayloadDiskError, ArenaFullError) as error:
         return error
@@ -465,16 +450,11 @@ def _read_salt(fd: int, number: int) -> int:
         magic, found, salt, checksum = _HEAD.unpack(head)
         if (magic, found, checksum) == (_MAGIC, number, crc32c(head[:-4])):
             return int(salt)
-    raise ChecksumError("the head of a file of payloads is damaged", field="payload")
+    raise ChecksumError(f"the header of payload segment {number} is corrupt", field="payload")
 
 
 class PayloadVerifier:
-    """Compares the bytes of a payload with its checksums and its digest as they pass by.
-
-    Args:
-        payload: what they must be.
-        hashed: whether their digest is computed, too.
-    """
+    """Verifies a streamed payload's frame checksums and, if `hashed`, its SHA-256 digest."""
 
     def __init__(self, payload: Payload, *, hashed: bool = True) -> None:
         self._payload = payload
@@ -484,16 +464,16 @@ class PayloadVerifier:
         self._crc = 0
 
     def read(self, fd: int, offset: int, size: int) -> memoryview:
-        """Read the next bytes from a file; raises as `read_at` and `feed` do."""
+        """Read and verify the next chunk from a file."""
         data = memoryview(read_at(fd, size, offset))
         self.feed(data)
         return data
 
     def feed(self, data: memoryview) -> None:
-        """Take the next bytes.
+        """Verify the next chunk.
 
         Raises:
-            ChecksumError: a frame that they end is not what was announced, or they are too many.
+            ChecksumError: a completed frame has the wrong CRC-32C, or there are excess bytes.
         """
         if self._digest is not None:
             self._digest.update(data)
@@ -520,13 +500,9 @@ class PayloadVerifier:
             self._left = sizes[self._frame]
 
     def finish(self) -> bytes:
-        """Check that all bytes came and are what was written; return their digest.
-
-        Raises:
-            ChecksumError: they are not.
-        """
+        """Return the digest, or raise `ChecksumError` if it is wrong or bytes are missing."""
         digest = b"" if self._digest is None else self._digest.digest()
         is_whole = self._frame == len(self._payload.frame_sizes)
         if not is_whole or self._payload.digest not in (b"", digest):
-            raise ChecksumError("a payload has another digest than was written", field="payload")
+            raise ChecksumError("payload is incomplete or has the wrong digest", field="payload")
         return digest
