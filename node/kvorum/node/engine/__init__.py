@@ -1,7 +1,7 @@
-"""The pure engine of a cache node; see `engine.Engine` and the events it handles.
+"""The storage engine of a cache node: a deterministic state machine without I/O.
 
-The names below are imported when they are used: the control process speaks of events and status
-alone, and would pay for NumPy and the engine with 20 MB.
+Start at `engine.Engine`. Exports are lazy because the control process needs only events, status and
+settings; loading NumPy and the engine would cost it 20 MB.
 """
 
 from __future__ import annotations

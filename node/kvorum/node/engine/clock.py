@@ -1,7 +1,7 @@
-"""Time as the engine knows it: the event being handled, and the hybrid logical clock.
+"""The engine's event time and hybrid logical clock (HLC).
 
-The hybrid logical clock (Kulkarni et al., 2014) orders stores and deletes of different nodes:
-48 bits of Unix milliseconds and 16 bits of counter, always later than every clock that was seen.
+The HLC (Kulkarni et al., 2014) orders stores and deletes across nodes. A timestamp is 48 bits of
+Unix milliseconds and a 16-bit counter, and exceeds every timestamp observed before.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from kvorum.core.errors import InvalidArgumentError
 COUNTER_BITS: Final = 16
 
 AHEAD_MS_MAX: Final = 60_000
-"""Milliseconds that a peer's clock may be ahead, if no setting says otherwise."""
+"""Default for how far a peer's clock may be ahead of the local one."""
 
 
 class Clock:
-    """When the present event happens.
+    """Time of the event being handled.
 
     Attributes:
-        now_ms: milliseconds since the Unix epoch; never decreases.
-        stamp: number of the event, growing: what happens in one event happens at once.
-        skew_ms: by how much hybrid times are ahead of `now_ms`, whose start may have been wrong.
+        now_ms: Unix time; never decreases.
+        stamp: sequence number of the event.
+        skew_ms: correction added to `now_ms` for HLC timestamps.
     """
 
     __slots__ = ("_ahead_ms_max", "_last", "now_ms", "skew_ms", "stamp")
@@ -35,34 +35,34 @@ class Clock:
         self._last = 0
 
     def advance(self, now_ms: int) -> None:
-        """Begin an event at `now_ms`; time that ran backwards stands still instead."""
+        """Start an event at `now_ms`, or at the previous time if the clock went backwards."""
         self.now_ms = max(self.now_ms, now_ms)
         self.stamp += 1
 
     def tick(self) -> int:
-        """Return a hybrid time later than all before."""
+        """Return a new HLC timestamp."""
         self._last = max(self._last + 1, (self.now_ms + self.skew_ms) << COUNTER_BITS)
         return self._last
 
     def tick_many(self, count: int) -> int:
-        """Return the first of so many hybrid times in a row, all later than all before."""
+        """Reserve `count` consecutive HLC timestamps and return the first."""
         first = self.tick()
         self._last += count - 1
         return first
 
     @property
     def limit(self) -> int:
-        """The latest hybrid time that is credible now."""
+        """The largest HLC timestamp that is accepted now."""
         return (self.now_ms + self.skew_ms + self._ahead_ms_max + 1 << COUNTER_BITS) - 1
 
     def trust(self, hybrid: int) -> None:
-        """Let later ticks be later than a time of this node's own history."""
+        """Advance the HLC past a timestamp from local storage, without checking it."""
         self._last = max(self._last, hybrid)
 
     def adjust(self, skew_ms: int, *, is_sure: bool) -> bool:
-        """Follow the right time from now on; return whether earlier ticks were too far ahead.
+        """Set the skew; return whether the HLC was too far ahead and was reset.
 
-        Ticks go back then. That needs `is_sure`: if the time is not right, they had better not.
+        The HLC moves backwards only if `is_sure`, because a wrong reset would reorder writes.
         """
         self.skew_ms = skew_ms
         if not is_sure or self._last <= self.limit:
@@ -71,16 +71,16 @@ class Clock:
         return True
 
     def observe(self, hybrid: int) -> None:
-        """Let later ticks be later than a peer's `hybrid` time.
+        """Advance the HLC past a peer's timestamp.
 
         Raises:
-            InvalidArgumentError: it is so far ahead that the peer's clock must be wrong; following
-                it would make our own times wrong too, and all that follow from them.
+            InvalidArgumentError: the timestamp is too far ahead; accepting it would spread the
+                peer's clock error to this node.
         """
         ahead_ms = (hybrid >> COUNTER_BITS) - self.now_ms - self.skew_ms
         if hybrid <= 0 or ahead_ms > self._ahead_ms_max:
             raise InvalidArgumentError(
-                f"the clock {hybrid} is {ahead_ms} ms ahead",
+                f"peer timestamp {hybrid} is {ahead_ms} ms ahead of the local clock",
                 field="clock",
                 limit=f"1 to {self._ahead_ms_max} ms ahead",
             )

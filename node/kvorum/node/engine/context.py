@@ -1,4 +1,4 @@
-"""What nearly every module of the engine looks at: the tables, the time and the counts."""
+"""The tables, clock and counters that most engine components share."""
 
 from __future__ import annotations
 
@@ -14,16 +14,7 @@ from kvorum.node.engine.status import Counters
 
 @dataclass(frozen=True, slots=True)
 class Ground:
-    """The ground that the engine stands on.
-
-    Attributes:
-        rows: the visible blocks, one row each.
-        parts: what is stored of them, and which bytes of the arena are taken.
-        namespaces: which namespaces exist.
-        clock: when the present event happens.
-        counters: what was counted.
-        lifespans: how long blocks with adaptive lifetimes may stay.
-    """
+    """Dependencies common to the engine's components."""
 
     rows: Rows
     parts: Parts

@@ -1,12 +1,12 @@
-"""The engine of a cache node: one event in, one reply and a list of effects out.
+"""The engine's entry point: takes one event, returns one reply and a list of effects.
 
-Every decision about blocks is taken here and in the modules that this one puts together; nothing
-here does I/O, reads a clock or draws a random number, so one list of events has one outcome.
-
-    writes, replicas ─▶ staging ─▶ room ─▶ allocator      where parts lie, what must go for them
-            │                        └───▶ eviction       which block goes first
-            └────────▶ store ◀─────────── reads, keeping  what is visible
-                         └───▶ retention                  what may go at present
+The engine does no I/O, reads no clock and draws no random numbers, so a sequence of events always
+has the same outcome.
+    events/    requests, replies and effects
+    handlers/  one handler per group of events
+    memory/    arena allocation and reservations for writes in progress
+    index/     visible blocks, namespaces and tombstones
+    eviction/  which blocks are evictable, and in which order
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Engine:
-    """All blocks of one node, and every decision about them."""
+    """Owns the block index of one node and dispatches events to their handlers."""
 
     def __init__(self, settings: EngineSettings) -> None:
         self.settings = settings
@@ -69,48 +69,39 @@ class Engine:
         )
 
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
-        """Take one event in; return its reply and what the driver must carry out.
-
-        `now_ms` is milliseconds since the Unix epoch; time that runs backwards stands still.
+        """Handle an event at Unix time `now_ms`; return the reply and the effects to execute.
 
         Raises:
-            KvorumError: the whole event is refused, and nothing changed. Events whose reply can
-                carry an error are answered with it instead.
+            KvorumError: the event was rejected and nothing changed. Events whose reply type
+                includes errors return them instead.
         """
         if self._afterwards.waits:
             self._afterwards.catch_up()
         self._clock.advance(now_ms)
         handler = self._handlers.get(type(event))
         if handler is None:
-            raise InternalError(f"the engine has no event {type(event).__name__}")
+            raise InternalError(f"unknown engine event {type(event).__name__}")
         effects = self._effects
         effects.clear()
-        # Each handler takes one class of event, and returns its reply; `_connect` pairs them.
+        # `_build_handlers` pairs each event class with a handler that returns its reply type.
         reply: ReplyT = handler(event)
         return reply, tuple(effects)
 
     def publish(self, ledger: Ledger) -> None:
-        """Keep the ledger of memory that is given up in there; see `Allocator.renounce`."""
+        """Store generation counters in `ledger`; see `Allocator.bump_generation`."""
         self._state.parts.allocator.ledger = ledger
 
     def catch_up(self) -> None:
-        """Do what the last event left for the time after its answer; see `Afterwards`."""
+        """Apply the policy updates that the last event deferred; see `AccessBuffer`."""
         if self._afterwards.waits:
             self._afterwards.catch_up()
 
     def find(
         self, namespace: NamespaceId, digest: bytes, key: bytes, lease_ms: int, now_ms: int
     ) -> tuple[PartSpan, int] | None:
-        """Take a `Lookup` of one block that is here, the event that comes most often, at once.
+        """Fast path for a `Lookup` of one resident block in a slot that this shard owns.
 
-        Returns where it lies and until when it is promised. None if the event has to be told.
-
-        Args:
-            namespace: its namespace.
-            digest: digest of the fingerprint under which it is looked up.
-            key: its key; the slot must be this shard's.
-            lease_ms: milliseconds for which to lease it, 0 for none.
-            now_ms: as in `handle`.
+        Returns the block's location and lease expiry, or None if the caller must use `handle`.
         """
         if self._afterwards.waits:
             self._afterwards.catch_up()
@@ -120,9 +111,9 @@ class Engine:
     def read(
         self, namespace: NamespaceId, digest: bytes, item: tuple[bytes, int, int], now_ms: int
     ) -> tuple[int, PartSpan] | None:
-        """Take a `BeginReadBatch` of one block that is here, at once, as `find` does a `Lookup`.
+        """Fast path for a `BeginReadBatch` of one resident block.
 
-        Returns the grant, and where the block lies. None if the event has to be told.
+        Returns the grant id and the block's location, or None if the caller must use `handle`.
         """
         if self._afterwards.waits:
             self._afterwards.catch_up()
@@ -130,20 +121,20 @@ class Engine:
         return self._reads.one(namespace, digest, item)
 
     def count_read(self, slot: int) -> None:
-        """Count a read of one block that `find` told the place of: nobody else will hear of it."""
+        """Count a shared-memory read of a block located by `find`, which sends no read event."""
         self._state.slot_reads.add(slot)
 
     def end_writes(self) -> None:
-        """Keep nothing more of what writers store, not even what is under way; see `Ending`."""
+        """Reject all further write commits, including those of open grants."""
         ending = Ending(self._writes, self._batching)
         self._handlers[events.CommitWrite] = ending.commit
         self._handlers[events.CommitWriteBatch] = ending.commit_batch
 
     def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | events.Miss:
-        """Open a read of a whole block, for a peer; it counts as no use of the block.
+        """Open a read of a whole block for replication, without counting an access.
 
-        Its bytes stay until `EndRead` of the snapshot's grant. Otherwise the reply is why the block
-        is not in the arena: OFFLOADED if the cold tier alone has it.
+        The bytes stay valid until `EndRead`. A block that is not in the arena returns its miss
+        reason, OFFLOADED if it is only in the cold tier.
 
         Raises:
             OverloadedError: too many reads are open.
@@ -157,11 +148,11 @@ class Engine:
         return self._state.namespaces.record(name)
 
     def namespaces(self) -> tuple[NamespaceRecord, ...]:
-        """Return all records, tombstones included: what members exchange."""
+        """Return all namespace records, including tombstones."""
         return self._state.namespaces.records()
 
     def status(self) -> EngineStatus:
-        """Return the state and the counts of this moment."""
+        """Return current usage and counters."""
         self.catch_up()
         state, counters, store = self._state, self._state.counters, self._state.store
         recent_reads, recent_slots = state.slot_reads.total()

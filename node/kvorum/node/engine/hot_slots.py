@@ -1,13 +1,4 @@
-"""SlotReads: how often blocks of each slot are read, so that load can be planned by slot.
-
-Old reads fade: every minute all counts are halved. So a count is that of about the last two
-minutes, whoever asks, and however often.
-
-Demand: which absent blocks of hot slots readers ask for again, so that a copy would serve.
-
-Most prompts end in words of their own, and nobody else will ever look for those blocks. So the
-first miss of a block is only remembered; at the second one its bytes are asked for.
-"""
+"""Per-slot read counts for hot-slot detection, and on-demand replication of hot blocks."""
 
 from __future__ import annotations
 
@@ -23,22 +14,22 @@ from kvorum.node.engine.events import HOT_MAX, Effect, Refetch, SetHot
 from kvorum.node.engine.index.namespaces import Namespace
 
 FADE_MS: Final = 60_000
-"""Milliseconds in which a count is halved."""
+"""Half-life of the read counts, which therefore cover about the last two minutes."""
 _FADES_MAX: Final = 32
-_ONE: Final = np.uint32(1)  # of the counts' own type: seven times as fast as any other
+_ONE: Final = np.uint32(1)  # seven times as fast as an operand of another dtype
 MISSED_MAX: Final = 8_192
-"""Blocks whose first miss is remembered, in 150 bytes each; beyond, the oldest is forgotten."""
+"""Blocks whose first miss is remembered, at 150 bytes each; the oldest is dropped first."""
 
 _SIZE_BYTES: Final = 4 << 20
-"""What a block is taken for while none of its namespace is here: many at once would be too much."""
+"""Assumed block size in an empty namespace; large, to limit concurrent refetches."""
 
 
 class SlotReads:
-    """A count for each slot, in 64 KiB."""
+    """Exponentially decaying read count per slot."""
 
     def __init__(self) -> None:
         self._counts = np.zeros(limits.SLOTS, np.uint32)
-        self._view = self._counts.data  # a quarter of what numpy takes for one number
+        self._view = self._counts.data  # four times as fast as NumPy for one element
         self._faded_ms = 0
 
     def add(self, slot: int) -> None:
@@ -46,11 +37,11 @@ class SlotReads:
         self._view[slot] += 1
 
     def add_many(self, slots: NDArray[np.uint16]) -> None:
-        """Count a read of each."""
+        """Count one read per entry of `slots`."""
         np.add.at(self._counts, slots.astype(np.intp), _ONE)
 
     def fade(self, now_ms: int) -> None:
-        """Halve all counts for each minute that is over since they were halved last."""
+        """Halve all counts once per elapsed half-life."""
         if not self._faded_ms:
             self._faded_ms = now_ms
         times = (now_ms - self._faded_ms) // FADE_MS
@@ -59,7 +50,7 @@ class SlotReads:
             self._counts >>= min(times, _FADES_MAX - 1)
 
     def total(self) -> tuple[int, int]:
-        """Return the counts of all slots together, and how many slots were read."""
+        """Return the sum of all counts and the number of slots with reads."""
         return int(self._counts.sum()), int(np.count_nonzero(self._counts))
 
     def hottest(self) -> tuple[tuple[int, int], ...]:
@@ -70,13 +61,10 @@ class SlotReads:
 
 
 class Demand:
-    """Hears of misses.
+    """Emits `Refetch` for a block of a hot slot on its second miss.
 
-    Args:
-        effects: where blocks are asked for.
-
-    Attributes:
-        slots: the hot ones. While there are none, nobody need tell of misses.
+    The first miss is only recorded, because most prompts end in blocks that are never requested
+    again. Callers can skip `record_lookup` while `slots` is empty.
     """
 
     def __init__(self, effects: list[Effect]) -> None:
@@ -85,7 +73,7 @@ class Demand:
         self._missed: dict[bytes, None] = {}
 
     def set_hot(self, event: SetHot) -> None:
-        """Go by other slots."""
+        """Replace the set of hot slots."""
         self.slots = frozenset(event.slots)
         if not self.slots:
             self._missed.clear()
@@ -97,16 +85,9 @@ class Demand:
         owned: Sequence[bool],
         rows: Sequence[int | None],
     ) -> None:
-        """Hear of a lookup that did not find everything.
-
-        Args:
-            namespace: whose blocks.
-            keys: those of a prompt, from its first block on.
-            owned: whether each is this shard's.
-            rows: each block's; None for those that are absent.
-        """
+        """Record the misses of a lookup; `keys` start at block 0, and absent `rows` are None."""
         if namespace.record.policy.at_writer:
-            return  # its only copy is to stay where it was stored
+            return  # the only copy must stay in the writer's zone
         size = namespace.blocks_per_segment
         for first in range(0, len(keys), size):
             slot = slot_of(keys[first])

@@ -1,7 +1,7 @@
-"""The pipe to one peer: what it still has to be told, in order, bounded, until it acknowledges.
+"""A bounded, ordered queue of blocks and deletes that one peer has not acknowledged.
 
-The pipe holds names, not bytes: a block is read when it is sent, and one that is gone by then is
-skipped. So a block that waits twice is sent once, as it is when its turn comes.
+It holds keys, not payload. A block is read when it is sent and skipped if it is gone, so a block
+queued twice is sent once, in its latest version.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _BlockName: TypeAlias = "tuple[NamespaceId, bytes]"
 
 @dataclass(frozen=True, slots=True)
 class PipeEntry:
-    """One step of this node's history: `effect` at position `sequence`, noted at `pushed_ms`."""
+    """A queued block or delete with its sequence number."""
 
     sequence: int
     effect: Replicate | ReplicateTombstone
@@ -28,13 +28,13 @@ class PipeEntry:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes that sending it takes, apart from its description."""
+        """Payload size; 0 for a delete."""
         return self.effect.size_bytes if isinstance(self.effect, Replicate) else 0
 
 
 @dataclass(frozen=True, slots=True)
 class PipeLag:
-    """What the peer has not acknowledged: how much, and how old in milliseconds."""
+    """Count, size and age of the unacknowledged entries."""
 
     entries: int
     bytes: int
@@ -42,23 +42,17 @@ class PipeLag:
 
 
 class Pipe:
-    """Entries that wait, and entries that were sent and wait for their acknowledgement.
+    """Entries waiting to be sent or acknowledged.
 
-    `capacity_entries` and `capacity_bytes` bound both together; past them the oldest block that
-    was not sent is let go and counted, for repair to find. Deletes go last: no repair is sure to
-    find a block that should not be there. `window_entries` and `window_bytes` bound what is under
-    way; an entry larger than the window goes alone.
+    Beyond `capacity_entries` or `capacity_bytes`, the oldest unsent block is dropped and left to
+    repair. Deletes are dropped last, because repair may not find a block that should be gone.
+    `window_entries` and `window_bytes` bound what is in flight; a larger entry is sent alone.
 
     Attributes:
-        acknowledged: last position that the peer acknowledged.
-        overflowed: entries that were let go, and blocks that had to go before their turn came.
-        refused: entries that the peer could not keep.
-        refusals: the latest of them.
-        capacity_entries: the bound.
-        capacity_bytes: the bound.
-
-    Raises:
-        InvalidArgumentError: a bound is not positive.
+        acknowledged: the last sequence number that the peer acknowledged.
+        overflowed: entries dropped from the queue, and blocks evicted before they were sent.
+        refused: number of entries that the peer rejected.
+        refusals: the most recent of them.
     """
 
     def __init__(
@@ -72,7 +66,7 @@ class Pipe:
         bounds = (capacity_entries, capacity_bytes, window_entries, window_bytes)
         if min(bounds) <= 0:
             raise InvalidArgumentError(
-                f"a pipe has the bounds {bounds}", field="pipe", limit="at least 1 each"
+                f"invalid replication queue limits {bounds}", field="pipe", limit="at least 1 each"
             )
         self.capacity_entries = capacity_entries
         self.capacity_bytes = capacity_bytes
@@ -80,7 +74,7 @@ class Pipe:
         self._window_bytes = window_bytes
         self._waiting: OrderedDict[int, PipeEntry] = OrderedDict()
         self._sent: OrderedDict[int, PipeEntry] = OrderedDict()
-        self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # those that wait, in order
+        self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # unsent blocks, in order
         self._waiting_bytes = 0
         self._sent_bytes = 0
         self._sequence = 0
@@ -95,21 +89,17 @@ class Pipe:
 
     @property
     def last(self) -> int:
-        """The position of the latest entry; 0 if there was none."""
+        """Sequence number of the latest entry; 0 if there was none."""
         return self._sequence
 
     @property
     def fill(self) -> float:
-        """Share of the capacity that is taken, by entries or by bytes, whichever is more."""
+        """Fraction of the capacity in use, by entries or bytes, whichever is larger."""
         size_bytes = self._sent_bytes + self._waiting_bytes
         return max(len(self) / self.capacity_entries, size_bytes / self.capacity_bytes)
 
     def push(self, effect: Replicate | ReplicateTombstone, now_ms: int) -> int:
-        """Add an entry at the end and return its position, from 1.
-
-        It takes the place of an entry that waits to send the same block: a block is sent as it is
-        then, so the earlier entry would send this one's bytes.
-        """
+        """Append an entry, replacing an unsent one for the same block; return its number."""
         self._sequence += 1
         entry = PipeEntry(self._sequence, effect, now_ms)
         if isinstance(effect, Replicate):
@@ -126,7 +116,7 @@ class Pipe:
         return self._sequence
 
     def take(self) -> tuple[PipeEntry, ...]:
-        """Return what may be sent now, in order; it counts as sent."""
+        """Return the entries that fit the window, in order, and mark them as sent."""
         taken = []
         while self._waiting and len(self._sent) < self._window_entries:
             entry = next(iter(self._waiting.values()))
@@ -140,19 +130,19 @@ class Pipe:
         return tuple(taken)
 
     def acknowledge(self, sequence: int, refused: Collection[int] = ()) -> int:
-        """Forget every entry up to `sequence`; return how many.
+        """Remove all entries up to `sequence`; return how many.
 
-        `refused` names those among them that the peer could not keep. After a reconnection the
-        peer may acknowledge what was sent before; that need not be sent again then.
+        `refused` lists those that the peer rejected. After a reconnect, the peer may acknowledge
+        entries sent earlier, which are then not resent.
 
         Raises:
-            InvalidArgumentError: the peer acknowledges what was never sent.
+            InvalidArgumentError: `sequence` was never sent.
         """
         if sequence > self._sent_last:
             raise InvalidArgumentError(
-                f"the peer acknowledges {sequence}",
+                f"peer acknowledged sequence {sequence}, which was not sent",
                 field="acknowledged_sequence",
-                limit=f"{self._sent_last}, the last that was sent",
+                limit=f"at most {self._sent_last}",
             )
         gone: list[PipeEntry] = []
         while self._sent and next(iter(self._sent)) <= sequence:
@@ -169,10 +159,7 @@ class Pipe:
         return len(gone)
 
     def reconnect(self) -> None:
-        """Let everything that was sent and not acknowledged wait again, in its old place.
-
-        A block that waits anyway, because it was stored again, is left to that entry.
-        """
+        """Requeue unacknowledged entries in their order, except blocks queued again since."""
         while self._sent:
             position, entry = self._sent.popitem()
             if isinstance(entry.effect, Replicate):

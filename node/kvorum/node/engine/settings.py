@@ -1,7 +1,4 @@
-"""Settings of the engine: every bound of what a node keeps, and how the bounds relate.
-
-What a node's settings are checked against before there is an engine; nothing else is loaded.
-"""
+"""Engine settings and their validation. Importing this module does not load NumPy."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 
 PAGE_BYTES: Final = 4096
-"""What the capacity of an arena must be a multiple of."""
+"""The arena capacity must be a multiple of this."""
 
 DEFAULT_EVICTION: Final = "learned"
 EVICTIONS: Final = (
@@ -24,29 +21,28 @@ EVICTIONS: Final = (
     "hybrid",
     "s3-fifo",
 )
-"""Names of the eviction policies: the keys of `policies.registry.POLICIES`."""
+"""Names of the eviction policies: the keys of `eviction.registry.POLICIES`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineSettings:
-    """Bounds of one engine. Settings that are 0 are derived from the capacity.
+    """Limits of one engine.
 
     Attributes:
-        capacity_bytes: bytes of the arena; a multiple of 4,096.
-        eviction: name of the eviction policy; a key of `policies.registry.POLICIES`.
-        staged_bytes_max: bytes of stores that are not visible yet; 0 for half of the arena.
-        staged_ttl_ms: how long a part waits for the other parts of its group.
-        pinned_bytes_max: bytes under pins; 0 for half of the arena.
-        index_bytes_max: memory for what describes blocks, as `parts.index_bytes` counts it;
-            0 for a sixteenth of the arena or 48 MiB, whichever is more.
-        open_reads_max: read grants at one time.
+        capacity_bytes: size of the arena; a multiple of 4,096.
+        eviction: name of the eviction policy; one of `EVICTIONS`.
+        staged_bytes_max: memory for writes that are not visible yet; 0 for half of the arena.
+        staged_ttl_ms: how long a committed part waits for the other parts of its block.
+        pinned_bytes_max: memory that pins may hold; 0 for half of the arena.
+        index_bytes_max: memory for block metadata; 0 for 1/16 of the arena, but at least 48 MiB.
+        open_reads_max: concurrent read grants.
         history_blocks_max: dropped blocks whose miss reason is remembered.
-        tombstones_max: deletes that are remembered against replicas that arrive late; what follows
-            when one is forgotten, see `tombstones`.
-        tombstone_ttl_ms: how long they are remembered at most; longer than any repair takes.
-        clock_ahead_ms_max: how far a peer's clock may be ahead.
-        evictions_max: blocks that one event may evict, so that no event takes long.
-        tick_items_max: blocks, stores, leases and tombstones that one tick may end, of each kind.
+        tombstones_max: tombstones kept in memory; beyond it, older replicated blocks of the
+            affected slots are rejected.
+        tombstone_ttl_ms: how long tombstones are kept; must exceed the duration of any repair.
+        clock_ahead_ms_max: how far a peer's clock may be ahead before its writes are rejected.
+        evictions_max: blocks that one event may evict, which bounds its duration.
+        tick_items_max: blocks, staged writes, leases and tombstones that one tick may expire, each.
     """
 
     capacity_bytes: int
@@ -65,22 +61,18 @@ class EngineSettings:
 
     def __post_init__(self) -> None:
         self.validate()
-        # Pins and stores under way together never claim more than there is.
+        # With these defaults, pins and staged writes together cannot exceed the arena.
         half = max(self.capacity_bytes // 2, PAGE_BYTES)
         self._derive("staged_bytes_max", half)
         self._derive("pinned_bytes_max", half)
         self._derive("index_bytes_max", max(self.capacity_bytes // 16, 48 << 20))
 
     def validate(self) -> None:
-        """Check every setting and their relations.
-
-        Raises:
-            InvalidArgumentError: names the setting and its limit.
-        """
+        """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""
         for field in fields(self):
             value = getattr(self, field.name)
             if field.type == "int" and (type(value) is not int or value < 0):
-                raise _invalid(field.name, value, "a whole number from 0")
+                raise _invalid(field.name, value, "a non-negative integer")
         if self.capacity_bytes == 0 or self.capacity_bytes % PAGE_BYTES:
             raise _invalid(
                 "capacity_bytes", self.capacity_bytes, f"a positive multiple of {PAGE_BYTES}"
@@ -92,7 +84,7 @@ class EngineSettings:
                 raise _invalid(name, getattr(self, name), "capacity_bytes")
         for name in ("staged_ttl_ms", "open_reads_max", "evictions_max", "tick_items_max"):
             if getattr(self, name) == 0:
-                raise _invalid(name, 0, "a whole number from 1")
+                raise _invalid(name, 0, "a positive integer")
 
     def _derive(self, name: str, value: int) -> None:
         if getattr(self, name) == 0:
@@ -100,4 +92,4 @@ class EngineSettings:
 
 
 def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{name} is {value!r}", field=f"engine.{name}", limit=limit)
+    return InvalidArgumentError(f"invalid {name}: {value!r}", field=f"engine.{name}", limit=limit)

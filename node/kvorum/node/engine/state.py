@@ -1,13 +1,4 @@
-"""The engine's state, put together: one object for each thing that has to be kept.
-
-Afterwards: what the policy is to hear of an event, once the answer to it has left.
-
-Telling the eviction policy of one use takes longer than all else that a lookup does (10 of 18 us),
-and of a new block a third of what storing one does; no answer depends on it. So handlers of small
-requests leave it here. Whoever sends the answer
-says when it has; if nobody does, the next event begins with it. Either way it happens at the time
-of the event that it belongs to, and before anything else does, so that no outcome differs.
-"""
+"""Builds the engine's components and wires them together."""
 
 from __future__ import annotations
 
@@ -36,15 +27,11 @@ from kvorum.node.engine.status import Counters
 
 
 class Afterwards:
-    """What one event did and its eviction policy has not heard of.
+    """Defers one event's eviction-policy updates until its response is sent.
 
-    Args:
-        retention: tells the policy of uses.
-        store: tells it of new blocks.
-
-    Attributes:
-        waits: whether there are any. Every event begins by catching up, so there are never more
-            than one event left behind.
+    The update takes 10 of a small lookup's 18 µs and a third of a small write, and no response
+    depends on it. The driver flushes after responding; otherwise the next event does. Either way
+    the update runs first and at the original event's time, so the outcome is the same.
     """
 
     __slots__ = ("_new", "_read", "_retention", "_store", "_used", "waits")
@@ -58,22 +45,22 @@ class Afterwards:
         self.waits = False
 
     def use(self, rows: Sequence[int]) -> None:
-        """Count a use of rows, which may continue one another, by a request that ends there."""
+        """Defer a lookup's access to `rows`."""
         self._used = rows
         self.waits = True
 
     def read(self, rows: Sequence[int]) -> None:
-        """Count a use of rows by a read."""
+        """Defer a read's access to `rows`."""
         self._read = rows
         self.waits = True
 
     def settle(self, row: int) -> None:
-        """Let the policy know of a new block; `Store.add` has done all else, and it was alone."""
+        """Defer `BlockStore.track` for the only block that the event added."""
         self._new = row
         self.waits = True
 
     def catch_up(self) -> None:
-        """Count what was left; the clock must still stand at the event that left it."""
+        """Apply the deferred updates; call before advancing the clock."""
         self.waits = False
         used, self._used = self._used, ()
         read, self._read = self._read, ()
@@ -81,7 +68,7 @@ class Afterwards:
         retention = self._retention
         if new is not None:
             self._store.settle(new)
-        # From the end: using a row uses those that it continues.
+        # Deepest first, because an access to a row covers its ancestors.
         for row in reversed(used):
             retention.use(row, is_end=True)
         for row in reversed(read):
@@ -90,30 +77,7 @@ class Afterwards:
 
 @dataclass(slots=True)
 class State:
-    """What the handlers of events share.
-
-    Attributes:
-        settings: the bounds.
-        clock: when the present event happens.
-        counters: what was counted.
-        namespaces: which namespaces exist.
-        rows: the visible blocks, one row each.
-        slot_reads: how often each slot is read.
-        demand: which absent blocks of hot slots readers ask for.
-        parts: what is stored of them, and which bytes of the arena are taken.
-        ground: these four, the counters and the lifespans, for whoever needs most of them.
-        history: why absent blocks are absent.
-        tombstones: which blocks were deleted, and when.
-        retention: which blocks may be evicted.
-        store: the visible blocks.
-        damage: what becomes of blocks whose bytes are wrong.
-        afterwards: what the eviction policy is told once the answer has left.
-        sweeps: what goes with time.
-        room: memory for parts on their way.
-        staging: the groups that these parts make up.
-        grant_ids: numbers for grants; none comes twice.
-        effects: what the driver must carry out for the present event.
-    """
+    """The components that event handlers share; `effects` collects the current event's."""
 
     settings: EngineSettings
     clock: Clock = field(init=False)

@@ -1,4 +1,4 @@
-"""What the engine counts, and the snapshot of its state that operators see."""
+"""Engine counters and the status snapshot shown to operators."""
 
 from __future__ import annotations
 
@@ -11,44 +11,44 @@ from kvorum.node.engine.events import Miss, NamespaceId
 
 @dataclass(slots=True)
 class Counters:
-    """Counts since the engine's birth.
+    """Counts since startup. The field names appear in status output and must not change.
 
     Attributes:
-        lookup_hits: owned blocks that lookups asked for and that were present.
-        lookup_misses: owned blocks that lookups asked for and that were not.
-        read_hits: parts that reads asked for and got, counted when the read ends.
-        read_misses: parts that reads asked for and did not get.
-        misses: misses of lookups and of reads, by reason.
-        stored_blocks: blocks that became visible by a local store that found none.
-        overwritten_blocks: blocks that got another group, by a local store or a peer's.
-        already_stored: parts whose block was there already.
-        staged_parts: parts that came before the last of their group.
-        staged_restarts: groups begun anew because a part came again with other bytes.
-        staged_expired: groups whose other parts did not come in time.
-        aborted_writes: parts, and blocks of peers, that were begun and not kept.
-        corrupt_writes: those of them whose bytes failed their checksum.
-        replica_blocks: blocks that became visible by a peer's store.
-        replica_kept: blocks offered by a peer where ours stayed, or a tombstone covered them.
-        replica_doubtful: those of them that may have been deleted; see `tombstones`.
-        replica_refused: blocks offered by a peer that could not be kept.
-        restamped: blocks and deletes that had a time from the future; see `restamping`.
-        evicted_blocks: blocks that made room.
-        evicted_bytes: arena bytes of these.
-        pruned_blocks: those of them that were evicted because their prefix was.
-        chilled_blocks: blocks that made room and are left in the cold tier.
-        mended_blocks: blocks whose arena bytes failed their checksum, and that have a copy there.
-        promoted_blocks: blocks that came back from there.
-        recoded_blocks: blocks that were encoded in the arena.
-        restored_blocks: blocks that the cold tier brought along at its start.
-        expired_blocks: blocks that outlived their namespace's policy.
-        deleted_blocks: blocks that were deleted, here or by a peer.
-        departed_blocks: blocks that went because another shard has their slot.
-        corrupt_blocks: blocks that went because nothing right was left of them here.
-        scrubbed_blocks: blocks whose bytes were looked at though nobody read them.
-        unnamed_blocks: blocks that went with their namespace.
-        refused_arena_full: parts refused because nothing that may go makes room.
-        refused_quota: parts refused because namespace or tenant are at their quota.
-        refused_overloaded: requests refused because another bound was reached.
+        lookup_hits: owned blocks that lookups found.
+        lookup_misses: owned blocks that lookups did not find.
+        read_hits: parts read, counted when the read ends.
+        read_misses: parts requested but not returned.
+        misses: lookup and read misses by reason.
+        stored_blocks: new blocks written locally.
+        overwritten_blocks: blocks replaced by a local or replicated write.
+        already_stored: parts whose block was already present.
+        staged_parts: parts committed before their group was complete.
+        staged_restarts: groups restarted because a part was resent with other bytes.
+        staged_expired: groups that timed out incomplete.
+        aborted_writes: aborted parts and replica transfers.
+        corrupt_writes: aborts caused by a checksum failure.
+        replica_blocks: new blocks received from peers.
+        replica_kept: replicated blocks that lost to the local copy or a tombstone.
+        replica_doubtful: those of them rejected by a tombstone watermark.
+        replica_refused: replicated blocks rejected with an error.
+        restamped: blocks and tombstones whose future timestamp was corrected.
+        evicted_blocks: blocks dropped to free memory.
+        evicted_bytes: their arena bytes.
+        pruned_blocks: evictions caused by the eviction of a prefix.
+        chilled_blocks: blocks evicted from the arena that remain in the cold tier.
+        mended_blocks: corrupt resident blocks that fell back to their cold copy.
+        promoted_blocks: blocks read back from the cold tier.
+        recoded_blocks: blocks encoded by the warm tier.
+        restored_blocks: cold blocks registered at startup.
+        expired_blocks: blocks dropped by TTL.
+        deleted_blocks: blocks deleted locally or by a peer.
+        departed_blocks: blocks dropped after migration or handoff.
+        corrupt_blocks: blocks dropped because no local copy was intact.
+        scrubbed_blocks: blocks checked by the scrubber.
+        unnamed_blocks: blocks dropped with their namespace.
+        refused_arena_full: parts rejected because eviction could not free enough memory.
+        refused_quota: parts rejected by a namespace or tenant quota.
+        refused_overloaded: requests rejected by any other limit.
     """
 
     lookup_hits: int = 0
@@ -88,7 +88,7 @@ class Counters:
     refused_overloaded: int = 0
 
     def drop(self, reason: Miss, arena_bytes: int, *, is_named: bool) -> None:
-        """Count a block that went; `is_named` says whether its namespace exists."""
+        """Count a dropped block; `is_named` is false if its namespace was deleted."""
         if not is_named:
             self.unnamed_blocks += 1
         elif reason is Miss.EVICTED:
@@ -104,7 +104,7 @@ class Counters:
             self.deleted_blocks += 1
 
     def by_name(self) -> dict[str, int]:
-        """Return every plain counter by its name."""
+        """Return the integer counters by name."""
         return {
             name: value for name in self.__slots__ if isinstance(value := getattr(self, name), int)
         }
@@ -112,7 +112,7 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceUsage:
-    """What one namespace holds on this node; see `Namespace`."""
+    """Usage of one namespace on this node."""
 
     id: NamespaceId
     blocks: int
@@ -124,32 +124,26 @@ class NamespaceUsage:
 
 @dataclass(frozen=True, slots=True)
 class EngineStatus:
-    """The engine's state at one moment.
+    """A snapshot of the engine's usage and counters.
 
     Attributes:
-        arena_bytes: bytes of the arena.
-        used_bytes: bytes of it that are handed out, rounded up to the granule.
-        largest_free_bytes: bytes of its longest free extent.
-        pinned_bytes: arena bytes of blocks under pins.
-        staged_bytes: arena bytes of stores that are not visible yet.
-        draining_bytes: arena bytes of replaced or dropped blocks that readers still read.
-        index_bytes: memory that describes blocks and stores, as `parts.index_bytes` counts it.
-        blocks: blocks that are visible.
-        cold_blocks: those of them whose bytes are only in the cold tier.
-        candidates: blocks that the eviction policy orders: nothing continues or pins them.
-        open_reads: read grants that are open.
-        open_writes: write and replica grants that are open.
-        history_blocks: dropped blocks whose reason is remembered.
-        tombstones: deletes that are remembered.
-        tombstones_overflowed: deletes that were forgotten early because there were too many.
-        lookup_hits: see `Counters`.
-        lookup_misses: see `Counters`.
-        misses: misses of lookups and of reads, by reason.
-        counters: everything else that is counted, by name.
-        hot_slots: the slots that are read most, with their counts; see `SlotReads`.
-        recent_reads: the counts of all slots together.
-        recent_slots: how many slots have any.
-        namespaces: what each namespace holds.
+        used_bytes: allocated arena bytes, rounded up to the granule.
+        largest_free_bytes: size of the largest free extent.
+        pinned_bytes: arena bytes of pinned blocks and their ancestors.
+        staged_bytes: arena bytes of writes that are not visible yet.
+        draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
+        index_bytes: estimated memory of block metadata.
+        blocks: visible blocks.
+        cold_blocks: visible blocks that are only in the cold tier.
+        candidates: blocks in the eviction policy's order.
+        open_writes: open write, replica, promotion and recode grants.
+        history_blocks: dropped blocks whose miss reason is remembered.
+        tombstones_overflowed: tombstones discarded before their TTL.
+        misses: lookup and read misses by reason.
+        counters: the integer fields of `Counters`.
+        hot_slots: (slot, decayed read count) of the most read slots.
+        recent_reads: decayed read count of all slots.
+        recent_slots: number of slots with recent reads.
     """
 
     arena_bytes: int

@@ -1,14 +1,7 @@
-"""A queue by due number whose members may be put off, brought forward or taken out at any time.
+"""Min-heaps of deadlines with cheap postponement and lazy deletion.
 
-It orders blocks by last use, leases by their end and expiry by its time. Putting a member off,
-which is what every use of a block does, costs one dictionary store: the heap learns of it when
-the member comes to the front. What the heap holds too much is at most as much as it needs.
-
-A queue of rows by the time when somebody has to look at them again; ends of leases, expiry.
-
-A row that is put off stays where it is: it comes up at its old time, is looked at, and is put in
-again. So putting it off, which every use of a block may do, costs nothing. A row has one item in
-the heap that counts, and what the heap holds too much is at most as much as it needs.
+Postponing, which every block access may do, does not touch the heap. Each heap is rebuilt when it
+exceeds twice its live size.
 """
 
 from __future__ import annotations
@@ -26,14 +19,14 @@ _ROW_MASK: Final = (1 << _ROW_BITS) - 1
 
 
 class Schedule(Generic[MemberT]):
-    """Members, each with a due number; the least comes first, equals in the order they came."""
+    """Arbitrary members ordered by due value; ties are first in, first out."""
 
     __slots__ = ("_due", "_heap", "_items", "_serial")
 
     def __init__(self) -> None:
         self._due: dict[MemberT, int] = {}
         self._heap: list[tuple[int, int, MemberT]] = []
-        # The one item of the heap that counts for a member; it is due with the member or before.
+        # The live heap item of each member; it is due no later than the member.
         self._items: dict[MemberT, tuple[int, int, MemberT]] = {}
         self._serial = 0
 
@@ -47,19 +40,19 @@ class Schedule(Generic[MemberT]):
         return iter(self._due)
 
     def set(self, member: MemberT, due: int) -> None:
-        """Put `member` in, or change when it is due."""
+        """Add `member` or change its due value."""
         self._due[member] = due
         item = self._items.get(member)
         if item is None or due < item[0]:
             self._push(member, due)
 
     def discard(self, member: MemberT) -> None:
-        """Take `member` out; nothing happens if it is not in."""
+        """Remove `member` if present."""
         if self._due.pop(member, None) is not None and len(self._heap) > self._room():
             self._rebuild()
 
     def first(self) -> tuple[MemberT, int] | None:
-        """Return the member that is due first with its due number, and leave it in."""
+        """Return the earliest member and its due value without removing it."""
         heap, items = self._heap, self._items
         while heap:
             item = heap[0]
@@ -76,7 +69,7 @@ class Schedule(Generic[MemberT]):
         return None
 
     def pop_due(self, limit: int) -> MemberT | None:
-        """Take out and return the first member if it is due at `limit` or before."""
+        """Remove and return the earliest member if it is due by `limit`."""
         head = self.first()
         if head is None or head[1] > limit:
             return None
@@ -102,7 +95,11 @@ class Schedule(Generic[MemberT]):
 
 
 class Deadlines:
-    """Rows, each to be looked at at some time, the earliest first."""
+    """A compact timer heap for block rows, which can number in the millions.
+
+    Unlike `TimerHeap` it needs no dict entry or tuple per member. A postponed row fires at its old
+    time, and the caller reschedules it.
+    """
 
     def __init__(self) -> None:
         self._due = array("q")
@@ -116,7 +113,7 @@ class Deadlines:
         return row < len(self._due) and self._due[row] > 0
 
     def set(self, row: int, due_ms: int) -> None:
-        """Let `row` come up at `due_ms`, or at an earlier time that it was put in for before."""
+        """Schedule `row` at `due_ms`, unless it is already scheduled earlier."""
         due = self._due
         if row >= len(due):
             due.extend(array("q", bytes(8 * (row + 1 - len(due) + (row >> 4)))))
@@ -130,7 +127,7 @@ class Deadlines:
             self._rebuild()
 
     def discard(self, row: int) -> None:
-        """Take `row` out; nothing happens if it is not in."""
+        """Remove `row` if present."""
         if row in self:
             self._due[row] = 0
             self._count -= 1
@@ -138,7 +135,7 @@ class Deadlines:
                 self._rebuild()
 
     def pop_due(self, now_ms: int) -> int | None:
-        """Take out and return the first row if it is due at `now_ms` or before."""
+        """Remove and return the earliest row if it is due by `now_ms`."""
         heap = self._heap
         while heap and heap[0] >> _ROW_BITS <= now_ms:
             item = heapq.heappop(heap)

@@ -1,13 +1,12 @@
-"""What the engine can be told, and what it answers and asks for.
+"""The engine's events, replies and effects. Importing them loads neither NumPy nor the engine.
 
-The engine decides and never acts: `Engine.handle(event, now_ms)` returns the reply to the event
-and the effects that its driver must carry out. Bytes are the driver's: the engine hands out
-extents of the arena (`ReadGrant`, `WriteGrant`), the driver copies and checks, and reports back.
-Time is `now_ms`, milliseconds since the Unix epoch, never decreasing.
-
-An event that is refused as a whole, because there is no such namespace for example, and whose
-reply has no place for an error, makes `handle` raise it. A grant that is not open is a defect of
-the driver and raises `InternalError`.
+`Engine.handle(event, now_ms)` returns the reply and the effects that the driver must execute. The
+engine never touches payload: it grants arena extents, and the driver copies, verifies and reports
+back.
+If an event is rejected as a whole and its reply type has no place for an error, `handle` raises. In
+particular it raises `NamespaceNotFoundError` for an unknown namespace, `InvalidArgumentError` for a
+malformed key or slot, `OverloadedError` if an event that opens a read exceeds `open_reads_max`, and
+`InternalError` for a grant that is not open.
 """
 
 from __future__ import annotations

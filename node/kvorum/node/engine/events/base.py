@@ -1,9 +1,4 @@
-"""What every event of the engine is; see `events`, which lists them all.
-
-The nouns of the engine's events and effects; see `events`, which exports these names too.
-
-What the engine asks its driver to carry out; see `events`, which exports these names too.
-"""
+"""The `Event` base class, the value types that events carry, and the effects."""
 
 from __future__ import annotations
 
@@ -17,7 +12,7 @@ ReplyT_co = TypeVar("ReplyT_co", covariant=True)
 
 
 class Event(Generic[ReplyT_co]):
-    """Something that happened; `ReplyT_co` is what the engine answers."""
+    """An input to the engine; `ReplyT_co` is the type of its reply."""
 
     __slots__ = ()
 
@@ -39,7 +34,7 @@ class Miss(enum.IntEnum):
 
 
 class NamespaceId(NamedTuple):
-    """A namespace's name in the cluster; a tuple, because every event looks one up by it."""
+    """Cluster-wide name of a namespace; a tuple because every event hashes it."""
 
     tenant: str
     name: str
@@ -47,12 +42,11 @@ class NamespaceId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """How a namespace's blocks are kept; times in milliseconds, 0 for never or no limit.
+    """Retention and replication policy of a namespace; 0 disables a TTL or quota.
 
-    `codec` is the number of the `CodecPolicy` that asks clients to encode; nodes never do.
-    `adaptive_ttl` lets a predictor choose how long an unused block stays, between the two times.
-    `tier` is 1 for the eventual tier, 2 for the strong one, whose blocks no engine holds.
-    `at_writer` keeps the only copy of a block in the zone where it was stored.
+    `codec` is the `CodecPolicy` number for clients. `adaptive_ttl` predicts each block's idle TTL
+    between `idle_ttl_ms` and `ttl_ms`. `tier` is 1 for eventual and 2 for strong consistency; the
+    engine holds no strong blocks. `at_writer` keeps a block's only copy in the writer's zone.
     """
 
     replicas: int
@@ -69,9 +63,8 @@ class Policy:
 class NamespaceRecord:
     """A namespace at one revision, or its tombstone.
 
-    `created` is the number of its creation. A namespace that was deleted and made again under its
-    name has a greater one, and none of the blocks from before; what has a greater one goes before
-    every revision of what has a smaller one.
+    `created` increases when a name is deleted and created again. The new namespace has none of the
+    old blocks and supersedes every revision of the old one.
     """
 
     id: NamespaceId
@@ -83,7 +76,7 @@ class NamespaceRecord:
 
 
 class BlockView(NamedTuple):
-    """A block as a lookup sees it."""
+    """A block's state in a lookup reply."""
 
     miss: Miss | None
     size_bytes: int = 0
@@ -93,7 +86,7 @@ class BlockView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A run of arena bytes with the checksums of its frames, all made by one codec."""
+    """A contiguous range of arena bytes, with the size and checksum of each frame."""
 
     offset: int
     frame_sizes: tuple[int, ...]
@@ -102,16 +95,16 @@ class Extent:
 
     @property
     def size(self) -> int:
-        """Bytes of the run."""
+        """Total size in bytes."""
         return sum(self.frame_sizes)
 
     def is_same(self, frame_sizes: tuple[int, ...], frame_crc32c: tuple[int, ...]) -> bool:
-        """Return whether frames of these sizes and checksums are what the run holds."""
+        """Return whether the extent has these frame sizes and checksums."""
         return self.frame_sizes == frame_sizes and self.frame_crc32c == frame_crc32c
 
 
 class Condition(enum.Enum):
-    """When a block is stored."""
+    """Precondition of a write."""
 
     IF_ABSENT = enum.auto()
     OVERWRITE = enum.auto()
@@ -119,7 +112,7 @@ class Condition(enum.Enum):
 
 
 class Outcome(enum.Enum):
-    """What became of a written part; numbers equal `kvorum.v1.PutOutcome`."""
+    """Result of writing a part; numbers equal `kvorum.v1.PutOutcome`."""
 
     STORED = 1
     ALREADY_STORED = 2
@@ -128,7 +121,7 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BlockInfo:
-    """Everything about a block; ages in milliseconds."""
+    """A block's metadata in a `Stat` reply."""
 
     miss: Miss | None
     size_bytes: int = 0
@@ -151,18 +144,16 @@ class ReadItem:
 
 
 class WriteItem(NamedTuple):
-    """One part of one block, announced.
+    """Describes one part of a block that is about to be written.
 
-    `parent` is the key before in the chain, `index` the block's position in it. The checksums are
-    numbers, or the same packed, 4 little-endian bytes a frame. `codec` is the number of the
-    `kvorum.core.codecs.Codec` that made the frames; 0 for the bytes as they are in the layout.
-
-    A tuple: a batch has hundreds of them, and a frozen dataclass takes four times as long to make.
+    `parent` is the previous key in the chain and `index` the block's position. Checksums are
+    integers, or packed as 4 little-endian bytes per frame. `codec` is a `kvorum.core.codecs.Codec`
+    number, 0 for raw. A tuple because a frozen dataclass takes four times as long to construct.
     """
 
     key: bytes
     parent: bytes
-    index: int  # type: ignore[assignment]  # nobody looks for a member of this tuple
+    index: int  # type: ignore[assignment]  # shadows the unused `tuple.index`
     slot: int
     part: int
     parts: int
@@ -173,7 +164,7 @@ class WriteItem(NamedTuple):
 
 
 class WriteReply(NamedTuple):
-    """The end of a write; `group` is what is stored now, 0 while parts are missing."""
+    """Result of a write; `group` is the stored part group, 0 while parts are missing."""
 
     outcome: Outcome
     group: int
@@ -182,9 +173,10 @@ class WriteReply(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaBlock:
-    """A whole block as a peer sends it; `codecs` has one for each part, or none if all are 0.
+    """Metadata of a whole block, as exchanged with peers and the cold tier.
 
-    `created` is that of the namespace's record, 0 if unknown.
+    `codecs` has one entry per part, or none if all are 0. `created` is the namespace's creation
+    number, 0 if unknown.
     """
 
     namespace: NamespaceId
@@ -205,13 +197,13 @@ class ReplicaBlock:
 
 @dataclass(frozen=True, slots=True)
 class FilterView:
-    """A filter of present blocks as it is handed out.
+    """A Bloom filter of the blocks present in a namespace.
 
     Attributes:
-        version: larger for a later filter; 0 if there is none yet.
-        hashes: bits that each key sets.
-        bits: see `kvorum.core.bloom`; empty if there is none, or if the asker has this version.
-        built_ms: Unix milliseconds of this node when it began to be built.
+        version: increases with each rebuild; 0 if there is no filter yet.
+        hashes: bits set per key.
+        bits: see `kvorum.core.bloom`; empty if there is no filter or the caller has this version.
+        built_ms: Unix time at which the build started.
     """
 
     version: int
@@ -221,7 +213,7 @@ class FilterView:
 
 
 class Replicate(NamedTuple):
-    """Carry this block, as it is now, to the other replicas of its slot."""
+    """Effect: send this block to the other replicas of its slot."""
 
     namespace: NamespaceId
     key: bytes
@@ -233,7 +225,7 @@ class Replicate(NamedTuple):
 
 
 class ReplicateTombstone(NamedTuple):
-    """Tell the other replicas of the slot that this block was deleted, and remember it."""
+    """Effect: persist this delete and send it to the other replicas of its slot."""
 
     namespace: NamespaceId
     key: bytes
@@ -243,7 +235,7 @@ class ReplicateTombstone(NamedTuple):
 
 
 class KeepTombstone(NamedTuple):
-    """Remember across restarts that a peer deleted this block, as with `ReplicateTombstone`."""
+    """Effect: persist a delete received from a peer."""
 
     namespace: NamespaceId
     key: bytes
@@ -252,9 +244,9 @@ class KeepTombstone(NamedTuple):
 
 
 class Refetch(NamedTuple):
-    """Fetch this block from another member of the shard.
+    """Effect: fetch this block from another member of the shard.
 
-    This node lost it to damage, or `is_extra`: it need not hold it, but readers ask for it here.
+    The local copy was corrupt, or (`is_extra`) the slot is hot and readers keep missing it here.
     """
 
     namespace: NamespaceId
@@ -266,7 +258,7 @@ class Refetch(NamedTuple):
 
 
 class SegmentEvicted(NamedTuple):
-    """The last block of a segment was evicted; prune its successors if no replica has it."""
+    """Effect: a segment's last block was evicted; prune its successors if no replica has it."""
 
     namespace: NamespaceId
     key: bytes
@@ -275,7 +267,7 @@ class SegmentEvicted(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DropCold:
-    """Nothing needs the cold copy `handle` any more: its block is gone for ever, or replaced."""
+    """Effect: delete the cold copy `handle`, because its block was dropped or replaced."""
 
     handle: int
 

@@ -1,10 +1,8 @@
-"""Block events.
+"""Events that look up, read, write, replicate and delete blocks.
 
-The events of batches: one event, and one grant, for many parts.
-
-They say what `BeginRead` and `BeginWrite` say, for whoever moves hundreds of parts at once: the
-bulk plane. A batch is one event, so all its items are used at the same time and a block that the
-batch itself would have to evict is answered as full. See `events`, which exports these names too.
+The bulk plane reads and writes in batches: one event and one grant cover many parts. All items of a
+batch count as used at the same time, so a batch never evicts its own blocks; it fails as full
+instead. The gRPC service writes with `BeginWrite`, which has one grant per part.
 """
 
 from __future__ import annotations
@@ -35,15 +33,9 @@ from kvorum.node.engine.events.tiers import Cold
 
 
 class PartSpan(NamedTuple):
-    """One part that may be read.
+    """Location of a readable part in the arena.
 
-    Attributes:
-        offset: first byte in the arena.
-        size: bytes of all frames.
-        frame_sizes: bytes of each frame; one shared tuple where the namespace's shape is fixed.
-        frame_crc32c: checksums of the frames, 4 little-endian bytes each.
-        group: the group that the part belongs to.
-        codec: number of the codec that made the frames, 0 for none.
+    `frame_crc32c` holds 4 little-endian bytes per frame. `codec` is 0 for raw frames.
     """
 
     offset: int
@@ -55,7 +47,10 @@ class PartSpan(NamedTuple):
 
 
 class ReadBatch(NamedTuple):
-    """Leave to read all spans until `EndRead(grant_id)`; `grant_id` is 0 if there is no span."""
+    """A grant to read all spans until `EndRead`; `grant_id` is 0 if there is no span.
+
+    The bytes stay valid even if their block is dropped meanwhile.
+    """
 
     grant_id: int
     answers: list[PartSpan | Miss | Cold]
@@ -63,14 +58,7 @@ class ReadBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginReadBatch(Event[ReadBatch]):
-    """A reader wants parts of blocks: (key, part, group) each, group 0 for any. Counts as use.
-
-    The spans count as one open read, whatever their number.
-
-    Raises:
-        NamespaceNotFoundError: there is no such namespace.
-        OverloadedError: too many reads are open.
-    """
+    """Open one read of several (key, part, group) items; group 0 matches any. Counts as access."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -79,10 +67,9 @@ class BeginReadBatch(Event[ReadBatch]):
 
 @dataclass(frozen=True, slots=True)
 class CorruptPart(Event[bool]):
-    """The bytes of a part are wrong, as the driver has made sure; see `engine.damage`.
+    """Discard a part that failed checksum verification; see `CorruptionHandler`.
 
-    Nothing happens if the part's group, or its place in the arena, is another one by now. Reply:
-    whether these bytes were still in use.
+    Ignored if the part's group or offset has changed. Reply: whether the part was still in use.
     """
 
     namespace: NamespaceId
@@ -94,18 +81,11 @@ class CorruptPart(Event[bool]):
 
 @dataclass(frozen=True, slots=True)
 class MakeRoom(Event["int | None"]):
-    """Evict some blocks for a store that is about to come, lest its own event take long.
+    """Evict one bounded step ahead of a large write, so that no single event runs long.
 
-    A store over thousands of small blocks evicts them all. Its driver tells this first, again and
-    again, and lets others have their turn in between.
-
-    Attributes:
-        namespace: where it is to be stored.
-        parts: key and bytes of each part; those of blocks that are here need no room.
-        freed_bytes: the reply to the last event of the same store, 0 at first.
-
-    The reply is what went for it so far, in bytes; None if nothing more needs to go ahead of the
-    store, or may go.
+    The driver repeats this event and yields in between. `parts` holds the key and size of each
+    part; `freed_bytes` is the previous reply, 0 at first. Reply: bytes freed so far, or None if the
+    write should proceed.
     """
 
     namespace: NamespaceId
@@ -114,14 +94,14 @@ class MakeRoom(Event["int | None"]):
 
 
 class WriteSpan(NamedTuple):
-    """One part that may be written."""
+    """Location of a writable part in the arena."""
 
     offset: int
     size: int
 
 
 class WriteBatch(NamedTuple):
-    """Leave to write all spans, each until it is committed or aborted; 0 if there is no span."""
+    """A grant to write each span until its commit or abort; `grant_id` is 0 if there is none."""
 
     grant_id: int
     answers: list[WriteSpan | WriteReply | KvorumError]
@@ -129,7 +109,7 @@ class WriteBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginWriteBatch(Event[WriteBatch]):
-    """A writer wants to store parts. One answer for each item, in order, as of `BeginWrite`."""
+    """Reserve memory for parts under one grant; answers each item as `BeginWrite` does."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -140,16 +120,11 @@ class BeginWriteBatch(Event[WriteBatch]):
 
 @dataclass(frozen=True, slots=True)
 class CommitWriteBatch(Event["list[WriteReply | KvorumError]"]):
-    """All bytes of these items arrived and match. One answer for each position, in that order.
+    """Commit the items at `positions`, whose bytes are verified. One answer per position.
 
-    `positions` count the items of the batch from 0. A position that has no span, or is committed
-    or aborted already, is answered with an `InternalError`. The grant ends with its last span.
-
-    `checksums` are for a batch of one whole block whose writer told them only after its bytes:
-    they take the place of those announced, and are as many.
-
-    Raises:
-        InternalError: no such grant is open.
+    A position without an open span gets an `InternalError`. The grant ends with its last span.
+    `checksums` replaces the announced checksums of a single-block batch whose writer sent them
+    after the payload; their number must not change.
     """
 
     grant_id: int
@@ -159,12 +134,10 @@ class CommitWriteBatch(Event["list[WriteReply | KvorumError]"]):
 
 @dataclass(frozen=True, slots=True)
 class AbortWriteBatch(Event[None]):
-    """Writes broke off, or their bytes are wrong; the memory comes back at once.
+    """Release the memory of interrupted or corrupt writes.
 
-    `positions` None means all that are left; then a grant that has ended already is no error.
-
-    Raises:
-        InternalError: no such grant is open, or a position of it has no span.
+    `positions=None` aborts all remaining spans and tolerates a grant that has already ended. A
+    position without an open span raises `InternalError`.
     """
 
     grant_id: int
@@ -174,10 +147,10 @@ class AbortWriteBatch(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class ApplyNamespace(Event[bool]):
-    """A namespace was made, changed or deleted here or elsewhere. Reply: whether it was news.
+    """Create, update or delete a namespace. Reply: whether the record superseded the known one.
 
-    The later creation wins, then the higher revision; at equal revisions a tombstone wins, then the
-    greater canonical bytes, so that all members end equal whatever the order of arrival.
+    The later creation wins, then the higher revision, then a tombstone, then the greater canonical
+    bytes, so members converge regardless of arrival order.
     """
 
     record: NamespaceRecord
@@ -185,25 +158,19 @@ class ApplyNamespace(Event[bool]):
 
 @dataclass(frozen=True, slots=True)
 class SetQuota(Event[None]):
-    """A tenant may hold so many bytes of this arena from now on; 0 for any number.
-
-    What it holds beyond that goes when it stores again.
-    """
+    """Set a tenant's arena quota, 0 for none. Any excess is evicted at its next write."""
 
     tenant: str
     quota_bytes: int
 
 
-# ---------------------------------------------------------------- reading
-
-
 @dataclass(frozen=True, slots=True)
 class LookupReply:
-    """Longest prefix present, and every block's state.
+    """Length of the present prefix, and the state of each block.
 
-    `present` counts blocks from the first without a gap. `lease_until_ms` is None if no lease was
-    asked for or no block is present. `spans` has the place of every block if that was asked for,
-    and is empty if one of them has none, or several; they are good as long as the ledger says so.
+    `lease_until_ms` is None if no lease was requested or no block is present. `spans` is filled for
+    `locate` if every block has exactly one resident part; a span is valid while its generation
+    counter is unchanged.
     """
 
     present: int
@@ -214,13 +181,11 @@ class LookupReply:
 
 @dataclass(frozen=True, slots=True)
 class Lookup(Event[LookupReply]):
-    """Which of a prompt's blocks are here? `owned[i]` says whether block i's slot is this shard's.
+    """Look up a prompt's blocks; `owned[i]` is whether this shard owns the slot of block i.
 
-    Blocks that are not owned are neither hits nor misses and do not end the walk of a later
-    segment; their view is STALE_EPOCH. A block behind the first miss of its segment is a miss for
-    the same reason. Present blocks count as used and are leased for `lease_ms`. Without `describe`
-    the reply may leave the blocks' state out.
-
+    Unowned blocks report STALE_EPOCH and count as neither hit nor miss. Blocks after the first miss
+    of a segment miss for the same reason. Present blocks count as accessed and are leased for
+    `lease_ms`. Without `describe` the reply may omit `blocks`.
     `keys` may omit whole segments. `mode` changes the side effects; `RETAIN` and `ANNOUNCE` take
     `successors`, the first key after each segment, and describe no block.
     """
@@ -256,7 +221,7 @@ class BeginRead(Event["tuple[ReadGrant | Miss, ...]"]):
 
 @dataclass(frozen=True, slots=True)
 class EndRead(Event[None]):
-    """A reader is done, or gone."""
+    """Release a read grant."""
 
     grant_id: int
 
@@ -268,12 +233,9 @@ class Corrupt(Event[None]):
     grant_id: int
 
 
-# ---------------------------------------------------------------- writing
-
-
 @dataclass(frozen=True, slots=True)
 class WriteGrant:
-    """Leave to write an extent until `CommitWrite` or `AbortWrite`."""
+    """A grant to write an extent until `CommitWrite` or `AbortWrite`."""
 
     id: int
     extent: Extent
@@ -281,10 +243,9 @@ class WriteGrant:
 
 @dataclass(frozen=True, slots=True)
 class BeginWrite(Event["tuple[WriteGrant | WriteReply | KvorumError, ...]"]):
-    """A writer wants to store parts. One answer for each item, in order.
+    """Reserve memory for parts.
 
-    A grant for what may be written; a `WriteReply` ALREADY_STORED for what need not be; an error
-    for what may not be.
+    Each item gets a grant, a `WriteReply` if no transfer is needed, or an error.
     """
 
     namespace: NamespaceId
@@ -296,14 +257,14 @@ class BeginWrite(Event["tuple[WriteGrant | WriteReply | KvorumError, ...]"]):
 
 @dataclass(frozen=True, slots=True)
 class CommitWrite(Event["WriteReply | KvorumError"]):
-    """All bytes of a grant arrived and match their checksums."""
+    """Commit a part whose bytes are verified."""
 
     grant_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class AbortWrite(Event[None]):
-    """A write broke off, or its bytes fail their checksum; its memory comes back at once."""
+    """Release the memory of an interrupted or corrupt write."""
 
     grant_id: int
     is_corrupt: bool = False
@@ -311,7 +272,7 @@ class AbortWrite(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaGrant:
-    """Leave to write all parts of a peer's block until `CommitReplica` or `AbortReplica`."""
+    """A grant to write all parts of a peer's block until `CommitReplica` or `AbortReplica`."""
 
     id: int
     extents: tuple[Extent, ...]
@@ -319,21 +280,21 @@ class ReplicaGrant:
 
 @dataclass(frozen=True, slots=True)
 class BeginReplica(Event["ReplicaGrant | Outcome | KvorumError"]):
-    """A peer offers a block; ALREADY_STORED if ours stays or a later tombstone covers it."""
+    """Reserve memory for a peer's block; ALREADY_STORED if the local copy or a tombstone wins."""
 
     block: ReplicaBlock
 
 
 @dataclass(frozen=True, slots=True)
 class CommitReplica(Event["Outcome | KvorumError"]):
-    """All bytes of a peer's block arrived and match."""
+    """Commit a peer's block whose bytes are verified."""
 
     grant_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class AbortReplica(Event[None]):
-    """The peer broke off, or its bytes fail their checksum."""
+    """Release the memory of an interrupted or corrupt replica transfer."""
 
     grant_id: int
     is_corrupt: bool = False
@@ -341,19 +302,16 @@ class AbortReplica(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A whole block as `Engine.snapshot` gives it to the replicator, held until `EndRead`."""
+    """A whole block returned by `Engine.snapshot`, readable until `EndRead`."""
 
     grant_id: int
     block: ReplicaBlock
     extents: tuple[Extent, ...]
 
 
-# ---------------------------------------------------------------- keeping and dropping
-
-
 @dataclass(frozen=True, slots=True)
 class Delete(Event["tuple[int, ...]"]):
-    """Delete blocks with their descendants. Reply: blocks that went, for each key."""
+    """Delete blocks and their descendants. Reply: the number of blocks removed per key."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -376,7 +334,7 @@ class Prune(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class ApplyTombstone(Event[None]):
-    """A peer deleted a block, at `clock` of its hybrid logical clock."""
+    """Apply a peer's delete with HLC timestamp `clock`."""
 
     namespace: NamespaceId
     key: bytes
@@ -386,7 +344,7 @@ class ApplyTombstone(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Touch(Event["tuple[tuple[Miss | None, ...], int | None]"]):
-    """Blocks were used. Reply: misses, and until when the others are leased."""
+    """Count an access and lease blocks. Reply: each key's miss reason, and the lease expiry."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -396,10 +354,7 @@ class Touch(Event["tuple[tuple[Miss | None, ...], int | None]"]):
 
 @dataclass(frozen=True, slots=True)
 class Pin(Event["tuple[Miss | None, ...] | KvorumError"]):
-    """Keep blocks from eviction, or with `pinned` False no longer.
-
-    An error if the pins would pass the limit; then no block is pinned.
-    """
+    """Pin or unpin blocks. If the pins would exceed their limit, no block is pinned."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -409,7 +364,7 @@ class Pin(Event["tuple[Miss | None, ...] | KvorumError"]):
 
 @dataclass(frozen=True, slots=True)
 class Stat(Event["tuple[BlockInfo, ...]"]):
-    """Describe blocks; no use is counted."""
+    """Return block metadata without counting an access."""
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -418,7 +373,7 @@ class Stat(Event["tuple[BlockInfo, ...]"]):
 
 @dataclass(frozen=True, slots=True)
 class AskFilter(Event[FilterView]):
-    """Hand out the filter of a namespace's blocks, and keep it current for a while."""
+    """Return a namespace's Bloom filter and keep rebuilding it for a while."""
 
     namespace: NamespaceId
     version: int
@@ -426,7 +381,7 @@ class AskFilter(Event[FilterView]):
 
 @dataclass(frozen=True, slots=True)
 class SetSkew(Event[None]):
-    """The right time is ahead of the engine's by so much; `is_sure` if members agree on it."""
+    """Set the estimated clock skew; `is_sure` if the members agree on it."""
 
     skew_ms: int
     is_sure: bool
@@ -434,4 +389,4 @@ class SetSkew(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Tick(Event[None]):
-    """Time passed: expire blocks and abandoned writes, a bounded number a call."""
+    """Run one bounded step of background work, such as expiring blocks and abandoned writes."""

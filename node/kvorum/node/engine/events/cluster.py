@@ -1,26 +1,11 @@
-"""The events by which two nodes find out which blocks of a namespace only one of them has.
+"""Events for anti-entropy, slot migration and hot slots.
 
-A block counts with its key and its group: replicas that took different groups of one block differ.
-A cold block counts as any other.
-
-    here                                                   there
-    AskDigest ─▶ sums of buckets ◀── are compared ──▶ sums of buckets ◀─ AskDigest
-    AskMissing, of the slots whose sums differ ◀──── sketch of these slots ◀─ AskOutline
-       └─▶ effects that carry there what only this node has
-
-The other node does the same: each brings what the other lacks.
-
-The events by which a node has another one check what it holds, whatever either has evicted.
-
-    here                                                   there
-    AskPage ─▶ a claim for each block, without its bytes ─▶ CheckClaims
-                      findings: deleted, doubtful, better ◀──┘
-
-That the other node merely lacks a block is no finding.
-
-The events by which slots leave a node: what another shard has to know of them, and their end.
-
-What the engine and the control process tell each other of the slots that are read most.
+Blocks are compared by key and group; cold blocks count too. Each node pushes what its peer lacks:
+1. `GetDigest` on both nodes finds the buckets whose sums differ.
+2. `GetSketch` on the peer encodes the slots of those buckets.
+3. `FindMissing` decodes the difference and returns the blocks to replicate.
+Eviction makes full replicas differ legitimately. For them `ListBlocks` pages through local metadata
+and `CheckClaims` on the peer reports only deletes and conflicts, not absence.
 """
 
 from __future__ import annotations
@@ -37,22 +22,20 @@ from kvorum.node.engine.events.base import (
 )
 
 BUCKETS: Final = 240
-"""Parts that each namespace's slots are summed in: slot `s` in bucket `s % 240`.
+"""Digest buckets per namespace; slot `s` is in bucket `s % 240`.
 
-So many, because the slots of one bucket have their replicas in the same zones then, if the number
-of zones divides it, as 1 to 6 do.
+240 is divisible by 1 to 6, so with that many zones a bucket's slots share their replica zones.
 """
 COMPARED_MAX: Final = 4_096
-"""Blocks that one event looks at: 2 ms, and 10 µs more for each that is missing there."""
+"""Blocks compared per event, which takes 2 ms plus 10 µs per missing block."""
 CLAIMS_MAX: Final = 512
-"""Blocks that one event names."""
+"""Blocks returned per `ListBlocks`."""
 SEARCHED_MAX: Final = 65_536
-"""Rows of the index among which one `AskPage` looks for them."""
+"""Index rows scanned per `ListBlocks`."""
 DROPPED_MAX: Final = 512
-"""Blocks that one `DropSlots` lets go."""
+"""Blocks dropped per `DropSlots`."""
 HOT_MAX: Final = 32
-"""Slots that are told of: more cannot have a twentieth of a node's reads each, which is what
-`kvorum.placement.heat` divides or holds in every zone."""
+"""Hot slots reported; at most 20 slots can each have the 5 % of reads that makes a slot hot."""
 
 
 def slots_of(bucket: int) -> range:
@@ -61,13 +44,13 @@ def slots_of(bucket: int) -> range:
 
 
 class Contents(NamedTuple):
-    """What a node holds of a namespace.
+    """Summary of a node's blocks in one namespace.
 
     Attributes:
-        sums: one for each bucket: where they are equal, so are the blocks.
-        blocks: how many there are.
-        has_room: whether more could be taken in without evicting any. If not, what is missing may
-            have been evicted, and would be again.
+        sums: one per bucket; equal sums imply equal blocks.
+        blocks: number of blocks.
+        has_room: whether blocks can be added without eviction. If not, missing blocks may have been
+            evicted and would be again.
     """
 
     sums: tuple[int, ...]
@@ -77,17 +60,16 @@ class Contents(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AskDigest(Event[Contents]):
-    """Sum up the blocks of a namespace."""
+    """Return the digest of a namespace."""
 
     namespace: NamespaceId
 
 
 @dataclass(frozen=True, slots=True)
 class AskOutline(Event[bytes]):
-    """Sketch the blocks of some slots; see `kvorum.core.set_sketch`.
+    """Encode the blocks of some slots as a `kvorum.core.set_sketch`.
 
     Raises:
-        InvalidArgumentError: no such slot or width.
         TooLargeError: the slots have more than `COMPARED_MAX` blocks.
     """
 
@@ -98,15 +80,11 @@ class AskOutline(Event[bytes]):
 
 @dataclass(frozen=True, slots=True)
 class AskMissing(Event["tuple[Replicate, ...] | None"]):
-    """Say which blocks of some slots are here and not in another node's sketch of them.
+    """Return the local blocks that a peer's sketch lacks, or None if the sketch is too narrow.
 
-    Those that were stored longer ago than deletes are remembered are left out, unless `aged`: of a
-    slot that moves, all that its shard holds counts.
-
-    The reply is None if the sketch is too narrow to tell.
+    Blocks older than the tombstone TTL are omitted unless `aged` is set, as it is for migration.
 
     Raises:
-        InvalidArgumentError: no such slot, or that is no sketch.
         TooLargeError: the slots have more than `COMPARED_MAX` blocks.
     """
 
@@ -117,7 +95,7 @@ class AskMissing(Event["tuple[Replicate, ...] | None"]):
 
 
 class Claim(NamedTuple):
-    """A node holds this group of a block, stored at the hybrid time `clock`."""
+    """States that a node holds this group of a block, stored at HLC timestamp `clock`."""
 
     key: bytes
     slot: int
@@ -127,12 +105,12 @@ class Claim(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """What a node has to say to claims, each named by its position.
+    """Claims that conflict with local state, identified by position.
 
     Attributes:
-        deleted: those that were deleted since, with the hybrid time of that.
-        doubtful: those whose group it doesn't hold, and of which it may have forgotten a delete.
-        better: those that it would take in place of the group that it holds.
+        deleted: claims deleted since, with the HLC timestamp of the delete.
+        doubtful: claims not held here that an expired tombstone may have covered.
+        better: claims that would replace the local group.
     """
 
     deleted: dict[int, int]
@@ -141,7 +119,7 @@ class Findings(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Blocks, the group of each, and the `start` of the next page; 0 after the last."""
+    """Blocks with their groups; `following` is the next `start`, or 0 after the last page."""
 
     blocks: tuple[Replicate, ...]
     groups: tuple[int, ...]
@@ -150,12 +128,7 @@ class Page(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AskPage(Event[Page]):
-    """Name blocks of some slots. One that stays from the first page to the last is on one of them.
-
-    Raises:
-        NamespaceNotFoundError: there is no such namespace.
-        InvalidArgumentError: no such slot.
-    """
+    """Return a page of the blocks in some slots. A block present throughout is never skipped."""
 
     namespace: NamespaceId
     slots: tuple[int, ...]
@@ -164,12 +137,7 @@ class AskPage(Event[Page]):
 
 @dataclass(frozen=True, slots=True)
 class CheckClaims(Event[Findings]):
-    """Hold another node's blocks against blocks and deletes here; it is no use of any.
-
-    Raises:
-        NamespaceNotFoundError: there is no such namespace.
-        InvalidArgumentError: no such slot.
-    """
+    """Compare a peer's claims with local blocks and tombstones, without counting an access."""
 
     namespace: NamespaceId
     claims: tuple[Claim, ...]
@@ -177,23 +145,16 @@ class CheckClaims(Event[Findings]):
 
 @dataclass(frozen=True, slots=True)
 class AskDeletes(Event["tuple[ReplicateTombstone, ...]"]):
-    """Say what is remembered of deletes in some slots, of all namespaces.
-
-    Raises:
-        InvalidArgumentError: no such slot.
-    """
+    """Return the tombstones of some slots in all namespaces."""
 
     slots: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class DropBlocks(Event[int]):
-    """Let go of blocks that others hold, but for those stored anew since, continued here or leased.
+    """Drop handed-off blocks, except those that were rewritten, have children or are leased.
 
-    The reply counts those that went. Nobody is told of it, and no reason is remembered.
-
-    Raises:
-        NamespaceNotFoundError: there is no such namespace.
+    Records no tombstone or miss reason. Reply: the number dropped.
     """
 
     namespace: NamespaceId
@@ -202,24 +163,17 @@ class DropBlocks(Event[int]):
 
 @dataclass(frozen=True, slots=True)
 class AskHeld(Event["tuple[int, ...]"]):
-    """Say in which of some slots there are blocks.
-
-    Raises:
-        InvalidArgumentError: no such slot.
-    """
+    """Return those of the slots that contain blocks."""
 
     slots: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class DropSlots(Event[int]):
-    """Let go of blocks of some slots, whoever holds them, as another shard has them now.
+    """Drop blocks of slots that moved to another shard, even if pinned or leased.
 
-    The reply counts those that went; there may be more unless it is 0. Nobody is told of it, and
-    no reason is remembered. Readers that are under way keep what they read.
-
-    Raises:
-        InvalidArgumentError: no such slot.
+    Records no tombstone or miss reason; open reads stay valid. Reply: the number dropped. Repeat
+    until it is 0.
     """
 
     slots: tuple[int, ...]
@@ -227,6 +181,6 @@ class DropSlots(Event[int]):
 
 @dataclass(frozen=True, slots=True)
 class SetHot(Event[None]):
-    """These slots are hot from now on, and no others; see `kvorum.node.cluster.membership`."""
+    """Replace the set of hot slots."""
 
     slots: tuple[int, ...]

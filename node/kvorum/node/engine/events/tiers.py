@@ -1,24 +1,14 @@
-"""The events of the cold tier: blocks with a copy outside the arena.
+"""Events for the cold tier, the warm tier and scrubbing.
 
-A visible block is *hot* (its bytes lie in the arena), *hot with a cold copy*, or *cold*: only the
-copy is left, the block is still visible, lookups count it as present, and a read of it answers
-`Cold` until it was promoted. The engine knows a copy by its *handle*, a number that the tier
-chose; what it stands for is the tier's business.
-
+A visible block is *hot* (in the arena), hot with a cold copy, or *cold* (only the copy remains).
+Lookups count a cold block as present; reads return `Cold` until it is promoted. The tier identifies
+each copy by an opaque *handle*.
     hot ──SetCold──▶ hot with copy ──evicted──▶ cold ──Begin/CommitPromote──▶ hot with copy
      ▲                     │                      │
      └─────ForgetCold──────┘                      └──ForgetCold──▶ gone (EVICTED or CHECKSUM)
-
-See `events`, which exports these names too.
-
-The events of the warm tier: blocks whose parts are encoded in the arena, to take less of it.
-
-The engine chooses what is encoded next and hands out memory; its driver encodes. The block stays
-what it was: group, times and digest are of what its writer stored, so replicas still agree, and a
-reader decodes by the part's codec. Whoever reads the block while it is encoded keeps it as it is.
-
-    BeginRecode ──▶ Recodable ──StageRecode──▶ extents ──CommitRecode──▶ encoded
-                        └───────────────AbortRecode──────────────▶ as it was
+The warm tier re-encodes blocks within the arena: `BeginRecode`, `StageRecode`, then `CommitRecode`
+or `AbortRecode`. Group, timestamps and digest stay those of the original write, so replicas still
+agree. A concurrent read cancels the recode.
 """
 
 from __future__ import annotations
@@ -33,14 +23,14 @@ from kvorum.node.engine.events.base import Event, Extent, NamespaceId, ReplicaBl
 
 
 class Cold(NamedTuple):
-    """Answer to a read: the part's block is cold. Promote it, then ask again."""
+    """Read result for a cold block: promote it, then retry."""
 
     key: bytes
     part: int
 
 
 class Demotion(NamedTuple):
-    """A block that should get a cold copy, and where its parts lie."""
+    """A block to copy to the cold tier, and the extents of its parts."""
 
     block: ReplicaBlock
     extents: tuple[Extent, ...]
@@ -55,15 +45,10 @@ class DemotionBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Demotable(Event[DemotionBatch]):
-    """Which blocks should be copied to the cold tier next?
+    """Open a read of the next eviction victims that have no cold copy, parents first.
 
-    Those that the eviction policy would let go first and that have no copy yet, each after those
-    that it continues, of `bytes_max`
-    bytes in the arena at most (but at least one block) and `blocks_max` in number. It counts as
-    no use of them.
-
-    Raises:
-        OverloadedError: too many reads are open.
+    Returns at most `blocks_max` blocks and `bytes_max` arena bytes, but at least one block. Does
+    not count as an access.
     """
 
     bytes_max: int
@@ -72,11 +57,10 @@ class Demotable(Event[DemotionBatch]):
 
 @dataclass(frozen=True, slots=True)
 class SetCold(Event[bool]):
-    """A copy of a block was written durably. Eviction only frees its arena bytes from now on.
+    """Register a durable cold copy; eviction then frees only the block's arena bytes.
 
-    Reply: whether the engine took it. It does not if the block is gone, has another group, or has
-    another copy than `replaces` names: the tier must drop this copy then. A tier that moves a
-    copy names its old handle in `replaces`; no `DropCold` follows for that.
+    Reply: False if the block is gone, has another group, or its current handle is not `replaces`;
+    the tier must then delete the copy. No `DropCold` follows for a replaced handle.
     """
 
     namespace: NamespaceId
@@ -88,7 +72,7 @@ class SetCold(Event[bool]):
 
 @dataclass(frozen=True, slots=True)
 class PromoteGrant:
-    """Leave to fill the parts of a cold block until `CommitPromote` or `AbortPromote`."""
+    """A grant to fill the parts of a cold block until `CommitPromote` or `AbortPromote`."""
 
     id: int
     handle: int
@@ -98,13 +82,10 @@ class PromoteGrant:
 
 @dataclass(frozen=True, slots=True)
 class BeginPromote(Event["PromoteGrant | None"]):
-    """Somebody wants a cold block's bytes. None if the block is not cold: gone, or hot again.
-
-    Only one promotion of a block runs at a time: while one is open the answer is None too.
+    """Reserve memory for a cold block; None if it is not cold or is already being promoted.
 
     Raises:
-        NamespaceNotFoundError: there is no such namespace.
-        KvorumError: there is no room, as for a write.
+        KvorumError: no memory is available, as for a write.
     """
 
     namespace: NamespaceId
@@ -113,38 +94,28 @@ class BeginPromote(Event["PromoteGrant | None"]):
 
 @dataclass(frozen=True, slots=True)
 class CommitPromote(Event[bool]):
-    """All bytes of a cold block are in the arena and match. Reply: whether it is hot now.
-
-    It is not if the block went, or was replaced, meanwhile; its memory came back then.
-
-    Raises:
-        InternalError: no such grant is open.
-    """
+    """Finish a verified promotion. Reply: False if the block was dropped or replaced meanwhile."""
 
     grant_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class AbortPromote(Event[None]):
-    """The copy could not be read; the block stays cold. If it is corrupt, `ForgetCold` it.
-
-    Raises:
-        InternalError: no such grant is open.
-    """
+    """Cancel a promotion; the block stays cold. Send `ForgetCold` if its copy is corrupt."""
 
     grant_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreCold(Event[bool]):
-    """The tier found a block at its start. Reply: whether the engine took it, cold.
+    """Register a cold block found at startup.
 
-    It does not if the namespace is unknown or has another fingerprint, the block is stored
-    already, or it was deleted or has expired: the tier must drop the copy then.
+    Reply: False if its namespace is unknown or has another fingerprint, or the block is present,
+    deleted or expired; the tier must then delete the copy.
 
     Raises:
-        InvalidArgumentError: the block is none of its namespace.
-        OverloadedError: what describes the blocks has no more room.
+        InvalidArgumentError: the block does not fit its namespace.
+        OverloadedError: the index is full.
     """
 
     block: ReplicaBlock
@@ -152,24 +123,9 @@ class RestoreCold(Event[bool]):
 
 
 class ColdRows(NamedTuple):
-    """Blocks of one namespace that the tier found at its start, in columns of equal length.
+    """Cold blocks of one namespace found at startup, in columnar form; see `ReplicaBlock`.
 
-    Attributes:
-        namespace: of all of them.
-        fingerprint_digest: of all of them.
-        created: of all of them, as in `ReplicaBlock`.
-        keys: one name each.
-        parents: the key before each.
-        indexes: position of each in its chain.
-        slots: slot of each.
-        groups: group of each.
-        clocks: hybrid time of the store of each.
-        stored_ms: when each was stored.
-        overwrites: whether each replaced another group.
-        frame_sizes: of each, the frame sizes of each part; blocks of one shape share one object.
-        frame_crc32c: of each, the checksums of each part, packed.
-        codecs: of each, the codec of each part.
-        handles: of the copies.
+    Checksums are packed. Blocks of the same shape share one `frame_sizes` object.
     """
 
     namespace: NamespaceId
@@ -189,12 +145,12 @@ class ColdRows(NamedTuple):
     handles: Sequence[int]
 
     def selected(self, wanted: Sequence[bool]) -> ColdRows:
-        """Return those of the blocks that `wanted` is true for."""
+        """Return the blocks for which `wanted` is true."""
         columns: list[list[Any]] = [list(compress(column, wanted)) for column in self[3:]]
         return ColdRows(self.namespace, self.fingerprint_digest, self.created, *columns)
 
     def block(self, position: int) -> ReplicaBlock:
-        """Return one of the blocks by itself."""
+        """Return the block at `position`."""
         return ReplicaBlock(
             self.namespace,
             self.fingerprint_digest,
@@ -217,10 +173,9 @@ class ColdRows(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RestoreColdBatch(Event[list[bool]]):
-    """As `RestoreCold`, for many blocks at once. One answer for each; it raises nothing.
+    """Batch form of `RestoreCold` that answers False instead of raising.
 
-    A block that is none of its namespace, or for which there is no room, is not taken. Of two
-    with one key the later one is.
+    Of two blocks with the same key, the later one is restored.
     """
 
     rows: ColdRows
@@ -228,11 +183,11 @@ class RestoreColdBatch(Event[list[bool]]):
 
 @dataclass(frozen=True, slots=True)
 class ForgetCold(Event[int]):
-    """Copies are gone. Hot blocks just lose theirs; cold ones go.
+    """Unregister cold copies. Reply: the number of blocks dropped.
 
-    They go as EVICTED with all that continue them, or alone as CHECKSUM if the copies turned out
-    corrupt. No `DropCold` follows for these handles; those of blocks that go with them do get one.
-    Unknown handles are left alone. Reply: blocks that went.
+    Hot blocks only lose their copy. Cold blocks are dropped as EVICTED with their descendants, or
+    alone as CHECKSUM if `is_corrupt`. `DropCold` follows only for the descendants. Unknown handles
+    are ignored.
     """
 
     handles: Sequence[int]
@@ -258,14 +213,10 @@ class RecodedPart(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginRecode(Event[tuple[Recodable, ...]]):
-    """Which blocks of these namespaces should be encoded next?
+    """Open reads of the next eviction victims that are raw, unread and have no cold copy.
 
-    Those that the eviction policy would let go first, that are raw, that nobody reads and that
-    have no cold copy (which is of the bytes as they are), of `bytes_max` bytes in the arena at most
-    but at least one, and `blocks_max` in number. It counts as no use of them.
-
-    Raises:
-        OverloadedError: too many reads are open.
+    Returns at most `blocks_max` blocks and `bytes_max` arena bytes, but at least one block. Does
+    not count as an access.
     """
 
     namespaces: Collection[NamespaceId]
@@ -275,12 +226,9 @@ class BeginRecode(Event[tuple[Recodable, ...]]):
 
 @dataclass(frozen=True, slots=True)
 class StageRecode(Event["tuple[Extent, ...] | None"]):
-    """A block was encoded: where do its parts go? None if it went, changed, or is read.
+    """Reserve memory for the encoded parts; allowed once per recode.
 
-    None, too, if there is no room. `AbortRecode` it then.
-
-    Raises:
-        InternalError: no such encoding is open, or it has memory already.
+    None if the block was dropped, changed or is being read, or no memory is free; abort it then.
     """
 
     id: int
@@ -290,22 +238,14 @@ class StageRecode(Event["tuple[Extent, ...] | None"]):
 
 @dataclass(frozen=True, slots=True)
 class CommitRecode(Event[bool]):
-    """The encoded parts are in their extents. Reply: whether the block has them now.
-
-    Raises:
-        InternalError: no such encoding is open.
-    """
+    """Switch the block to its encoded parts. Reply: whether the switch took place."""
 
     id: int
 
 
 @dataclass(frozen=True, slots=True)
 class AbortRecode(Event[None]):
-    """A block stays as it is; with `is_futile` it is not asked for again.
-
-    Raises:
-        InternalError: no such encoding is open.
-    """
+    """Cancel a recode; `is_futile` excludes the block from future recodes."""
 
     id: int
     is_futile: bool = False

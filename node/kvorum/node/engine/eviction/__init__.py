@@ -1,1 +1,1 @@
-"""Part of the engine: eviction."""
+"""Eviction: `retention` tracks which blocks are evictable and a `policy` orders them."""

@@ -1,15 +1,9 @@
-"""How long each block of a namespace with adaptive lifetimes may stay, chosen with every use.
+"""Adaptive TTL: predicts each block's idle TTL between its namespace's two TTLs.
 
-A block's span is chosen when it is stored and with each use, so what a lookup promises stands. A
-row costs 5 bytes here, and only if there is such a namespace; a use costs the same whatever else is
-stored.
-
-How long a block may live without a use: a Markov predictor between two clocks.
-
-A namespace bounds a block's life twice: it may be idle for `idle_ms` at least, and it ends
-`absolute_ms` after it was stored at the latest. Between these two the predictor chooses. It moves a
-block through four states, by how soon it was used again, and learns how likely each leads to
-another use: what hardly ever comes back goes when the idle clock runs out, what does stays longer.
+A four-state Markov chain classifies a block by how soon it was reused and learns each state's reuse
+probability. Blocks unlikely to be reused expire at the idle TTL; others stay longer, up to the
+absolute TTL. The TTL is chosen at each store and access, so a lease stays valid. This costs 5 bytes
+per row, only if an adaptive namespace exists.
 """
 
 from __future__ import annotations
@@ -22,10 +16,10 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NOTHING, Rows
 
 STATES: Final = 4
-"""Never used again, and used again late, soon, or at once, as a share of the idle bound."""
+"""Never reused, or reused late, soon or immediately, relative to the idle TTL."""
 _AT_ONCE_SHARE: Final = 4
 _SAME_SHARE: Final = 64
-"""Pauses shorter than this share of the idle bound are within one use: a lookup, then its read."""
+"""Gaps below 1/64 of the idle TTL count as one access, such as a lookup followed by its read."""
 _PRIOR: Final = 4.0
 _COUNT_MAX: Final = 1_024.0
 _STATE_BITS: Final = 2
@@ -37,12 +31,7 @@ _NAMESPACES_MIN: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """A namespace's two clocks, in milliseconds; 0 for a clock that does not run.
-
-    Attributes:
-        idle_ms: time without a use that a block is granted in any case.
-        absolute_ms: longest time after the store, and so longest without a use.
-    """
+    """A namespace's minimum idle TTL and absolute TTL; 0 disables either."""
 
     idle_ms: int
     absolute_ms: int
@@ -50,13 +39,12 @@ class Bounds:
 
 @dataclass(frozen=True, slots=True)
 class Habit:
-    """What is known of one block.
+    """Access history of one block.
 
     Attributes:
-        state: where the chain stands; 0 for a new block.
-        uses: how often it was used.
-        related: share, from 0 to 1, of the blocks around it that were used since it was: those
-            that it continues, by requests that went on elsewhere.
+        state: Markov state; 0 for a new block.
+        uses: number of accesses.
+        related: fraction of its ancestors that other requests used since its last access.
     """
 
     state: int = 0
@@ -65,28 +53,27 @@ class Habit:
 
 
 class Lifetimes:
-    """The transition counts of the chain, and the lifetimes that follow from them."""
+    """Transition counts of the Markov chain, and the TTLs derived from them."""
 
     def __init__(self) -> None:
         self._used = [_PRIOR / 2] * STATES
         self._seen = [_PRIOR] * STATES
 
     def used(self, habit: Habit, pause_ms: int, bounds: Bounds) -> Habit:
-        """Learn that a block was used after a pause; return its habit from now on."""
+        """Record a reuse after `pause_ms`; return the block's updated pattern."""
         if pause_ms * _SAME_SHARE < bounds.idle_ms:
             return habit
         self._count(habit.state, 1.0)
         return Habit(_state(pause_ms, bounds.idle_ms), habit.uses + 1, habit.related)
 
     def ended(self, habit: Habit) -> None:
-        """Learn that a block's time ended without another use."""
+        """Record that a block expired without reuse."""
         self._count(habit.state, 0.0)
 
     def idle_ms(self, habit: Habit, bounds: Bounds) -> int:
-        """Return how long the block may stay without a use, between the bounds; 0 for ever.
+        """Return the predicted idle TTL, 0 for none.
 
-        The chance of another use is the chain's, raised by frequency, which decays as one over
-        the uses, and by relatedness: a block amid used ones will be walked through.
+        The state's reuse probability is raised for frequent use and for recently used ancestors.
         """
         if not bounds.idle_ms:
             return 0
@@ -97,7 +84,7 @@ class Lifetimes:
         return bounds.idle_ms + int(more * min(1.0, chance))
 
     def ends_ms(self, habit: Habit, bounds: Bounds, stored_ms: int, used_ms: int) -> int:
-        """Return when the block's life ends unless it is used again; 0 for never."""
+        """Return the expiry time if the block is not used again; 0 for never."""
         idle_ms = self.idle_ms(habit, bounds)
         ends = []
         if idle_ms:
@@ -121,12 +108,7 @@ def _state(pause_ms: int, idle_ms: int) -> int:
 
 
 class Lifespans:
-    """Spans by row.
-
-    Attributes:
-        spaces: the namespaces whose uses are to be told, by number, and what their predictors
-            have learned.
-    """
+    """Predicted idle TTL per row; `namespaces` maps namespace numbers to their predictors."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
@@ -135,17 +117,17 @@ class Lifespans:
         self.spaces: dict[int, tuple[Namespace, Lifetimes]] = {}
 
     def ends_ms(self, namespace: Namespace, row: int) -> int:
-        """Return when a block's life ends unless it is used again."""
+        """Return the expiry time if the block is not used again."""
         bounds, rows = _bounds(namespace), self._rows
         span_ms = self._spans_ms[row] if row < len(self._spans_ms) else 0
         if not span_ms:
             span_ms = self._choose(namespace, row, self._habit(row), bounds)
-        # The policy may have changed since the choice: its bounds hold at once.
+        # Clamp, because the namespace policy may have changed since the prediction.
         idle_ms = min(max(span_ms, bounds.idle_ms), bounds.absolute_ms)
         return min(rows.used_ms[row] + idle_ms, rows.stored_ms[row] + bounds.absolute_ms)
 
     def use(self, row: int, now_ms: int) -> None:
-        """Learn of a use, before the row's `used_ms` says so."""
+        """Record an access; call before updating the row's `used_ms`."""
         namespace, lifetimes = self.spaces[self._rows.space[row]]
         if not namespace.adaptive:
             return
@@ -156,7 +138,7 @@ class Lifespans:
         self._choose(namespace, row, Habit(habit.state, habit.uses, related), bounds)
 
     def end(self, row: int, now_ms: int, *, is_over: bool) -> None:
-        """Forget a block that goes; `is_over`: because its time was over."""
+        """Reset the row of a dropped block; `is_over` if it expired."""
         if row >= len(self._spans_ms) or not self._spans_ms[row]:
             return
         if is_over and now_ms - self._rows.used_ms[row] >= self._spans_ms[row]:

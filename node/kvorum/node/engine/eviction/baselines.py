@@ -1,13 +1,4 @@
-"""The part that policies share whose order among the candidates is one value a row.
-
-Least often used first; of equals the one used longest ago.
-
-By the last use but one: once is chance, twice is a habit.
-
-Recency and frequency in one number: every use makes a row as good as one used later.
-
-Three queues, and no order but the order of coming: S3-FIFO on the prefix tree.
-"""
+"""Well-known eviction policies adapted to the prefix tree: LFU, LRU-2, LRFU and S3-FIFO."""
 
 from __future__ import annotations
 
@@ -23,7 +14,7 @@ from kvorum.node.engine.eviction.policy import NOTHING, Lineage
 _SLACK: Final = 64
 
 Order = tuple[int, int]
-"""What rows are sorted by: a value, and the request that used the row last."""
+"""Sort key: a priority, then the last request that used the row."""
 _REQUESTS_PER_DOUBLING: Final = 256
 _SMALL_SHARE: Final = 10
 _FREQUENCY_MAX: Final = 3
@@ -31,9 +22,9 @@ _GHOSTS_MIN: Final = 64
 
 
 class OrderedPolicy(ABC):
-    """Least order first; it is taken when a row becomes a candidate, and stands until it is none.
+    """Base for policies that evict by a sort key computed on `insert`.
 
-    Whoever uses a row takes it out before and puts it in again after, so no order grows stale.
+    The caller removes and reinserts a candidate around each use, so keys never go stale.
     """
 
     def __init__(self) -> None:
@@ -43,7 +34,7 @@ class OrderedPolicy(ABC):
 
     @abstractmethod
     def order(self, row: int) -> Order:
-        """Return the order of a row that becomes a candidate."""
+        """Return the sort key of a new candidate."""
 
     def __len__(self) -> int:
         return len(self._orders)
@@ -51,8 +42,8 @@ class OrderedPolicy(ABC):
     def __contains__(self, row: int) -> bool:
         return row in self._orders
 
-    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
-        """Keep everything."""
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # interface
+        """Admit every block."""
         return True
 
     def store(
@@ -61,20 +52,20 @@ class OrderedPolicy(ABC):
         space: int,
         above: int,
         rows: Sequence[int],
-        keys: Sequence[int],  # noqa: ARG002  # subclasses remember what went
+        keys: Sequence[int],  # noqa: ARG002  # interface
     ) -> None:
-        """Note new rows."""
+        """Record new rows."""
         self.lineage.store(now_ms, space, above, rows)
 
     def link(self, row: int, above: int) -> None:
         """Attach or detach a segment."""
         self.lineage.link(row, above)
 
-    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
-        """Note a use."""
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
+        """Record an access."""
         self.lineage.use(now_ms, row)
 
-    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # alike
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
         """Queue a candidate."""
         order = self._orders[row] = self.order(row)
         heapq.heappush(self._heap, (order, row))
@@ -83,15 +74,15 @@ class OrderedPolicy(ABC):
             heapq.heapify(self._heap)
 
     def remove(self, row: int) -> None:
-        """Take a candidate out; what the heap has of it goes later."""
+        """Remove a candidate; its heap entry is deleted lazily."""
         del self._orders[row]
 
     def drop(self, row: int) -> None:
-        """Pass on what is known of `row`."""
+        """Pass the row's usage to its parent."""
         self.lineage.drop(row)
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
-        """Yield the candidate of the least order, again and again."""
+        """Yield candidates by ascending sort key."""
         while self._orders:
             row = self._first() if space is None else self._first_of(space)
             if row is None:
@@ -111,7 +102,7 @@ class OrderedPolicy(ABC):
 
 
 class Lfu(OrderedPolicy):
-    """By how many requests used a row since it came."""
+    """Evicts the least frequently used row; ties go to the least recently used."""
 
     def order(self, row: int) -> Order:
         """By uses, then by age."""
@@ -119,10 +110,10 @@ class Lfu(OrderedPolicy):
 
 
 class LruK(OrderedPolicy):
-    """LRU-2 (O'Neil, O'Neil and Weikum, SIGMOD 1993): the longest time since the use before last.
+    """LRU-2 (O'Neil, O'Neil and Weikum, SIGMOD 1993): evicts by the second-to-last access.
 
-    Rows used once go first, in the order of LRU. A row that continues the end of a chain takes
-    over its last use: the conversation has come back, though the row is new.
+    Rows used once are evicted first, in LRU order. A row that extends a chain inherits that access
+    time, because it continues the same conversation.
     """
 
     def __init__(self) -> None:
@@ -132,7 +123,7 @@ class LruK(OrderedPolicy):
     def store(
         self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
-        """Note new rows."""
+        """Record new rows."""
         is_longer = above >= 0 and self.lineage.heir[above] < 0
         before = self._before[above] if is_longer else 0
         super().store(now_ms, space, above, rows, keys)
@@ -141,12 +132,12 @@ class LruK(OrderedPolicy):
             self._before[row] = before
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
-        """Note a use."""
+        """Record an access."""
         self._before[row] = self.lineage.stamp[row]
         super().use(now_ms, row, is_end=is_end)
 
     def drop(self, row: int) -> None:
-        """Let the row before inherit the two youngest uses of both."""
+        """Give the parent the two most recent accesses of both rows."""
         above = self.lineage.above[row]
         if above >= 0:
             stamp = self.lineage.stamp
@@ -155,7 +146,7 @@ class LruK(OrderedPolicy):
         super().drop(row)
 
     def order(self, row: int) -> Order:
-        """By the use before the last, then by the last."""
+        """By the second-to-last access, then by the last."""
         return self._before[row], self.lineage.stamp[row]
 
     def _reach(self, rows: int) -> None:
@@ -164,14 +155,13 @@ class LruK(OrderedPolicy):
 
 
 class Hybrid(OrderedPolicy):
-    """LRU whose clock is ahead for rows that were used often.
+    """LRU with a frequency bonus of 256 requests per doubling of a row's uses.
 
-    Each doubling of a row's uses counts as much as 256 requests of youth: a coarse form of LRFU
-    (Lee et al., IEEE Transactions on Computers 50/12, 2001) that needs no floating weights.
+    An integer approximation of LRFU (Lee et al., IEEE Transactions on Computers 50/12, 2001).
     """
 
     def order(self, row: int) -> Order:
-        """By the last use, put later by the octave of the uses."""
+        """By the last access plus the frequency bonus."""
         lineage = self.lineage
         bonus = (lineage.uses[row].bit_length() - 1) * _REQUESTS_PER_DOUBLING
         return lineage.stamp[row] + bonus, lineage.stamp[row]
@@ -180,10 +170,9 @@ class Hybrid(OrderedPolicy):
 class S3Fifo:
     """Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023.
 
-    New rows wait in the small queue, a tenth of all candidates. Used more than once there, they
-    move to the main queue; otherwise they go, and are remembered as ghosts. A ghost that comes
-    back enters the main queue at once. In the main queue a row that was used goes round again.
-    Only leaves queue here, and a row whose last continuation went joins the queue that it was in.
+    New rows enter the small queue, a tenth of all candidates. Rows used more than once there move
+    to the main queue; the rest are evicted and remembered as ghosts. A returning ghost enters the
+    main queue directly. Used rows in the main queue are reinserted. Only leaves are queued.
     """
 
     def __init__(self) -> None:
@@ -201,14 +190,14 @@ class S3Fifo:
     def __contains__(self, row: int) -> bool:
         return row in self._small or row in self._main
 
-    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
-        """Keep everything."""
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # interface
+        """Admit every block."""
         return True
 
     def store(
         self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
-        """Note new rows: what was a ghost, or continues the main queue's, is for the main queue."""
+        """Record new rows; ghosts and children of main-queue rows enter the main queue."""
         self._lineage.store(now_ms, space, above, rows)
         more = len(self._lineage.above) - len(self._key)
         self._key.frombytes(bytes(more * self._key.itemsize))
@@ -225,24 +214,24 @@ class S3Fifo:
         """Attach or detach a segment."""
         self._lineage.link(row, above)
 
-    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # alike
-        """Note a use."""
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
+        """Record an access."""
         self._lineage.use(now_ms, row)
         self._frequency[row] = min(_FREQUENCY_MAX, self._frequency[row] + 1)
 
-    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # alike
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
         """Queue a candidate at the end of its queue."""
         (self._main if self._is_main[row] else self._small)[row] = None
 
     def remove(self, row: int) -> None:
-        """Take a candidate out."""
+        """Remove a candidate."""
         if row in self._small:
             del self._small[row]
         else:
             del self._main[row]
 
     def drop(self, row: int) -> None:
-        """Remember a row of the small queue as a ghost, and let the row before it inherit."""
+        """Remember a small-queue row as a ghost and pass its frequency to its parent."""
         if not self._is_main[row]:
             self._ghosts[self._key[row]] = None
             while len(self._ghosts) > max(_GHOSTS_MIN, len(self)):
@@ -253,7 +242,7 @@ class S3Fifo:
         self._lineage.drop(row)
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
-        """Yield who is at the front of its queue and was not used, again and again."""
+        """Yield unused rows from the queue heads."""
         while len(self):
             row = self._next() if space is None else self._next_of(space)
             if row is None:

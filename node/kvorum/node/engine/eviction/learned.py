@@ -1,35 +1,13 @@
-"""The default policy: keep what, by all that was learned, returns soonest for the room it takes.
+"""The default eviction policy: evicts the row with the lowest learned reuse rate.
 
-A candidate's *state* is what it did so far: how often it was used (a Markov chain over the turns
-of a conversation, in octaves), how long it paused of late, how long its chain is, and whether its
-conversation has passed it over. `Returns` learns for each state how likely a row of each age is to
-be used next, `hazards` turns that into Gittins' index, and the row of the least index goes first.
-Nothing is tuned to any traffic: before anything was learned the order is that of LRU.
-
-Four things matter most. A *branch that was passed over*, because its conversation went on another
-way, hardly ever returns: the context was compacted or edited. A block that is not full serves no
-longer prompt and is not kept. A row that comes back after it was dropped goes on in the state that
-it had: a bounded memory of dropped rows sees to it. And the rows used last, a thirty-second of all
-candidates, go after all others: what was just stored is there a moment later.
-
-Which rows belong to one conversation, and where each conversation went on last.
-
-All that a prompt stores belongs together, and so does what later prompts store behind it. When a
-prompt goes another way than its conversation went before, the end that it leaves is *passed over*:
-the context was compacted or edited, or a side question was asked.
-
-Only a fork where prompts begin alike starts a conversation of its own: there prompts of different
-users part that have the same instructions or tools, and nobody who sees only prefixes knows
-whether the old branch goes on. That is so at the root of a tree, and up to each row of the first
-chain from there that has forked eight times.
-
-Candidates, and those of them that are worth least.
-
-Worth changes with age, so not all are kept in order. Now and then some thousand candidates are
-looked at together, and the sixteenth of them that is worth least queues for going; a row that comes
-later and is worth less than one of those joins them. When the queue is empty or out of date, the
-next thousands are looked at. So a victim is the worst of a large sample, of all if there are fewer,
-and costs the same however many there are.
+A candidate's *state* combines its use count, its recent gaps between uses (*pace*), its chain
+length and whether its conversation abandoned it. `reuse_model` learns a Gittins index for each
+state and age; the lowest index is evicted first. Without data the order is LRU.
+Four rules matter most:
+- An abandoned branch (context compacted or edited) is rarely reused.
+- Partial blocks cannot be extended, so they are not admitted.
+- A row stored again after eviction resumes its state from a bounded ghost table.
+- The most recently used 1/32 of the candidates are evicted last.
 """
 
 from __future__ import annotations
@@ -61,38 +39,40 @@ _FORKS_OPENING: Final = 8
 _LOOK_MAX: Final = 8_192
 _QUEUE_SHIFT: Final = 4
 _QUEUE_MIN: Final = 32
-# A queue stands for this request and one for each eight rows looked at, which pays for the look;
-# and beyond that until its first row is a sixteenth older, since worth goes by octaves of age.
+# A queue stays valid for one request per 8 sampled rows, which amortises the sampling, and then
+# until its first row is 1/16 older, because the index changes on a logarithmic age scale.
 _STALE_SHIFT: Final = 3
 _OLDER_SHIFT: Final = 4
-# So few all queue: to choose among them takes longer than to sort them.
+# Up to this many rows, sorting all is faster than selecting.
 _FEW: Final = 64
-# Up to so many times too many rows of equal worth, it is quicker to sort them all.
+# With up to 4 times too many tied rows, sorting all is faster than breaking ties.
 _EQUALS_SHIFT: Final = 2
 _ROW_BITS: Final = 31
 _SPAN_MAX_MS: Final = (1 << 32) - 1
 
 Place = tuple[float, int, int]
-"""Of a row that queues: its worth, when it was used, and its number."""
+"""Sort key of a queued row: Gittins index, last access time, row number."""
 _BEFORE_ALL: Final[Place] = (-inf, 0, 0)
-# Requests between learnings double up to 1,024, and are a quarter of all so far once that is more.
+# The training interval doubles up to 1,024 requests, then grows as a quarter of the total.
 _LEARN_FIRST: Final = 32
 _LEARN_EVERY: Final = 1_024
 _LEARN_EVERY_MAX: Final = 4_096
 _HALF_LIFE_REQUESTS: Final = 32_768
 _SAMPLE_MAX: Final = 16_384
 _MEMORY_MAX: Final = 16_384
-# The rows used last are safe, up to a thirty-second of all blocks; one alone, up to an eighth.
+# Recent rows are protected up to 1/32 of all blocks, or 1/8 for a single row.
 _FRESH_SHIFT: Final = 5
 _FIRST_SHIFT: Final = 3
 _FRESH_MAX: Final = 1_024
 
 
 class Conversations:
-    """Conversations by number, and the row at which each was used last: its tip.
+    """Groups rows into conversations and tracks each conversation's *tip*, its last used row.
 
-    The number of one is that of its first row, which goes last. So it costs no object: every row
-    may be a conversation.
+    A prompt that forks away from the tip *abandons* it. A fork within a shared prefix, such as a
+    system prompt, starts a new conversation instead. The shared prefix is the tree's root, and
+    extends along its first chain to any row with eight forks.
+    A conversation is identified by its first row, which is dropped last, so it needs no object.
     """
 
     def __init__(self) -> None:
@@ -100,16 +80,11 @@ class Conversations:
         self._place = array("I")
         self._forks = bytearray()
         self._tips = array("i")
-        # Of conversations that hold a root: where prompts part that begin alike, if not there.
+        # Length of the shared prefix, for root conversations where it extends past the root.
         self._opening: dict[int, int] = {}
 
     def store(self, above: int, rows: Sequence[int]) -> int:
-        """Note new rows; return the row that was passed over by them, or `NOTHING`.
-
-        Args:
-            above: the row that `rows[0]` continues, or `NOTHING`.
-            rows: the new rows, each continued by the next.
-        """
+        """Record a chain of new rows below `parent_row`; return the abandoned row or `NO_ROW`."""
         places = self._place
         if above == NOTHING:
             number, place, tip = rows[0], 0, NOTHING
@@ -130,7 +105,7 @@ class Conversations:
         return NOTHING if tip == above else tip
 
     def use(self, row: int) -> int:
-        """Note that a prompt ended at `row`; return the row that it passed over, or `NOTHING`."""
+        """Record that a prompt ended at `row`; return the abandoned row or `NO_ROW`."""
         number = self._of[row]
         tip = self._tips[number]
         if tip == row or self._place[row] <= self._opening.get(number, 0):
@@ -139,7 +114,7 @@ class Conversations:
         return tip
 
     def drop(self, row: int, above: int) -> bool:
-        """Forget a row; return whether the row before it is of the same conversation."""
+        """Forget a row; return whether its parent is in the same conversation."""
         number = self._of[row]
         is_same = above != NOTHING and self._of[above] == number
         if self._tips[number] == row:
@@ -149,8 +124,8 @@ class Conversations:
         return is_same
 
     def _is_opening(self, number: int, row: int) -> bool:
-        """Note a fork at `row`; return whether prompts begin alike up to there."""
-        if self._place[number]:  # it began behind the root
+        """Count a fork at `row`; return whether `row` is within the shared prefix."""
+        if self._place[number]:  # not a root conversation
             return False
         if self._place[row] <= self._opening.get(number, 0):
             return True
@@ -168,14 +143,14 @@ class Conversations:
 
 
 class _Queue:
-    """Who goes next, of one namespace or of all.
+    """The next victims of one namespace or of all.
 
     Attributes:
-        places: a heap; some of its rows may have been taken or used since.
-        bar: the last place that the look gave; who comes later must be before it to join.
-        until_request: it is out of date from this request on,
+        entries: a heap that may contain stale entries.
+        threshold: the largest sampled entry; later rows join only if they sort before it.
+        until_request: the queue is stale from this request on,
         until_ms: but not before this time.
-        at: where the next look begins, if there are too many candidates for one.
+        cursor: where the next sample starts.
     """
 
     __slots__ = ("at", "bar", "places", "until_ms", "until_request")
@@ -188,26 +163,31 @@ class _Queue:
         self.at = 0
 
     def join(self, place: Place) -> None:
-        """Take one more in; give up if many came and nobody went."""
+        """Add an entry; reset the queue if it grows without evictions."""
         heappush(self.places, place)
         if len(self.places) > _LOOK_MAX:
             self.clear()
 
     def clear(self) -> None:
-        """Be empty until the next look."""
+        """Empty the queue until the next sample."""
         self.places.clear()
         self.bar = _BEFORE_ALL
 
 
 class Pool:
-    """Candidates by namespace, in no order."""
+    """Unordered candidates per namespace, with victim selection by sampling.
+
+    The index changes with age, so no total order is kept. Up to 8,192 candidates are sampled and
+    the lowest 1/16 are queued until the queue is empty or stale. The cost per victim is therefore
+    independent of the number of candidates.
+    """
 
     def __init__(self, lineage: Lineage, worths: array[float]) -> None:
         self._lineage = lineage
         self._used_ms = lineage.used_ms
         self._space = lineage.space
         self._worths = worths
-        self._first = array("I")  # of a row's state, where its worths begin
+        self._first = array("I")  # offset of the row's state in the index table
         self._at = array("i")
         self._rows: dict[int, array[int]] = {}
         self._all = _Queue()
@@ -220,12 +200,12 @@ class Pool:
         return row < len(self._at) and self._at[row] >= 0
 
     def grow(self, more: int) -> None:
-        """Make room for so many more rows."""
+        """Extend the columns by `more` rows."""
         self._at += array("i", [NOTHING]) * more
         self._first.frombytes(bytes(more * self._first.itemsize))
 
     def put(self, row: int, state: int, now_ms: int) -> None:
-        """Put a row in; it queues at once if it is worth less than one that does."""
+        """Add a candidate, and queue it if it sorts before a queued row."""
         space, used_ms = self._space[row], self._used_ms[row]
         if space not in self._rows:
             self._rows[space] = array("I")
@@ -240,7 +220,7 @@ class Pool:
             self._queues[space].join(place)
 
     def take(self, row: int) -> None:
-        """Take a row out."""
+        """Remove a candidate."""
         space, at = self._space[row], self._at
         rows = self._rows[space]
         last = rows.pop()
@@ -253,12 +233,12 @@ class Pool:
         at[row] = NOTHING
 
     def reconsider(self) -> None:
-        """Forget who queues: worths are others now."""
+        """Clear the queues after the index table changed."""
         for queue in (self._all, *self._queues.values()):
             queue.clear()
 
     def least(self, space: int | None, now_ms: int) -> int | None:
-        """Return the row that is worth least, of one namespace or of all."""
+        """Return the candidate with the lowest index in one namespace, or in all."""
         if space is None and self._rows:
             queue = self._all
         elif space in self._rows:
@@ -269,7 +249,7 @@ class Pool:
             places = queue.places
             while places:
                 _, used_ms, row = places[0]
-                # A row may have gone since, and its number may be another namespace's by now.
+                # The row may have been dropped and reused by another namespace.
                 is_there = self._at[row] >= 0 and self._used_ms[row] == used_ms
                 if is_there and (space is None or self._space[row] == space):
                     return row
@@ -278,7 +258,7 @@ class Pool:
         return queue.places[0][2]
 
     def _look(self, space: int | None, queue: _Queue) -> array[int]:
-        """Return some of the candidates, others each time if there are many."""
+        """Return the next window of candidates."""
         if space is not None:
             rows = self._rows[space]
         elif len(self._rows) == 1:
@@ -300,7 +280,7 @@ class Pool:
         queue.until_ms = now_ms + ((now_ms - places[0][1]) >> _OLDER_SHIFT)
 
     def _places(self, rows: array[int], now_ms: int) -> list[Place]:
-        """Return the places of all `rows`."""
+        """Return the queue entries of all `rows`."""
         used, first, worths = self._used_ms, self._first, self._worths
         return [
             (worths[first[row] + bisect_right(FINE_AFTER, now_ms - used[row])], used[row], row)
@@ -308,7 +288,7 @@ class Pool:
         ]
 
     def _least_places(self, many: array[int], now_ms: int) -> list[Place]:
-        """Return the places of those of `many` rows that are worth least."""
+        """Return the queue entries of the rows with the lowest index."""
         rows = np.array(many, np.int64)
         count = max(_QUEUE_MIN, len(rows) >> _QUEUE_SHIFT)
         used = np.frombuffer(self._used_ms, np.int64)[rows]
@@ -324,7 +304,7 @@ class Pool:
 def _least(
     worth: NDArray[np.float64], used: NDArray[np.int64], rows: NDArray[np.int64], count: int
 ) -> NDArray[np.intp]:
-    """Return where the `count` rows stand that are worth least; of equals those used first."""
+    """Return the positions of the `count` lowest rows; ties go to the least recently used."""
     limit = np.partition(worth, count - 1)[count - 1]
     below, equal = np.flatnonzero(worth < limit), np.flatnonzero(worth == limit)
     wanted = count - len(below)
@@ -336,7 +316,7 @@ def _least(
 
 
 class Learned:
-    """See above."""
+    """The `EvictionPolicy` described in the module docstring."""
 
     def __init__(self) -> None:
         self._lineage = Lineage()
@@ -348,7 +328,7 @@ class Learned:
         self._passed = bytearray()
         self._pace = array("H")
         self._depth = array("I")
-        # Of dropped rows by key: when they were used, how often, and at which pace.
+        # Ghost tables: last access, use count and pace of dropped rows, by key.
         self._memory: dict[int, tuple[int, int, int]] = {}
         self._faded: dict[int, tuple[int, int, int]] = {}
         self._fresh: OrderedDict[int, int] = OrderedDict()
@@ -364,14 +344,14 @@ class Learned:
     def __contains__(self, row: int) -> bool:
         return row in self._fresh or row in self._pool
 
-    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # any number
-        """Keep full blocks."""
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # interface
+        """Admit full blocks only."""
         return not is_partial
 
     def store(
         self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
-        """Note new rows: a new conversation, more of one, or one that comes back."""
+        """Record new rows, restoring the state of any found in the ghost tables."""
         lineage, pace = self._lineage, NO_PACE
         if above != NOTHING and lineage.heir[above] == NOTHING:
             pace = self._pace[above]
@@ -412,7 +392,7 @@ class Learned:
             self._shelve(chain[-1])
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
-        """Note a use; what its conversation used before was passed over if it is another row."""
+        """Record an access; a different previous tip of its conversation becomes abandoned."""
         lineage = self._lineage
         self._returns.use(self._key[row], now_ms)
         is_tip = lineage.heir[row] == NOTHING
@@ -428,7 +408,7 @@ class Learned:
                 self._pass_over(over)
 
     def insert(self, row: int, depth: int) -> None:
-        """Take a candidate in: for a while as one of those used last, if it is."""
+        """Add a candidate; one used by the current request is protected for a while."""
         lineage = self._lineage
         self._depth[row] = depth
         self._blocks += depth
@@ -446,7 +426,7 @@ class Learned:
             self._shelve(oldest)
 
     def remove(self, row: int) -> None:
-        """Take a candidate out."""
+        """Remove a candidate."""
         self._blocks -= self._depth[row]
         if row in self._fresh:
             self._fresh_blocks -= self._fresh.pop(row)
@@ -454,7 +434,7 @@ class Learned:
             self._pool.take(row)
 
     def drop(self, row: int) -> None:
-        """Remember `row`, and let the row before it inherit."""
+        """Add the row to the ghost table and pass its state to its parent."""
         lineage = self._lineage
         self._memory[self._key[row]] = lineage.used_ms[row], lineage.uses[row], self._pace[row]
         if len(self._memory) >= _MEMORY_MAX:
@@ -466,7 +446,7 @@ class Learned:
         lineage.drop(row)
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
-        """Yield the candidate of the least index, again and again; those used last in the end."""
+        """Yield candidates by ascending index, and the protected recent rows last."""
         self._lineage.now_ms = now_ms
         while True:
             row = self._pool.least(space, now_ms)
@@ -495,7 +475,7 @@ class Learned:
             self._shelve(row)
 
     def _learn(self, now_ms: int) -> None:
-        """Do one step of learning; after the last one, say when to begin again."""
+        """Run one training step; after the last step, schedule the next round."""
         if self._learning is None:
             self._learning = self._worths.learn(now_ms)
         if not next(self._learning, False):

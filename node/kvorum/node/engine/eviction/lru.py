@@ -1,4 +1,4 @@
-"""Least recently used first, and of one chain the end before the beginning."""
+"""LRU eviction over the leaves of the prefix tree."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ _LATE: Final = 2
 
 
 class _Queue:
-    """The candidates of one namespace: a list by use, and a heap for those that come late.
+    """Candidates of one namespace: a list in access order, plus a heap for out-of-order rows.
 
-    A row comes late if it was used before the last of the list: what continued it went. The heap
-    may hold rows that are no candidates any more, or came again; it is at most twice as long as
-    it needs to be.
+    A row is out of order when it becomes a leaf after its last child is dropped. Heap entries are
+    deleted lazily; the heap is at most twice its live size.
     """
 
     __slots__ = ("count", "head", "heap", "late", "tail")
@@ -37,12 +36,9 @@ class _Queue:
 
 
 class RadixLru:
-    """The order of the prefix caches in inference engines: the leaf used longest ago goes.
+    """Evicts the least recently used leaf, as in RadixAttention (Zheng et al., NeurIPS 2024).
 
-    See SGLang's RadixAttention (Zheng et al., NeurIPS 2024).
-
-    Using a block uses all before it in its segment, so a block is never older than one that
-    continues it; only the deepest is told of, and those before it hear of it when it is dropped.
+    Only the deepest row of an access is updated; its parent inherits the time when it is dropped.
     """
 
     numbers: Final = {"_above": "i", "_space": "i", "_stamp": "q", "_older": "i", "_newer": "i"}
@@ -65,19 +61,19 @@ class RadixLru:
     def __contains__(self, row: int) -> bool:
         return row < len(self._where) and self._where[row] != _OUT
 
-    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # keeps all
-        """Keep everything."""
+    def admits(self, blocks: int, *, is_partial: bool) -> bool:  # noqa: ARG002  # interface
+        """Admit every block."""
         return True
 
     def store(
         self,
-        now_ms: int,  # noqa: ARG002  # order alone counts here
+        now_ms: int,  # noqa: ARG002  # interface
         space: int,
         above: int,
         rows: Sequence[int],
-        keys: Sequence[int],  # noqa: ARG002  # nothing is remembered of what went
+        keys: Sequence[int],  # noqa: ARG002  # interface
     ) -> None:
-        """Note new rows."""
+        """Record new rows."""
         self._now += 1
         top = rows[0] if len(rows) == 1 else max(rows)
         if top >= len(self._where):
@@ -92,12 +88,12 @@ class RadixLru:
         """Attach or detach a segment."""
         self._above[row] = above
 
-    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # see `store`
-        """Note a use."""
+    def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
+        """Record an access."""
         self._now += 1
         self._stamp[row] = self._now
 
-    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # see `store`
+    def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
         """Queue a candidate by its last use."""
         space, stamp = self._space[row], self._stamp[row]
         queue = self._queues.get(space)
@@ -125,7 +121,7 @@ class RadixLru:
                 self._newer[tail] = row
 
     def remove(self, row: int) -> None:
-        """Take a candidate out."""
+        """Remove a candidate."""
         space = self._space[row]
         queue = self._queues[space]
         queue.count -= 1
@@ -148,13 +144,13 @@ class RadixLru:
             self._heads.discard(space)
 
     def drop(self, row: int) -> None:
-        """Pass on when `row` was used."""
+        """Pass the row's access time to its parent."""
         above = self._above[row]
         if above != NOTHING and self._stamp[row] > self._stamp[above]:
             self._stamp[above] = self._stamp[row]
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
-        """Yield the least recently used candidate, again and again."""
+        """Yield candidates, least recently used first."""
         while True:
             if space is None and len(self._queues) == 1:
                 chosen: int | None = next(iter(self._queues))
@@ -176,7 +172,7 @@ class RadixLru:
         return None
 
     def _first(self, queue: _Queue) -> int:
-        """Return the oldest candidate of a queue that has one."""
+        """Return the oldest candidate of a non-empty queue."""
         heap, head = queue.heap, queue.head
         while heap:
             stamp, row = heap[0] >> _ROW_BITS, heap[0] & _ROW_MASK

@@ -1,31 +1,12 @@
-"""What an eviction policy is told, and what it answers.
+"""The `EvictionPolicy` interface, and the usage bookkeeping that policies share.
 
-The engine and the simulator in `bench/eviction.py` drive the same objects. A policy knows *rows*:
-nodes of the prefix tree, named by small whole numbers that the caller chooses and may use again
-once a row was dropped. For the engine a row is a block; for the simulator it is a run of blocks
-that no request has ever told apart, which is the same thing for any policy, and faster.
-
-    store(…)   a request left new rows behind, each continuing the one before
-    link(r, a)  the first row of a segment continues a, a row of an earlier segment
-    use(…)     a request went along a path that is present
-    insert(r, d)  r may be evicted from now on: nothing continues it, nothing holds it
-    remove(r)  r may not be evicted any more, or is about to be dropped
-    drop(r)    r is gone
-    victims()  who goes next
-
-A policy is pure and deterministic: time comes as an argument, there is no randomness, and it can
-be wrong about value but never about safety, because only rows that it was given by `insert` are
-ever evicted.
-
-One call tells of a whole request, or of a whole segment of one, and should cost a policy the same
-however long the path is: only the deepest row can be a candidate, so what happened to the rows
-before it need not be known until the rows behind them are gone. `Lineage` does this bookkeeping.
-
-What policies remember of rows, passed from the dropped to the row that it continued.
-
-A request uses all rows of its path, but only the deepest is told of it. When that one is dropped,
-the row before it inherits when it was used and how often, in time for its own turn to be judged.
-So the cost of a use does not depend on the length of the path.
+A policy orders *rows*: prefix-tree nodes identified by small integers that the caller reuses after
+a drop. In the engine a row is a block; in the simulator (`bench/eviction.py`) it is a run of blocks
+that are always accessed together.
+Policies are deterministic and get the time as an argument. They cannot break safety, because only
+rows passed to `insert` are ever evicted. A call covers a whole request or segment and should take
+constant time in the path length: only the deepest row can be a candidate, so ancestors can be
+updated when their children are dropped. `UsageTree` does this.
 """
 
 from __future__ import annotations
@@ -35,12 +16,12 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 NOTHING: Final = -1
-"""In place of a row: there is none."""
+"""The null row."""
 USES_MAX: Final = 65_535
 
 
 class EvictionPolicy(Protocol):
-    """An order among the candidates, the rows that may be evicted at present."""
+    """Orders the *candidates*, the rows that are currently evictable."""
 
     def __len__(self) -> int:
         """Return the number of candidates."""
@@ -49,77 +30,59 @@ class EvictionPolicy(Protocol):
         """Return whether `row` is a candidate."""
 
     def admits(self, blocks: int, *, is_partial: bool) -> bool:
-        """Return whether to keep new blocks at all.
+        """Return whether to cache `blocks` new blocks.
 
-        Args:
-            blocks: how many there are.
-            is_partial: whether they hold fewer tokens than a block has; nothing can continue such
-                a block, so it serves only a request that repeats its prompt word for word.
+        `is_partial` marks blocks with fewer tokens than a full one; only an exact repeat of the
+        prompt can use them.
         """
 
     def store(
         self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
-        """Hear of rows that came to be; they are no candidates yet.
+        """Record a chain of new rows below `parent_row`; they are not candidates yet.
 
-        Args:
-            now_ms: time of the request, never less than before.
-            space: number of the namespace.
-            above: the row that `rows[0]` continues, or `NOTHING`.
-            rows: the new rows, each continued by the next.
-            keys: a name for each row that it has again if it comes back after it was dropped;
-                for the engine the first 8 bytes of the block key as a whole number.
+        `parent_row` may be `NO_ROW`. `keys` identify rows across eviction; the engine passes the
+        first 8 bytes of each block key. `now_ms` never decreases.
         """
 
     def link(self, row: int, above: int) -> None:
-        """Attach the root `row` below `above`, which is no candidate; detach it with `NOTHING`."""
+        """Attach the root `row` below a non-candidate row, or detach it with `NO_ROW`."""
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
-        """Hear that a request used `row` and all that it continues.
+        """Record an access to `row` and its ancestors; call before the same request's `store`.
 
-        Call it before the `store` of what the same request left behind.
-
-        Args:
-            now_ms: time of the request, never less than before.
-            row: the deepest row that was present.
-            is_end: whether the request ended there; otherwise it went on to blocks that are
-                absent, and what did continue `row` was passed over.
+        `row` is the deepest present row. `is_end` is false if the request continued into absent
+        blocks, bypassing the existing children of `row`.
         """
 
     def insert(self, row: int, depth: int) -> None:
-        """Take a candidate in; it is not one yet. It may have been used long ago.
-
-        Args:
-            row: the candidate.
-            depth: how many blocks its chain has from the beginning of the prompt up to its end.
-        """
+        """Add a candidate; `depth` is the number of blocks from the prompt's start through it."""
 
     def remove(self, row: int) -> None:
-        """Let a candidate go: it will be dropped, or may not be evicted for now."""
+        """Remove a candidate that is about to be dropped or is no longer evictable."""
 
     def drop(self, row: int) -> None:
-        """Forget a row that is no candidate and that nothing continues; its number is free."""
+        """Forget a leaf that is not a candidate; its row number may be reused."""
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
-        """Yield the candidates of one namespace, or of all, first to go first.
+        """Yield the candidates of one namespace, or of all, in eviction order.
 
-        Before it asks for the next, the caller evicts what it got (`remove`, `drop`, and perhaps
-        `insert` of the row that it continued), or cuts a run shorter and stops asking.
+        Before advancing, the caller evicts the yielded row (`remove`, `drop`, and possibly `insert`
+        of its parent), or shortens a run and stops iterating.
         """
 
 
 class Lineage:
-    """Columns by row.
+    """Per-row usage, propagated to the parent when a row is dropped.
 
     Attributes:
-        above: the row that it continues, or `NOTHING`.
-        space: its namespace.
-        used_ms: when it was last used.
-        stamp: number of the request that used it last; later requests have larger numbers.
-        uses: requests that used it; `USES_MAX` at most. What continues the end of a chain takes
-            over its uses: it is the same conversation.
-        known: uses that the row before it counted too.
-        heir: the youngest of the rows that continue it, or `NOTHING`.
+        parent_row: the parent, or `NO_ROW`.
+        ns_id: namespace number.
+        used_ms: time of the last access.
+        stamp: sequence number of the last request that used the row.
+        uses: access count, capped at `USES_MAX`; a row that extends a chain inherits it.
+        known: the part of `uses` already counted in the parent.
+        last_child: the newest child, or `NO_ROW`.
     """
 
     def __init__(self) -> None:
@@ -134,7 +97,7 @@ class Lineage:
         self.now_ms = 0
 
     def store(self, now_ms: int, space: int, above: int, rows: Sequence[int]) -> None:
-        """Note new rows."""
+        """Record new rows."""
         self.now_ms = now_ms
         uses = 1
         if above == NOTHING:
@@ -176,7 +139,7 @@ class Lineage:
         return rows
 
     def use(self, now_ms: int, row: int) -> None:
-        """Note that a request used `row`."""
+        """Record an access."""
         self.now += 1
         self.now_ms = now_ms
         self.used_ms[row] = now_ms
@@ -185,7 +148,7 @@ class Lineage:
             self.uses[row] += 1
 
     def drop(self, row: int) -> None:
-        """Pass on what is known of `row`."""
+        """Pass the row's usage to its parent."""
         above = self.above[row]
         if above == NOTHING:
             return

@@ -1,8 +1,6 @@
-"""Every eviction policy by the name that settings and the simulator choose it by.
+"""Eviction policies by setting name.
 
-To add one: write a class that is an `EvictionPolicy` in a file of its own, and enter it in
-`POLICIES` under a name that `facts.EVICTIONS` has, too. A policy decides the order and nothing
-else: the engine drops what the policy names if it may go.
+To add one, implement `EvictionPolicy` and list its name here and in `settings.EVICTIONS`.
 """
 
 from __future__ import annotations
@@ -29,4 +27,4 @@ POLICIES: Final[Mapping[str, Callable[[], EvictionPolicy]]] = MappingProxyType(
     }
 )
 FORMER: Final = frozenset({"prefix-lru"})
-"""Names that settings may still use, though the policy has another one today."""
+"""Deprecated aliases that settings still accept."""

@@ -1,17 +1,9 @@
-"""Which blocks may be evicted at present: those that nothing continues, reads, leases or pins.
+"""Tracks accesses, leases, holds and pins, and from them which blocks are evictable.
 
-The eviction policy holds these, and some that are leased or read: a lease or a read does not take
-a block out, because most end before anybody needs room. When the policy names such a block it is
-put aside until its lease or its last read ends, so each is looked past once, however many stay.
-
-Blocks that no lookup can find, because one before them in their segment is absent, are the first
-to go and no business of the policy: it hears of them when they can be found.
-
-Until when blocks are promised to stay, in four bytes a row.
-
-A lease ends a minute after it began at most, so its end is kept as milliseconds since a moment
-that all rows share. When that moment lies too far back for four bytes, it moves on: once in weeks,
-with one operation over the column.
+A block is a *candidate* if it is resident, has no resident child, and is not held or pinned. Leases
+and reads do not remove a candidate from the policy, because most end before memory is needed. If
+the policy picks such a block, it is set aside until its lease or last read ends.
+Orphans, which no lookup can reach, are evicted first and are unknown to the policy.
 """
 
 from __future__ import annotations
@@ -47,31 +39,34 @@ from kvorum.node.engine.timers import Deadlines
 
 _END: Final = 1 << 32
 LEASE_MS_END: Final = _END >> 1
-"""First length of a lease that is too long, in milliseconds."""
+"""Exclusive upper bound of a lease duration."""
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _NAME_BYTES: Final = 8
 _SLACK: Final = 64
 
 
 class Leases:
-    """The ends of leases; the longest promise of a row stands."""
+    """Lease expiry per row, as a 4-byte offset from a shared base time.
+
+    The base is moved, in one vectorised step, when offsets would overflow (every few weeks).
+    """
 
     def __init__(self, rows: Rows, clock: Clock) -> None:
         self._rows = rows
-        self._ends = rows.leased  # the same array for ever, as `Columns` says
+        self._ends = rows.leased  # stable across growth; see `ColumnTable`
         self._clock = clock
         self._since_ms = 0
 
     def extend(self, row: int, until_ms: int) -> None:
-        """Promise to keep a row until then; raises as `extend_many` does."""
+        """Extend a row's lease to at least `until_ms`; raises as `extend_many` does."""
         ends, until = self._ends, self._offset(until_ms)
         ends[row] = max(ends[row], until)
 
     def extend_many(self, rows: NDArray[np.int64], until_ms: int) -> None:
-        """Promise to keep rows until then.
+        """Extend the leases of `rows` to at least `until_ms`.
 
         Raises:
-            InvalidArgumentError: that is too far away.
+            InvalidArgumentError: the lease is too long.
         """
         until = self._offset(until_ms)
         ends = self._rows.all_leased
@@ -88,14 +83,14 @@ class Leases:
         return over
 
     def end_ms(self, row: int) -> int:
-        """Return when the lease of a row ends or ended; some time in the past if it had none."""
+        """Return the row's lease expiry; a past time if it has no lease."""
         return self._since_ms + self._ends[row]
 
     def _offset(self, until_ms: int) -> int:
         now_ms = self._clock.now_ms
         if until_ms - now_ms >= LEASE_MS_END:
             raise InvalidArgumentError(
-                f"a lease of {until_ms - now_ms} ms is too long",
+                f"lease of {until_ms - now_ms} ms is too long",
                 field="lease_ms",
                 limit=f"{LEASE_MS_END - 1} ms",
             )
@@ -104,7 +99,7 @@ class Leases:
         return max(until_ms - self._since_ms, 0)
 
     def _move(self, since_ms: int) -> None:
-        """Count from `since_ms` on; a lease that ended before is none."""
+        """Move the base time to `since_ms`, clamping expired leases to it."""
         passed = min(since_ms - self._since_ms, _END - 1)
         ends = self._rows.all_leased
         np.subtract(np.maximum(ends, passed), passed, out=ends)
@@ -112,14 +107,11 @@ class Leases:
 
 
 class Retention:
-    """Use, holds, leases and pins of the visible blocks.
+    """Keeps the eviction policy in step with accesses, holds, leases and pins.
 
     Attributes:
-        policy: the order among what may go.
-        pinned_bytes: arena bytes of blocks that are pinned or continued by one that is.
-        orphans: candidates that no lookup can find.
-        leases: until when blocks are promised to stay.
-        links: the order of the segments of long prompts.
+        pinned_bytes: arena bytes of pinned blocks and their ancestors.
+        orphans: number of candidates that no lookup can reach.
     """
 
     def __init__(self, ground: Ground, policy: EvictionPolicy, pinned_bytes_max: int) -> None:
@@ -140,20 +132,20 @@ class Retention:
 
     @property
     def candidates(self) -> int:
-        """Blocks that the policy, or the queue of orphans, holds."""
+        """Number of candidates, including orphans."""
         return len(self.policy) + self.orphans
 
-    # ------------------------------------------------------------ use
+    # Accesses
 
     def touch(self, row: int) -> bool:
-        """Mark `row` and all that it continues as used; return whether this event had not yet."""
+        """Stamp `row` and its ancestors as used; return False if this event already did."""
         rows = self._rows
         stamp, now_ms = self._clock.stamp & _STAMP_MASK, self._clock.now_ms
         stamps, used_ms, above = rows.stamp, rows.used_ms, rows.above
         if stamps[row] == stamp:
             return False
         spans = self._lifespans if rows.space[row] in self._lifespans.spaces else None
-        # A block that this event has used already has had its whole line used.
+        # The ancestors of a row stamped in this event are stamped already.
         while row != NOTHING and stamps[row] != stamp:
             stamps[row] = stamp
             if spans is not None:
@@ -163,15 +155,15 @@ class Retention:
         return True
 
     def use(self, row: int, *, is_end: bool) -> None:
-        """Count a use of `row` and of all that it continues; once for each event."""
+        """Count an access to `row` and its ancestors, at most once per event."""
         if self.touch(row):
             self.tell(row, is_end=is_end)
 
     def use_many(self, rows: NDArray[np.int64], *, is_end: bool, is_read: bool = False) -> None:
-        """Count a use of each row, one event's. `is_read`: but for leased ones, see `read`."""
+        """Vectorised `use`, or vectorised `read` if `is_read`."""
         table, stamp, now_ms = self._rows, self._clock.stamp & _STAMP_MASK, self._clock.now_ms
         above = table.all_above[rows]
-        # A row that the next one in the batch continues is used by way of that one.
+        # Only the last row of each chain is reported to the policy.
         tips = np.ones(len(rows), np.bool_)
         np.not_equal(above[1:], rows[:-1], out=tips[:-1])
         heads = np.ones(len(rows), np.bool_)
@@ -200,16 +192,16 @@ class Retention:
         self._tell_many(used, is_end=is_end)
 
     def read(self, row: int) -> None:
-        """Count a use by a read: of a leased block it ends what a lookup began, no new request."""
+        """Count a read; a read under a lease belongs to the lookup and is not reported again."""
         if self.touch(row) and self.leases.is_over(row) and row not in self.links.heads:
             self.tell(row, is_end=True)
 
     def lease_many(self, rows: NDArray[np.int64], until_ms: int) -> None:
-        """Promise to keep `rows` until then; a longer promise stands."""
+        """Extend the leases of `rows` to at least `until_ms`."""
         self.leases.extend_many(rows, until_ms)
 
     def _tell_many(self, rows: list[int], *, is_end: bool) -> None:
-        """`tell`, without a call for each."""
+        """Inlined `report_use` for many rows."""
         flags, index, now_ms = self._rows.flags, self._rows.index, self._clock.now_ms
         remove, use, insert = self.policy.remove, self.policy.use, self.policy.insert
         for row in rows:
@@ -223,7 +215,7 @@ class Retention:
                     use(now_ms, row, is_end=is_end)
 
     def tell(self, row: int, *, is_end: bool) -> None:
-        """Tell the policy of a use. A candidate is taken out for it: its order changes."""
+        """Report an access to the policy, reinserting a candidate so that it is reordered."""
         flags = self._rows.flags[row]
         if not flags & KNOWN:
             return
@@ -236,17 +228,17 @@ class Retention:
             policy.use(self._clock.now_ms, row, is_end=is_end)
 
     def meet(self, row: int) -> None:
-        """Let the policy know of a block that lookups can find from now on."""
+        """Register a newly reachable block with the policy."""
         self.meet_chain(self._namespaces.numbered(self._rows.space[row]), [row])
 
     def adopt(self, row: int) -> None:
-        """Take a block, now that lookups can find it, from the queue of orphans to the policy."""
+        """Move a newly reachable block from the orphan queue to the policy."""
         self._withdraw(row)
         self.meet(row)
         self.settle(row)
 
     def meet_chain(self, namespace: Namespace, chain: Sequence[int]) -> None:
-        """Let the policy know of blocks, each of which the next continues."""
+        """Register a chain of blocks with the policy."""
         rows = self._rows
         above = rows.above[chain[0]]
         if above != NOTHING and not rows.flags[above] & KNOWN:
@@ -258,15 +250,15 @@ class Retention:
         self.policy.store(self._clock.now_ms, namespace.number, above, chain, names)
         self.links.arrived(namespace, chain)
 
-    # ------------------------------------------------------------ holds and leases
+    # Holds and leases
 
     def lease(self, rows: Iterable[int], until_ms: int) -> None:
-        """Promise to keep `rows` until then; a longer promise stands."""
+        """Extend the leases of `rows` to at least `until_ms`."""
         for row in rows:
             self.leases.extend(row, until_ms)
 
     def hold(self, row: int) -> None:
-        """Keep `row` until `release`."""
+        """Protect `row` from eviction until `release`."""
         self._rows.holds[row] += 1
         self._withdraw(row)
 
@@ -289,7 +281,7 @@ class Retention:
             rows.close(row)
 
     def settle(self, row: int) -> None:
-        """Give `row` to the policy, or take it back, after something changed."""
+        """Re-evaluate whether `row` is a candidate."""
         rows = self._rows
         flags = rows.flags[row]
         if not flags & LIVE or flags & COLD or rows.hot[row] or rows.holds[row] or rows.pins[row]:
@@ -299,7 +291,7 @@ class Retention:
             self._offer(row)
 
     def end_leases(self, count_max: int) -> int:
-        """Make candidates of at most `count_max` blocks whose lease is over; return how many."""
+        """Re-evaluate up to `count_max` parked blocks whose lease was due; return how many."""
         count = 0
         while count < count_max:
             row = self._parked.pop_due(self._clock.now_ms)
@@ -313,13 +305,10 @@ class Retention:
             count += 1
         return count
 
-    # ------------------------------------------------------------ victims
+    # Victims
 
     def victims(self, namespace: Namespace | None) -> Iterator[int]:
-        """Yield what is to go next, of one namespace or of all.
-
-        The caller drops each before it asks for the next.
-        """
+        """Yield victims of one namespace or of all; the caller evicts each before advancing."""
         yield from self._loose_ones(namespace)
         space = None if namespace is None else namespace.number
         flags, readers = self._rows.flags, self._rows.readers
@@ -338,7 +327,7 @@ class Retention:
             if len(found) == count_max:
                 break
             if not self._rows.flags[row] & CANDIDATE:
-                raise InternalError("the eviction policy named a block that must stay")
+                raise InternalError(f"eviction policy returned row {row}, which is not a candidate")
             self._withdraw(row)
             found.append(row)
         for row in found:
@@ -404,13 +393,13 @@ class Retention:
         else:
             self.policy.remove(row)
 
-    # ------------------------------------------------------------ pins
+    # Pins
 
     def pin(self, pinned: Sequence[int]) -> None:
-        """Pin blocks; each keeps all that it continues. Pinning again changes nothing.
+        """Pin blocks, which also protects their ancestors. Idempotent.
 
         Raises:
-            OverloadedError: the pins would pass their limit; then none is pinned.
+            OverloadedError: the pins would exceed their limit; nothing is pinned.
         """
         rows = self._rows
         fresh: set[int] = set()
@@ -427,27 +416,23 @@ class Retention:
                 self.links.unlink(rows.top(row))
 
     def unpin(self, row: int) -> None:
-        """End the pin of a block, if it has one."""
+        """Unpin a block if it is pinned."""
         if self._rows.flags[row] & PINNED:
             self._rows.flags[row] &= ~PINNED
             self._weigh(row, -1)
 
     def check_growth(self, row: int, arena_bytes: int) -> None:
-        """Check whether a block may occupy so many bytes more.
-
-        Raises:
-            OverloadedError: it is pinned, and the pins would pass their limit.
-        """
+        """Raise `OverloadedError` if growing a pinned block would exceed the pin limit."""
         if self._rows.pins[row] and arena_bytes > 0:
             self._check_pinned(arena_bytes)
 
     def grow(self, row: int, arena_bytes: int) -> None:
-        """Note that a block occupies so many bytes more (or less, below 0)."""
+        """Adjust `pinned_bytes` for a block whose size changed by `arena_bytes`."""
         if self._rows.pins[row]:
             self.pinned_bytes += arena_bytes
 
     def forget(self, row: int) -> None:
-        """Let go of a block that is being dropped and that nothing continues any more."""
+        """Remove all state of a leaf that is being dropped."""
         rows = self._rows
         self.unpin(row)
         self.chill(row)
@@ -457,7 +442,7 @@ class Retention:
         rows.flags[row] = flags & ~(LIVE | KNOWN | PARKED | REACHABLE)
 
     def chill(self, row: int) -> None:
-        """Let go of a block that stays visible but leaves the arena."""
+        """Remove a block from the eviction policy; it stays visible."""
         self._withdraw(row)
         rows = self._rows
         flags = rows.flags[row]
@@ -475,7 +460,7 @@ class Retention:
         if self.pinned_bytes + more_bytes > self._pinned_bytes_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
-                f"pins hold {self.pinned_bytes} bytes and {more_bytes} more are asked for",
+                f"cannot pin {more_bytes} more bytes: {self.pinned_bytes} bytes are pinned",
                 field="engine.pinned_bytes_max",
                 limit=f"{self._pinned_bytes_max} bytes",
             )

@@ -1,30 +1,16 @@
-"""What it is worth to keep a row, by its state and its age, learned in short steps.
+"""The reuse model of the learned policy: a Gittins index per row state and age.
 
-States get numbers as they turn up: of all that could be, few hundreds do, so learning looks at
-these alone. Between two requests at most one step of it is done.
-
-Classes of age: half octaves, fine where things happen fast and coarse where they are slow.
-
-From observed returns to what it is worth to keep a row: hazards, and Gittins' index of them.
-
-The hazard of a row in a class of age is a base rate of that class times one factor for each
-feature of the row's state (proportional hazards: Cox, J. Roy. Stat. Soc. B 34, 1972). Few numbers
-are learned so, which is what keeps a policy calm that sees some hundred returns only; where a
-level of a feature, or a state, has seen more of its own, its own counts take over.
-
-The index of a row is the most returns per time of keeping it that any plan of the form "keep it
-until it is so old" promises from its age on: Gittins' index of the row as a bandit (J. Roy. Stat.
-Soc. B 41, 1979). Letting the least index go is the best there is if rows return independently.
-
-What tells candidates apart: four things that a row did, each in a few levels.
-
-Learns how soon rows are used again, from a bounded sample of them.
-
-A row is *at risk* from when it could be evicted until it is used, evicted or not: a row that was
-dropped stays in the sample, so what eviction hides is seen all the same, when the block comes back.
-For each state and each class of age this counts rows at risk and rows used, with late entry and
-with rows whose end is not seen yet: what Kaplan and Meier's estimate needs (JASA 53/282, 1958).
-Old observations fade. A request only notes times; they are sorted into classes many at once.
+1. `ReuseSampler` counts rows *at risk* and rows reused per state and age bin. Evicted rows stay in
+the sample, so eviction does not hide reuse. Late entry and censoring are handled as in Kaplan and
+Meier (JASA 53/282, 1958).
+2. `estimate` fits proportional hazards (Cox, J. Roy. Stat. Soc. B 34, 1972): a base rate per age
+times a factor per feature. Few parameters keep it stable on a few hundred reuses; levels and states
+with more data override the model.
+3. `gittins` gives the best reuse rate per unit of time over all plans "keep until age t" (Gittins,
+J. Roy. Stat. Soc. B 41, 1979). Evicting the lowest index is optimal if rows are reused
+independently.
+`GittinsTable` runs these in short steps, at most one per request, over the few hundred states that
+occur. Age bins are half an octave wide.
 """
 
 from __future__ import annotations
@@ -41,7 +27,7 @@ from numpy.typing import NDArray
 
 UNIT_SHIFT: Final = 12
 BINS: Final = 24
-"""Number of classes: below 4.1 s, then two for each doubling up to 3.5 hours, and above."""
+"""Number of age bins: below 4.1 s, two per doubling up to 3.5 hours, and above."""
 STARTS_MS: Final = (
     0,
     1 << UNIT_SHIFT,
@@ -49,37 +35,37 @@ STARTS_MS: Final = (
         (2 << (UNIT_SHIFT + octave), 3 << (UNIT_SHIFT + octave)) for octave in range(BINS // 2)
     ),
 )[: BINS + 1]
-"""First age of each class; the last class is taken to end where the list ends."""
+"""Lower bound of each age bin, followed by the nominal end of the last."""
 WIDTHS_MS: Final = np.diff(np.array(STARTS_MS, np.float64))
-"""Length of each class, float64 [BINS]."""
+"""Width of each age bin, float64 [BINS]."""
 _ENDS_MS: Final = np.array(STARTS_MS[1:], np.int64)
 Floats = NDArray[np.float64]
 Whole = NDArray[np.int64]
 
-# Pseudo-observations: how many real ones it takes to be believed.
+# The weights of priors are given as numbers of pseudo-observations.
 _PRIOR_HAZARD: Final = 0.4
 _AGE_WEIGHT: Final = 10.0
 _FACTOR_WEIGHT: Final = 4.0
-# What is believed of a kind before it was seen: being passed over is nearly the end.
+# Prior for abandoned rows, relative to others.
 _RARE_FACTOR: Final = 0.1
 _KIND_WEIGHT: Final = 20.0
 _LEVEL_WEIGHT: Final = 20.0
 _CELL_WEIGHT: Final = 1000.0
 _THINKING_MS: Final = 300_000
 NO_PACE: Final = 0
-"""The pace of a conversation that has not paused yet."""
-# Paces are in quarters of a second, and a pause counts as 17 minutes at most.
+"""Pace of a conversation with no gap between uses yet."""
+# Pace is in units of 256 ms; gaps are capped at 17 minutes.
 _PACE_SHIFT: Final = 8
 _PACE_MAX: Final = 4_096
 _USES_MANY: Final = 65
-# In place of when a wait ended: it goes on, or the slot holds none.
+# Sentinels in `_ended_ms`: observation still open, and slot unused.
 _WAITING: Final = -(1 << 62)
 _FREE: Final = _WAITING - 1
 _SLOTS_STEP: Final = 2_048
 
 
 def _by_units(starts_ms: tuple[int, ...]) -> NDArray[np.int64]:
-    """Return how many of `starts_ms` each age in whole units has reached, up to the last one."""
+    """Return a table from age, in 4.1 s units, to the number of `starts_ms` reached."""
     return np.searchsorted(starts_ms, np.arange(0, starts_ms[-1] + 1, 1 << UNIT_SHIFT), "right")
 
 
@@ -87,28 +73,28 @@ _BIN_BY_UNITS: Final = _by_units(STARTS_MS[1:BINS])
 
 
 def age_bin(age_ms: int) -> int:
-    """Return the class of an age."""
+    """Return the bin of an age."""
     return bisect_right(STARTS_MS[1:BINS], age_ms)
 
 
 def age_bins(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the classes of many ages, int64 [n]."""
+    """Return the bins of many ages, int64 [n]."""
     return _BIN_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
 
 
 def shares_ahead(ages_ms: NDArray[np.int64], bins: NDArray[np.int64]) -> NDArray[np.float64]:
-    """Return how much of its class each age has still before it, from 1 to 0, float64 [n]."""
+    """Return the fraction of its bin that each age has left, float64 [n]."""
     shares: NDArray[np.float64] = np.maximum(_ENDS_MS[bins] - ages_ms, 0) / WIDTHS_MS[bins]
     return shares
 
 
 OLD: Final = 12
-"""The class from which on rows are only ever worth less: nobody is still thinking."""
+"""First age bin beyond typical think time; from here on the index only decreases."""
 _PER_OCTAVE_SHIFT: Final = 4
 OLD_OCTAVE: Final = (STARTS_MS[OLD] >> UNIT_SHIFT).bit_length()
 _FINE: Final = (BINS // 2 + 2 - OLD_OCTAVE) << _PER_OCTAVE_SHIFT
 AGES: Final = OLD + _FINE
-"""Number of fine ages: the classes below `OLD`, then sixteen for each doubling."""
+"""Number of fine age bins: the bins below `OLD`, then 16 per doubling."""
 FINE_AFTER: Final = (
     *STARTS_MS[1:OLD],
     *(
@@ -118,17 +104,17 @@ FINE_AFTER: Final = (
         for step in range(1 << _PER_OCTAVE_SHIFT)
     ),
 )
-"""First age, in milliseconds, of each fine age but the first."""
+"""Lower bound in milliseconds of each fine bin but the first."""
 _FINE_BY_UNITS: Final = _by_units(FINE_AFTER)
 
 
 def fine_ages(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the fine ages of ages, int64 [n]."""
+    """Return the fine bins of many ages, int64 [n]."""
     return _FINE_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
 
 
 def _between() -> tuple[NDArray[np.int64], NDArray[np.float64]]:
-    """Return the class of each fine age from `OLD` on, and how far it is on the way to the next."""
+    """Return the coarse bin and interpolation weight of each fine bin from `OLD` on."""
     starts = np.log2(STARTS_MS[OLD:BINS])
     ages = starts[0] + np.arange(_FINE) / (1 << _PER_OCTAVE_SHIFT)
     at = np.minimum(np.searchsorted(starts, ages, side="right") - 1, len(starts) - 2)
@@ -139,23 +125,20 @@ _CLASS, _WAY = _between()
 
 
 def refine(index: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the index of fine ages, float64 [states, AGES], from that of classes of age.
-
-    Between the beginnings of two classes it is a power of age, and after the last one too.
-    """
+    """Interpolate an index log-log to fine bins, float64 [states, AGES]."""
     log = np.log(index)
     fine = np.exp(log[:, _CLASS] + np.diff(log)[:, _CLASS] * _WAY)
     return np.concatenate([index[:, :OLD], fine], axis=1)
 
 
-# How much older a row grows in each class, in octaves; the first begins at no age at all.
+# Width of each bin in octaves; the first starts at age 0 and counts as one.
 _OCTAVES: Final = np.array(
     [1.0, *(np.log2(STARTS_MS[age + 1] / STARTS_MS[age]) for age in range(1, BINS))]
 )
-# What was seen in a class of age counts half in those beside it, a quarter in the next, and so on.
+# Smoothing kernel: an observation's weight halves with each bin of distance.
 _NEAR: Final = 0.5 ** abs(np.arange(BINS)[:, None] - np.arange(BINS))
 _ROUNDS: Final = 3
-# Base rates take as long as so many classes of age of states do elsewhere.
+# Cost of fitting the base rates, in cells (state and age bin).
 _BASES_CELLS: Final = 5_000
 _HAZARD_MIN: Final = 1e-6
 _HAZARD_MAX: Final = 0.97
@@ -163,12 +146,12 @@ _HAZARD_MAX: Final = 0.97
 
 @dataclass(frozen=True)
 class Feature:
-    """Something that a row did, in levels.
+    """A categorical feature of the row state.
 
     Attributes:
-        level: the level that each state has, int64 [states], from 0.
-        memory_ms: up to which age its effect is a whole one; from there on it fades with age.
-        by_age: whether the effect may be another at each age, so far as that was seen.
+        level: zero-based level of each state, int64 [states].
+        memory_ms: age beyond which the effect fades.
+        by_age: whether the effect is corrected per age bin.
     """
 
     level: Whole
@@ -176,24 +159,21 @@ class Feature:
     by_age: bool = False
 
     def spread(self, factor: Floats) -> Floats:
-        """Return the effect of factors of levels, float64 [levels], on states and ages."""
+        """Expand per-level factors, float64 [levels], to [states, BINS]."""
         ends = np.array(STARTS_MS[1:], np.float64)
         spread: Floats = (factor[:, None] ** np.minimum(1.0, self.memory_ms / ends))[self.level]
         return spread
 
 
 def hazards(exposed: Floats, used: Floats, kind: Whole, features: Sequence[Feature]) -> Floats:
-    """Estimate the share of rows at risk that are used before they leave their class of age.
+    """Estimate the probability of reuse within each age bin, float64 [states, BINS].
 
     Args:
         exposed: rows at risk, float64 [states, BINS].
-        used: rows used, float64 [states, BINS].
-        kind: the kind of each state, int64 [states]; each kind has base rates of its own. Those of
-            kind 0 are taken for what is common, all others for what hardly ever returns.
-        features: what else tells states apart.
-
-    Returns:
-        float64 [states, BINS], each between 0 and 1.
+        used: rows reused, float64 [states, BINS].
+        kind: stratum of each state, int64 [states], with its own base rates. Kind 0 is the common
+            case; the prior for the others is rare reuse.
+        features: the covariates.
     """
     steps = estimate(exposed, used, kind, features)
     while True:
@@ -207,7 +187,7 @@ def hazards(exposed: Floats, used: Floats, kind: Whole, features: Sequence[Featu
 def estimate(
     exposed: Floats, used: Floats, kind: Whole, features: Sequence[Feature]
 ) -> Generator[int, None, Floats]:
-    """Do the same in pieces; yield before each how large it is, in classes of age of states."""
+    """Incremental `hazards`; yields the cost of each step, in cells, before running it."""
     yield _BASES_CELLS
     base = _bases(exposed, used, kind)
     effects = yield from _effects(exposed * base[kind], used.sum(axis=1), features)
@@ -237,7 +217,7 @@ def _effects(
 
 
 def _by_age(exposed: Floats, used: Floats, model: Floats, level: Whole) -> Floats:
-    """Correct a model at each level and age by what was seen there, and at ages near it."""
+    """Correct the model per level and age bin with smoothed observations."""
     cells = level[:, None] * BINS + np.arange(BINS)
     count = (int(level.max()) + 1) * BINS
     got, due = (
@@ -249,7 +229,7 @@ def _by_age(exposed: Floats, used: Floats, model: Floats, level: Whole) -> Float
 
 
 def _bases(exposed: Floats, used: Floats, kind: Whole) -> Floats:
-    """Return the hazard of each kind and class of age, float64 [kinds, BINS]."""
+    """Return the base hazard per kind and age bin, float64 [kinds, BINS]."""
     common = kind == 0
     base = np.empty((int(kind.max()) + 1, BINS))
     base[0] = _base(exposed[common].sum(axis=0), used[common].sum(axis=0))
@@ -263,10 +243,10 @@ def _bases(exposed: Floats, used: Floats, kind: Whole) -> Floats:
 
 
 def _base(exposed: Floats, used: Floats) -> Floats:
-    """Return the hazard of each class of age over all states.
+    """Return the hazard of each age bin over all states.
 
-    Each class leans on the one before it, per octave of age. A hazard that is alike in all octaves
-    is a rate that falls with age, so what is not known yet is ordered as LRU orders it.
+    Each bin's prior is the previous bin's hazard per octave. A constant hazard per octave is a rate
+    that falls with age, so without data the order is LRU.
     """
     hazard = np.empty(BINS)
     before = _PRIOR_HAZARD
@@ -278,10 +258,10 @@ def _base(exposed: Floats, used: Floats) -> Floats:
 
 
 def _falling(hazard: Floats) -> Floats:
-    """Let the rate only fall, as the root of age at least, where nobody is still thinking.
+    """Force the rate to fall at least as the square root of age beyond think time.
 
-    Pauses of people and tools make the rate rise and fall in the first minutes; what little is
-    seen of later ages must not let the old look better than the young.
+    Users and tools make the rate non-monotonic in the first minutes, but sparse data at later ages
+    must not rank old rows above young ones.
     """
     scale = np.sqrt(np.array(STARTS_MS[1:], np.float64)) / WIDTHS_MS
     speed = hazard * scale
@@ -292,14 +272,7 @@ def _falling(hazard: Floats) -> Floats:
 
 
 def gittins(hazard: Floats) -> Floats:
-    """Return the index of each state and class of age, in returns per millisecond kept.
-
-    Args:
-        hazard: float64 [states, BINS].
-
-    Returns:
-        float64 [states, BINS].
-    """
+    """Return the Gittins index in reuses per millisecond; both arrays are [states, BINS]."""
     index = np.empty_like(hazard)
     ahead = plans(hazard)
     for start in range(BINS):
@@ -308,44 +281,37 @@ def gittins(hazard: Floats) -> Floats:
 
 
 def plans(hazard: Floats) -> Floats:
-    """Return what keeping a row promises from each class of age on, and what it costs.
+    """Return a new row's expected reuses and milliseconds cached from each age bin onwards.
 
-    Returns:
-        returns, and milliseconds kept, of all classes from each on and of none, as expected for a
-        new row; float64 [2, BINS + 1, states].
+    The result is float64 [2, BINS + 1, states].
     """
     rates = hazard.T
     alive = np.ones_like(rates)
     np.cumprod(1.0 - rates[:-1], axis=0, out=alive[1:])
     ahead = np.zeros((2, BINS + 1, len(hazard)))
     ahead[0, :-1] = alive * rates
-    # Who returns within a class does so in its middle, on average.
+    # On average a reuse happens in the middle of its bin.
     ahead[1, :-1] = alive * (1.0 - rates / 2.0) * WIDTHS_MS[:, None]
-    # Summed from the end, so that the small numbers there keep their digits.
+    # Sum from the end to preserve the precision of the small tail values.
     summed: Floats = ahead[:, ::-1].cumsum(axis=1)[:, ::-1]
     return summed
 
 
 def gittins_of(ahead: Floats, start: int) -> Floats:
-    """Return the index of each state in one class of age, float64 [states]: see `gittins`.
-
-    Args:
-        ahead: the `plans` of the states.
-        start: the class of age.
-    """
+    """Return the index of each state at age bin `start`, given the result of `plans`."""
     gains, costs = ahead[:, start, None] - ahead[:, start + 1 :]
     best: Floats = (gains / costs).max(axis=0)
     return best
 
 
 class Levels(NamedTuple):
-    """A state.
+    """The discretised features of a row.
 
     Attributes:
-        passed: 1 if its conversation has passed the row over, otherwise 0.
-        uses: how often it was used: 1, 2, 3 to 5, 6 to 16, 17 to 64 times, or more.
-        pace: 0 for none, 1 up to 8 s, one more for each doubling, 8 at most.
-        depth: 0 for a chain of less than 16 blocks, one more for each doubling, 9 at most.
+        passed: 1 if its conversation abandoned the row, otherwise 0.
+        uses: level of the use count: 1, 2, 3 to 5, 6 to 16, 17 to 64, or more.
+        pace: 0 for none, 1 up to 8 s, then one per doubling, at most 8.
+        depth: 0 for fewer than 16 blocks, then one per doubling, at most 9.
     """
 
     passed: int
@@ -365,13 +331,13 @@ _BY_DEPTH_BITS: Final = _levels(tuple(range(4, 13)), 32)
 
 
 def paced(pace: int, pause_ms: int) -> int:
-    """Return the pace after a pause: a mean of pauses, each weighing as much as all before it."""
+    """Return the pace after another gap: a moving average with weight 1/2."""
     pause = (pause_ms >> _PACE_SHIFT) + 1 if pause_ms < _PACE_MAX << _PACE_SHIFT else _PACE_MAX
     return pause if pace == NO_PACE else (pace + pause) // 2
 
 
 class States:
-    """Numbers of states; `add` gives one to each that turns up."""
+    """Numbers states on first occurrence, using `add`."""
 
     def __init__(self, add: Callable[[Levels], int]) -> None:
         self._add = add
@@ -392,10 +358,10 @@ class States:
 
 
 class Returns:
-    """Rows at risk and rows used, by state and class of age.
+    """Counts rows at risk and rows reused, by state and age bin.
 
-    The sample is chosen by the lowest bits of a row's key: the same rows always, and half of them
-    whenever the sample is full. Each *wait* of a sampled row has a slot until it was counted.
+    Rows are sampled by the low bits of their key; the rate halves whenever the sample is full.
+    Requests only record times, and binning is batched. Old counts decay.
     """
 
     def __init__(self, states: int, sample_max: int) -> None:
@@ -409,14 +375,14 @@ class Returns:
         self._entered_ms = array("q")
         self._ended_ms = array("q")
         self._returned = bytearray()
-        # Of waits that are over, by state and class of age: rows at risk, and rows used.
+        # Closed observations by state and age bin: rows at risk, and rows reused.
         self._counted = np.zeros((2, states, BINS))
 
     def __len__(self) -> int:
         return len(self._slots)
 
     def enter(self, key: int, state: int, since_ms: int, now_ms: int) -> None:
-        """Note that a row, last used at `since_ms`, is at risk in a state from now on."""
+        """Open an observation of a row in `state` that was last used at `since_ms`."""
         if not self._free:
             self._make_room(now_ms)
         if key & self._mask:
@@ -433,7 +399,7 @@ class Returns:
         self._ended_ms[slot] = _WAITING
 
     def use(self, key: int, now_ms: int) -> None:
-        """Note that a row was used, or came back."""
+        """Record that a row was accessed or stored again."""
         if key in self._slots:
             slot = self._slots.pop(key)
             self._ended_ms[slot] = now_ms
@@ -446,32 +412,32 @@ class Returns:
             self._ended_ms[slot] = self._entered_ms[slot]
 
     def counts(self, now_ms: int) -> tuple[Floats, Floats]:
-        """Return rows at risk and rows used; both float64 [states, BINS].
+        """Return rows at risk and rows reused, both float64 [states, BINS].
 
-        A row that was watched for a part of a class, and not used in it, counts as that part.
+        A row observed without reuse for part of a bin counts as that fraction.
         """
         self._count_ended()
         waiting = np.flatnonzero(np.asarray(self._ended_ms) == _WAITING)
         exposed, used = self._counted
-        # Sums and differences of parts may come out a little below nothing.
+        # Rounding can make the sum slightly negative.
         return np.maximum(exposed + self._at_risk(waiting, now_ms), 0.0), used.copy()
 
     def fade(self, factor: float) -> None:
-        """Make all that was counted to its end so far count less."""
+        """Decay the counts of closed observations by `factor`."""
         self._counted *= factor
 
     def reach(self, states: int) -> None:
-        """Make room for so many states."""
+        """Extend the counts to `states` states."""
         self._states = max(self._states, states)
 
     def _at_risk(self, slots: Whole, until_ms: Whole | int) -> Floats:
-        """Count waits in the classes of age that they went through, float64 [states, BINS]."""
+        """Return the exposure of observations per age bin, float64 [states, BINS]."""
         states, since_ms = np.asarray(self._state)[slots], np.asarray(self._since_ms)[slots]
         entered_ms = np.asarray(self._entered_ms)[slots]
         return self._ahead(states, entered_ms - since_ms) - self._ahead(states, until_ms - since_ms)
 
     def _ahead(self, states: Whole, ages_ms: Whole) -> Floats:
-        """Sum up how much of each class of age lies ahead of rows, float64 [states, BINS]."""
+        """Sum the fraction of each age bin that rows have left, float64 [states, BINS]."""
         ages = age_bins(ages_ms)
         here = self._tally(states, ages)
         return here.cumsum(axis=1) - here + self._tally(states, ages, shares_ahead(ages_ms, ages))
@@ -481,7 +447,7 @@ class Returns:
         return np.asarray(sums, np.float64).reshape(-1, BINS)
 
     def _count_ended(self) -> None:
-        """Count the waits that are over, and free their slots."""
+        """Count closed observations and free their slots."""
         if more := self._states - self._counted.shape[1]:
             self._counted = np.concatenate([self._counted, np.zeros((2, more, BINS))], axis=1)
         ended_ms, is_returned = np.asarray(self._ended_ms), np.asarray(self._returned)
@@ -497,7 +463,7 @@ class Returns:
         self._free += ended.tolist()
 
     def _make_room(self, now_ms: int) -> None:
-        """Find free slots for a while, but for no more rows than the sample may hold."""
+        """Free or allocate slots, lowering the sampling rate if the sample is full."""
         step = min(_SLOTS_STEP, self._sample_max // 2)
         while len(self._slots) > self._sample_max - step:
             self._mask = self._mask * 2 + 1
@@ -515,13 +481,12 @@ class Returns:
         self._free += range(slots, slots + more)
 
 
-# How far apart one level of each feature sets two states: being passed over outweighs all else.
+# Weights of the features in the distance between states; abandonment dominates.
 _DISTANCE: Final = np.array(Levels(passed=100, uses=2, pace=1, depth=1))
-# Who is quick returns sooner within a turn; what pace says of longer waits must be seen there.
+# Pace predicts reuse within a turn; any effect at greater ages must be learned per age.
 _TURN_MS: Final = 60_000
-# Classes of age of states that one step works out at most, 0.2 to 0.4 ms of work. As how many of
-# them count: beginning a piece of work, and counting samples; how many samples count as one of
-# them; and as how many the fine ages of a state count.
+# A training step costs at most `_CELLS` cells (0.2 to 0.4 ms). The other constants give the cost of
+# starting a piece of work, of counting, of one sample and of refining one state.
 _CELLS: Final = 8_000
 _PIECE: Final = 500
 _COUNTING: Final = 4_000
@@ -531,11 +496,7 @@ _ROWS: Final = 64
 
 
 class Worths:
-    """Worth by state and fine age, in returns per millisecond of keeping a block.
-
-    Attributes:
-        values: by `state * AGES + fine_age`; grows as states turn up.
-    """
+    """The Gittins index in reuses per millisecond, at `values[state * AGES + fine_age]`."""
 
     def __init__(self, returns: Returns) -> None:
         self._returns = returns
@@ -547,7 +508,7 @@ class Worths:
         self.values = array("d")
 
     def add(self, levels: Levels) -> int:
-        """Return the number of a new state; until it is learned, the nearest one stands in."""
+        """Add a state and return its number; it copies the nearest state until it is trained."""
         number, values = len(self.values) // AGES, self._unknown
         if len(self._learned):
             nearest = int((abs(self._learned - levels) @ _DISTANCE).argmin())
@@ -558,7 +519,7 @@ class Worths:
         return number
 
     def learn(self, now_ms: int) -> Iterator[bool]:
-        """Work all out anew from what returned up to now, one step for each value asked for."""
+        """Retrain the table; each iteration runs one bounded step."""
         done = 0
         for cells in self._work(now_ms):
             if done and done + cells > _CELLS:
@@ -567,7 +528,7 @@ class Worths:
             done += cells + _PIECE
 
     def _work(self, now_ms: int) -> Iterator[int]:
-        """Do it in pieces; yield before each how large it is, in classes of age of states."""
+        """Retrain, yielding the cost of each piece in cells before running it."""
         if not self._levels:
             return
         yield _COUNTING + (len(self._returns) >> _SAMPLES_SHIFT)
@@ -590,7 +551,7 @@ class Worths:
 
 
 def _indices(share: NDArray[np.float64]) -> Generator[int, None, NDArray[np.float64]]:
-    """Return Gittins' index of each state and class of age, in pieces: see `Worths._work`."""
+    """Incremental `gittins`; yields costs as `GittinsTable._work` does."""
     index = np.empty_like(share)
     yield share.size
     ahead = plans(share)

@@ -48,12 +48,6 @@ class PromptPath:
 class SegmentLinks:
     """Anchors and successors of the segments on this node.
 
-    Args:
-        rows: the visible blocks.
-        policy: receives every change of a link.
-        hold: protects a block from eviction.
-        release: ends one `hold`.
-
     Attributes:
         anchors: the anchor of each linked segment, by the segment's first block.
         heads: the inverse of `anchors`.

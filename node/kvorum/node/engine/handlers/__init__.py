@@ -1,1 +1,1 @@
-"""Part of the engine: handlers."""
+"""Event handlers, grouped by operation. `Engine` maps each event class to one method here."""

@@ -1,4 +1,4 @@
-"""Pins, deletes, tombstones and descriptions of blocks."""
+"""Handles pins, deletes, pruning, tombstones and block metadata queries."""
 
 from __future__ import annotations
 
@@ -38,11 +38,7 @@ class Keeping:
         self._evictions_max = state.settings.evictions_max
 
     def pin(self, event: Pin) -> tuple[Miss | None, ...] | KvorumError:
-        """Pin or unpin blocks; each keeps all that it continues within its segment.
-
-        A block that is cut off from its segment's beginning is answered as that gap: no lookup
-        finds it, so keeping it would help nobody.
-        """
+        """Pin or unpin blocks. An orphan reports the miss reason of its absent ancestor."""
         try:
             namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
             check_keys(event.keys, limits.BATCH_ITEMS_MAX)
@@ -58,18 +54,14 @@ class Keeping:
         return tuple(one if isinstance(one, Miss) else None for one in found)
 
     def delete(self, event: Delete) -> tuple[int, ...]:
-        """Delete blocks and all that continue them in their segment.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-            FingerprintError: its fingerprint is another one.
-            InvalidArgumentError: a key or a slot is not one.
-        """
+        """Delete blocks and their descendants within the segment."""
         namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         if len(event.slots) != len(event.keys):
             raise InvalidArgumentError(
-                f"{len(event.slots)} slots for {len(event.keys)} keys", field="blocks.slot"
+                f"expected one slot per key, got {len(event.slots)} slots for {len(event.keys)} "
+                "keys",
+                field="blocks.slot",
             )
         for slot in event.slots:
             check_range("blocks.slot", slot, limits.SLOTS)
@@ -79,12 +71,7 @@ class Keeping:
         )
 
     def prune(self, event: Prune) -> None:
-        """Evict segments that no lookup can reach, at most `evictions_max` blocks.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-            InvalidArgumentError: a key is not 64 bytes, or there are too many.
-        """
+        """Evict segments that no lookup can reach, at most `evictions_max` blocks."""
         namespace, rows = self._namespaces.get(event.namespace), self._rows
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         cutoff_ms = self._clock.now_ms - event.age_ms
@@ -103,12 +90,7 @@ class Keeping:
                 self._counters.pruned_blocks += 1
 
     def apply_tombstone(self, event: ApplyTombstone) -> None:
-        """Delete what a peer deleted, unless it was stored again later.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-            InvalidArgumentError: the key or the slot is not one, or the clock is far ahead.
-        """
+        """Apply a peer's delete, unless the block was stored again later."""
         namespace = self._namespaces.get(event.namespace)
         check_keys((event.key,), 1)
         check_range("block.slot", event.slot, limits.SLOTS)
@@ -117,26 +99,17 @@ class Keeping:
         row = namespace.rows.get(event.key)
         doomed = self._store.waiting_for(namespace, event.key) if row is None else (row,)
         for one in doomed:
-            # What was stored later than the delete but continues an earlier block goes with it:
-            # no lookup would find it, and its origin still has it.
+            # Newer descendants are dropped too: they would be unreachable, and their origin has
+            # them.
             if self._rows.clock[one] <= event.clock:
                 self._store.drop(one, Miss.INVALIDATED)
 
     def recall_tombstones(self, event: RecallTombstones) -> None:
-        """Remember what was deleted before the start.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-        """
+        """Load tombstones persisted before the restart."""
         self._tombstones.recall(self._namespaces.get(event.namespace), event)
 
     def stat(self, event: Stat) -> tuple[BlockInfo, ...]:
-        """Describe blocks.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-            InvalidArgumentError: a key is not 64 bytes, or there are too many.
-        """
+        """Return the metadata of blocks."""
         namespace = self._namespaces.get(event.namespace)
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         if namespace.digest != event.fingerprint_digest:
@@ -159,7 +132,7 @@ class Keeping:
         for one in doomed:
             gone += self._store.names(one)
             self._store.drop(one, Miss.INVALIDATED)
-        # The block itself may be absent here and present at a peer.
+        # Write a tombstone even if the block is absent here: a peer may have it.
         self._bury(namespace, key, slot, hybrid)
         for name, its_slot in gone:
             if name != key:

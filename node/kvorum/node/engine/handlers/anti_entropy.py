@@ -1,7 +1,4 @@
-"""Answers what two nodes ask to find out what only one of them has; see `comparison`, `audit`.
-
-Handles the events of `departure`.
-"""
+"""Handles the anti-entropy and slot migration events of `events.cluster`."""
 
 from __future__ import annotations
 
@@ -43,11 +40,11 @@ from kvorum.node.engine.index.table import LIVE, NOTHING, OVERWRITE
 from kvorum.node.engine.state import State
 
 _ROOM_PERCENT: Final = 90
-"""Of the arena that may be taken by a node that others bring blocks which it lacks."""
+"""Arena usage up to which a node accepts repair of missing blocks."""
 
 
 class Departing:
-    """What becomes of slots that another shard has by now."""
+    """Lists and drops the contents of slots that move to another node."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -58,7 +55,7 @@ class Departing:
         self._leases = state.retention.leases
 
     def deletes(self, event: AskDeletes) -> tuple[ReplicateTombstone, ...]:
-        """Return the deletes of some slots."""
+        """Return the tombstones of some slots."""
         found = []
         for number, key, slot, hybrid in self._tombstones.of_slots(frozenset(event.slots)):
             namespace = self._namespaces.with_number(number)
@@ -69,12 +66,12 @@ class Departing:
         return tuple(found)
 
     def drop_blocks(self, event: DropBlocks) -> int:
-        """Let blocks go that others hold."""
+        """Drop blocks that were handed off."""
         namespace, rows, gone = self._namespaces.get(event.namespace), self._rows, []
         clocks = {one.key: one.clock for one in event.blocks}
         found = [row for key in clocks if (row := namespace.rows.get(key)) is not None]
-        # What continues another block goes before it: a block that is left keeps those before it.
-        # One that a reader was promised goes the next time.
+        # Children first, so that a remaining block keeps its ancestors. Leased blocks wait for a
+        # later call.
         for row in sorted(found, key=rows.index.__getitem__, reverse=True):
             key = rows.key[row]
             is_free = rows.child[row] == NOTHING and self._leases.is_over(row)
@@ -95,13 +92,13 @@ class Departing:
         return np.flatnonzero(is_meant)
 
     def drop(self, event: DropSlots) -> int:
-        """Let blocks of some slots go."""
+        """Drop a bounded number of blocks of some slots."""
         rows, count = self._rows, 0
         for row in self._find(event.slots).tolist():
             if count >= DROPPED_MAX:
                 break
             if not rows.flags[row] & LIVE:
-                continue  # it went with the one that it continues
+                continue  # dropped with its parent
             namespace = self._namespaces.numbered(rows.space[row])
             names = [key for key, _ in self._store.names(row)]
             count += len(self._store.drop(row, Miss.STALE_EPOCH))
@@ -110,14 +107,12 @@ class Departing:
 
 
 def marked(slots: Sequence[int]) -> NDArray[np.bool_]:
-    """Return for each of all slots whether it is among `slots`.
-
-    Raises:
-        InvalidArgumentError: no such slot.
-    """
+    """Return a boolean mask over all slots; raise `InvalidArgumentError` for an invalid slot."""
     if slots and not 0 <= min(slots) <= max(slots) < limits.SLOTS:
         raise InvalidArgumentError(
-            f"slots {min(slots)} to {max(slots)}", field="slots", limit=f"0 to {limits.SLOTS - 1}"
+            f"slots {min(slots)} to {max(slots)} are out of range",
+            field="slots",
+            limit=f"0 to {limits.SLOTS - 1}",
         )
     found = np.zeros(limits.SLOTS, np.bool_)
     found[np.array(slots, np.int64)] = True
@@ -125,7 +120,7 @@ def marked(slots: Sequence[int]) -> NDArray[np.bool_]:
 
 
 class Comparing:
-    """Handles the events of `comparison` and `audit`."""
+    """Computes digests and sketches, and compares them with a peer's."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -138,7 +133,7 @@ class Comparing:
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
 
     def digest(self, event: AskDigest) -> Contents:
-        """Return what a namespace amounts to."""
+        """Return the digest of a namespace."""
         namespace = self._namespaces.get(event.namespace)
         used = 100 * self._parts.allocator.used_bytes
         return Contents(
@@ -154,18 +149,19 @@ class Comparing:
         return sketch.encode()
 
     def compare(self, event: AskMissing) -> tuple[Replicate, ...] | None:
-        """Return what another node lacks."""
+        """Return the local blocks missing from a peer's sketch."""
         theirs = Sketch.decode(event.sketch)
         namespace = self._namespaces.get(event.namespace)
         rows, numbers = self._find(namespace, event.slots)
-        if any(event.sketch):  # all zeros is a node that has just been started
+        if any(event.sketch):  # an all-zero sketch is an empty peer, which lacks everything
             ours = Sketch(theirs.width)
             ours.add(numbers)
             found = ours.difference(theirs)
             if found is None:
                 return None
             rows = rows[np.isin(numbers, np.array(found.here, np.uint64))]
-        # Nobody remembers whether an older one was deleted while this node did not hear of it.
+        # Older blocks may have been deleted by a tombstone that this node missed and that has
+        # expired.
         oldest_ms = 0 if event.aged else self._clock.now_ms - self._tombstone_ttl_ms
         clock = self._rows.clock
         return tuple(
@@ -187,7 +183,7 @@ class Comparing:
         )
 
     def check(self, event: CheckClaims) -> Findings:
-        """Return what is the matter with another node's blocks."""
+        """Compare a peer's claims with local blocks and tombstones."""
         namespace, found = self._namespaces.get(event.namespace), Findings({}, [], [])
         for at, claim in enumerate(event.claims):
             check_range("claims.slot", claim.slot, limits.SLOTS)
@@ -206,7 +202,7 @@ class Comparing:
         return found
 
     def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
-        """Return the positions, among some rows, of the blocks of some slots."""
+        """Return the offsets within `rows` of the blocks in `slots`."""
         table = self._rows
         is_meant = marked(slots)[table.all_slot[rows]]
         is_meant &= table.all_space[rows] == namespace.number
@@ -216,17 +212,12 @@ class Comparing:
     def _find(
         self, namespace: Namespace, slots: Sequence[int]
     ) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
-        """Return rows and numbers of all blocks of some slots.
-
-        Raises:
-            InvalidArgumentError: no such slot.
-            TooLargeError: they are too many.
-        """
+        """Return the rows and hashes of the blocks in `slots`, at most `COMPARED_MAX`."""
         table = self._rows
         rows = self._among(namespace, slots, slice(None))
         if len(rows) > COMPARED_MAX:
             raise TooLargeError(
-                f"{len(slots)} slots have {len(rows)} blocks",
+                f"too many blocks to compare: {len(rows)} in {len(slots)} slots",
                 field="slots",
                 limit=f"{COMPARED_MAX} blocks",
             )

@@ -1,11 +1,7 @@
-"""Batches of stores: one event and one grant for many parts; see `batches`.
+"""Handles batched writes: one event and one grant for many parts.
 
-Blocks of one part that are absent need no group that waits for other parts: the batch itself keeps
-their runs (*direct* items). Whatever else there is goes the way of single stores.
-
-Ending: refuses what writers are about to finish, because the node ends.
-
-The pipes to the other zones end with it. A block that was kept now would be acknowledged, and gone.
+New single-part blocks take a *direct* path that skips the staging area; the batch holds their runs
+itself. All other items go through `WriteHandler`.
 """
 
 from __future__ import annotations
@@ -45,9 +41,9 @@ from kvorum.node.engine.index.table import NOTHING
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.state import State
 
-# From so many items on columns are faster than a loop.
+# From this many items on, NumPy is faster than a loop.
 _MANY: Final = 8
-# Half the time of calling the class.
+# Twice as fast as calling the class.
 _NEW_SPAN: Final = partial(tuple.__new__, WriteSpan)
 _NEW_EFFECT: Final = partial(tuple.__new__, Replicate)
 _NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
@@ -55,7 +51,7 @@ _NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
 
 @dataclass(slots=True)
 class _Batch:
-    """What is left of a grant: singles by position, and direct items by position."""
+    """The open items of a grant by position: `WriteHandler` grant ids, and direct runs."""
 
     singles: dict[int, int]
     namespace: Namespace | None = None
@@ -70,7 +66,7 @@ class _Batch:
 
 
 class Batching:
-    """Handles the events of `batches` that write."""
+    """Handles `BeginWriteBatch`, `CommitWriteBatch`, `AbortWriteBatch` and `EvictAhead`."""
 
     def __init__(self, state: State, writes: Writes) -> None:
         self._namespaces = state.namespaces
@@ -91,14 +87,14 @@ class Batching:
         return sum(len(batch.runs) for batch in self._batches.values())
 
     def begin(self, event: BeginWriteBatch) -> WriteBatch:
-        """Grant writes of parts, all under one grant."""
+        """Reserve memory for all items under one grant."""
         items = event.items
         namespace = self._namespaces.find(event.namespace)
         is_group = event.condition is Condition.IF_GROUP
         if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
             return self._begin_single(event)
         if namespace.record.policy.tier != EVENTUAL:
-            return self._begin_single(event)  # to be refused
+            return self._begin_single(event)  # produces the errors
         if len(items) == 1:
             return self._begin_one(namespace, event) or self._begin_single(event)
         if len(items) < _MANY:
@@ -111,7 +107,7 @@ class Batching:
         return self._begin_single(event)
 
     def make_room(self, event: MakeRoom) -> int | None:
-        """Evict some of what must go for a store."""
+        """Evict one step ahead of a large write."""
         namespace = self._namespaces.find(event.namespace)
         if namespace is None:
             return None
@@ -126,7 +122,7 @@ class Batching:
                 self._retention.release(row)
 
     def commit(self, event: CommitWriteBatch) -> list[WriteReply | KvorumError]:
-        """Keep parts whose bytes arrived."""
+        """Commit verified parts."""
         batch = self._open(event.grant_id)
         if event.checksums:
             (run,) = batch.runs.values() or map(self._writes.run_of, batch.singles.values())
@@ -141,7 +137,7 @@ class Batching:
         return replies
 
     def abort(self, event: AbortWriteBatch) -> None:
-        """Give the memory of parts back."""
+        """Release the memory of aborted parts."""
         positions = event.positions
         if positions is None:
             if event.grant_id not in self._batches:
@@ -154,14 +150,14 @@ class Batching:
         self._close(event.grant_id)
 
     def held(self) -> list[int]:
-        """Return the rows that are kept for stores under way, one as often as it is kept."""
+        """Return the rows held by open batches, once per hold."""
         return [row for batch in self._batches.values() for row in batch.held]
 
     def staged(self) -> list[int]:
-        """Return the runs of stores under way."""
+        """Return the runs of open direct items."""
         return [run for batch in self._batches.values() for run in batch.runs.values()]
 
-    # ------------------------------------------------------------ beginning
+    # Begin
 
     def _begin_single(self, event: BeginWriteBatch) -> WriteBatch:
         begin = BeginWrite(
@@ -182,7 +178,7 @@ class Batching:
         return WriteBatch(self._grant(_Batch(singles)), answers)
 
     def _begin_one(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
-        """Grant one direct item; None as `_begin_few`, whose time it halves."""
+        """`_begin_few` specialised for one item, twice as fast."""
         item = event.items[0]
         rows = namespace.rows
         if item[0] in rows or namespace.parts != 1:
@@ -190,7 +186,7 @@ class Batching:
         try:
             check_item(namespace, item)
         except KvorumError:
-            return None  # again, to be answered
+            return None  # the general path reports the error
         key, parent, index, _, _, _, sizes, checksums, _, codec = item
         held = self._retention.prefix_of(namespace, key, parent) if index else []
         for row in held:
@@ -211,7 +207,7 @@ class Batching:
         )
 
     def _begin_few(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
-        """Grant direct items one by one; None if a block is here, or something is wrong."""
+        """Grant direct items in a loop; None if any block is present or any item invalid."""
         items = event.items
         keys = [item.key for item in items]
         is_new = len(set(keys)) == len(keys) and namespace.rows.keys().isdisjoint(keys)
@@ -221,7 +217,7 @@ class Batching:
             for item in items:
                 check_item(namespace, item)
         except KvorumError:
-            return None  # item by item it is said which, and why
+            return None  # the general path reports the error
         held = self._hold(namespace, keys[-1], [one.parent for one in items])
         answers: list[WriteSpan | WriteReply | KvorumError] = []
         runs: dict[int, int] = {}
@@ -276,7 +272,7 @@ class Batching:
         return WriteBatch(self._grant(batch), [one for one in answers if one is not None])
 
     def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
-        """Keep the blocks that the batch continues until it ends."""
+        """Hold the batch's ancestors so that it does not evict them."""
         held = {row for row in map(namespace.rows.get, parents) if row is not None}
         held.update(self._retention.links.ancestors(namespace, last_key))
         for row in held:
@@ -289,12 +285,12 @@ class Batching:
         lengths = self._parts.runs.all_length[many].tolist()
         return list(map(_NEW_SPAN, zip(offsets.tolist(), lengths, strict=True)))
 
-    # ------------------------------------------------------------ ending
+    # Commit and abort
 
     def _commit_direct(
         self, batch: _Batch, positions: Sequence[int]
     ) -> list[WriteReply | KvorumError] | None:
-        """Commit many direct items whose blocks are absent still; None if they are not that."""
+        """Vectorised commit of direct items that are still absent; None if it does not apply."""
         namespace = batch.namespace
         if namespace is None or namespace.gone or namespace.orphans or len(positions) < _MANY:
             return None
@@ -346,11 +342,13 @@ class Batching:
             return self._writes.commit(CommitWrite(part_id))
         run = batch.runs.pop(position, NOTHING)
         if run == NOTHING or batch.namespace is None:
-            return InternalError(f"position {position} of the batch has no span")
+            return InternalError(f"batch position {position} is not open")
         namespace, item = batch.namespace, batch.items[position]
         if namespace.gone:
             self._room.give_back(namespace, (run,))
-            return NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+            return NamespaceNotFoundError(
+                "namespace was deleted during the write", field="namespace.name"
+            )
         try:
             return self._writes.finish(
                 namespace, item, batch.writer, batch.condition, run, is_alone=is_alone
@@ -366,7 +364,7 @@ class Batching:
             return
         run = batch.runs.pop(position, NOTHING)
         if run == NOTHING or batch.namespace is None:
-            raise InternalError(f"position {position} of the batch has no span")
+            raise InternalError(f"batch position {position} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += is_corrupt
         self._room.give_back(batch.namespace, (run,))
@@ -381,7 +379,7 @@ class Batching:
     def _open(self, grant_id: int) -> _Batch:
         batch = self._batches.get(grant_id)
         if batch is None:
-            raise InternalError(f"no write batch {grant_id} is open")
+            raise InternalError(f"write batch {grant_id} is not open")
         return batch
 
     def _close(self, grant_id: int) -> None:
@@ -396,22 +394,25 @@ class Batching:
 
 
 class Ending:
-    """Takes the place of what handles `CommitWrite` and `CommitWriteBatch`."""
+    """Replaces the commit handlers during shutdown.
+
+    Replication stops with the node, so a block committed now would be acknowledged and then lost.
+    """
 
     def __init__(self, writes: Writes, batching: Batching) -> None:
         self._writes = writes
         self._batching = batching
 
     def commit(self, event: CommitWrite) -> DrainingError:
-        """Give a part's memory back."""
+        """Abort the part and return an error."""
         self._writes.abort(AbortWrite(event.grant_id))
         return _refusal()
 
     def commit_batch(self, event: CommitWriteBatch) -> list[DrainingError]:
-        """Give the memory of parts back."""
+        """Abort the parts and return an error for each."""
         self._batching.abort(AbortWriteBatch(event.grant_id, event.positions))
         return [_refusal()] * len(event.positions)
 
 
 def _refusal() -> DrainingError:
-    return DrainingError("the node ends", field="node", limit="another replica takes stores")
+    return DrainingError("node is shutting down", field="node", hint="write to another replica")

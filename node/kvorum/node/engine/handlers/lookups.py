@@ -1,12 +1,4 @@
-"""Lookups and uses of blocks, and the leases that promise a read after them.
-
-Filters of present blocks, rebuilt in small steps for the namespaces that somebody asks about.
-
-One round looks at every row of the table once, some hundred at each tick, and collects the keys
-of the namespaces that were asked for. At its end each of them has a filter of a new version.
-Storing and dropping blocks costs nothing: a filter is as old as it says, and whoever holds one
-that is older than the block sees a miss. Without questions there is no round.
-"""
+"""Handles lookups, touches and leases, and builds Bloom filters of the present blocks."""
 
 from __future__ import annotations
 
@@ -42,15 +34,15 @@ from kvorum.node.engine.state import State
 _ABSENT: Final = {reason: BlockView(reason) for reason in Miss}
 _NOT_OWNED: Final = _ABSENT[Miss.STALE_EPOCH]
 _NEW_VIEW: Final = partial(tuple.__new__, BlockView)
-# From so many rows on numpy is faster than a loop.
+# From this many rows on, NumPy is faster than a loop.
 _MANY: Final = 12
 _PEEK: Final = LookupMode.PEEK
 FILTERS_MAX: Final = 64
-"""Namespaces that have a filter at one time; the one asked for longest ago goes."""
+"""Namespaces with a filter at one time; the least recently requested is discarded."""
 WANTED_MS: Final = 60_000
-"""Milliseconds after the last question for which a namespace's filter is rebuilt."""
+"""How long a filter keeps being rebuilt after it was last requested."""
 REST_MS: Final = 1_000
-"""Milliseconds between the end of a round and the next."""
+"""Pause between rebuilds."""
 _HEADROOM_PERCENT: Final = 125
 _VISIBLE: Final = LIVE | REACHABLE
 
@@ -75,18 +67,14 @@ class Lookups:
         self._demand = state.demand
 
     def lookup(self, event: Lookup) -> LookupReply:
-        """Walk a prompt's blocks, segment by segment.
-
-        Raises:
-            NamespaceNotFoundError: there is no such namespace.
-            InvalidArgumentError: a key is not 64 bytes, or there are too many, or flags are
-                missing.
-        """
+        """Look up a prompt's blocks, segment by segment."""
         namespace = self._namespaces.get(event.namespace)
         check_keys(event.keys, limits.LOOKUP_BLOCKS_MAX)
         if len(event.owned) != len(event.keys):
             raise InvalidArgumentError(
-                f"{len(event.owned)} flags for {len(event.keys)} keys", field="owned"
+                f"expected one owned flag per key, got {len(event.owned)} for {len(event.keys)} "
+                "keys",
+                field="owned",
             )
         if event.mode > _PEEK:
             return self._record_path(namespace, event)
@@ -116,10 +104,9 @@ class Lookups:
     def one(
         self, name: NamespaceId, fingerprint_digest: bytes, key: bytes, lease_ms: int
     ) -> tuple[PartSpan, int] | None:
-        """Look up one block that this node's shard owns: as `lookup`, with neither event nor reply.
+        """Fast path for one resident block: return its location and lease expiry (0 for none).
 
-        Returns where the block lies and until when it is promised, 0 without a lease. None if it
-        isn't here, or anything else is unusual: then nothing happened, and `lookup` has to say it.
+        Returns None, without side effects, if the caller must use `lookup`.
         """
         namespace = self._namespaces.find(name)
         if namespace is None or not namespace.plain or namespace.digest != fingerprint_digest:
@@ -137,7 +124,7 @@ class Lookups:
         return self._parts.span(table.run[row], table.group[row]), until_ms
 
     def touch(self, event: Touch) -> tuple[tuple[Miss | None, ...], int | None]:
-        """Count a use of blocks and lease them; raises as `lookup` does."""
+        """Count an access to blocks and lease them."""
         namespace = self._namespaces.get(event.namespace)
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         is_other = namespace.digest != event.fingerprint_digest
@@ -219,7 +206,7 @@ class Lookups:
         return list(map(_NEW_VIEW, zip(repeat(None), lengths, repeat(1), groups)))
 
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
-        """Return where blocks of one part lie; nothing if one of them is cold."""
+        """Return the locations of single-part blocks, or () if any is cold."""
         table, parts = self._rows, self._parts
         if namespace.parts > 1:
             return ()
@@ -236,7 +223,7 @@ class Lookups:
         return tuple(spans)
 
     def _count_reads(self, rows: list[int]) -> None:
-        """Count a read of each: whoever knows where blocks lie reads them without another word."""
+        """Count a read of each row: clients read located blocks without another request."""
         if len(rows) >= _MANY:
             self._slot_reads.add_many(self._rows.all_slot[np.array(rows)])
             return
@@ -270,7 +257,7 @@ class Lookups:
             self._retention.use(row, is_end=is_end)
 
     def _lease(self, namespace: Namespace, rows: list[int], lease_ms: int) -> int | None:
-        """Lease blocks; return until when all of them are promised."""
+        """Lease blocks; return the earliest expiry."""
         if not lease_ms or not rows:
             return None
         until_ms = self._clock.now_ms + lease_ms
@@ -278,7 +265,7 @@ class Lookups:
             self._retention.lease_many(np.array(rows), until_ms)
         else:
             self._retention.lease(rows, until_ms)
-        # A promise does not outlast the namespace's policy: expired blocks go, leased or not.
+        # A lease does not extend a block's TTL.
         if namespace.mortal:
             ends = (self._store.expires_ms(namespace, row) for row in rows)
             until_ms = min([until_ms, *(end for end in ends if end)])
@@ -292,7 +279,11 @@ class _Wanted:
 
 
 class Filters:
-    """Builds filters; `step` with every tick."""
+    """Rebuilds Bloom filters incrementally for recently requested namespaces.
+
+    Each round scans the block table a few rows per tick. Writes and drops never update a filter, so
+    a client with a stale filter sees newer blocks as misses.
+    """
 
     def __init__(self, rows: Rows, clock: Clock) -> None:
         self._rows = rows
@@ -304,7 +295,7 @@ class Filters:
         self._rests_until_ms = 0
 
     def ask(self, namespace: Namespace, version: int) -> FilterView:
-        """Return the filter of a namespace, and have it kept current from now on."""
+        """Return a namespace's filter and schedule rebuilds for it."""
         wanted = self._wanted.pop(namespace.number, None) or _Wanted(0)
         wanted.asked_ms = self._clock.now_ms
         self._wanted[namespace.number] = wanted
@@ -316,7 +307,7 @@ class Filters:
         return view
 
     def step(self, rows_max: int) -> int:
-        """Look at no more than `rows_max` rows; return how many were looked at."""
+        """Scan at most `rows_max` rows; return how many were scanned."""
         if not self._building and not self._begin():
             return 0
         rows = self._rows
@@ -343,7 +334,7 @@ class Filters:
                 del self._wanted[space]
         if not self._wanted:
             return False
-        # The size follows from the whole table: what comes meanwhile must not overfill a filter.
+        # Size for the whole table plus headroom, so that writes during the scan do not overfill it.
         keys = (len(self._rows) + 1) * _HEADROOM_PERCENT // 100
         keys = min(keys, FILTER_BYTES_MAX * 8 // BITS_PER_KEY)
         self._building = {space: Bloom.for_keys(keys) for space in self._wanted}

@@ -1,9 +1,4 @@
-"""Reads, one by one and in batches, and what a peer or the cold tier copies.
-
-The events of scrubbing: bytes that nobody reads are looked at, too, one block after the other.
-
-BeginScrub ──▶ Scrub: some blocks, held ──EndScrub(wrong)──▶ what is wrong is out of use
-"""
+"""Handles read grants for clients, replication, the lower tiers and the scrubber."""
 
 from __future__ import annotations
 
@@ -36,7 +31,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import CANDIDATE, COLD, COPIED, LIVE, OVERWRITE, PARKED
 from kvorum.node.engine.state import State
 
-# From so many rows on numpy is faster than a loop.
+# From this many rows on, NumPy is faster than a loop.
 _MANY: Final = 12
 _LOOKED_AT_MAX: Final = 4_096
 _HELD_MAX: Final = 64
@@ -45,12 +40,12 @@ _HELD_MAX: Final = 64
 @dataclass(slots=True)
 class _Ticket:
     rows: list[int]
-    runs: list[int]  # the first of each block, as it was when the read began
-    hits: int  # what it counts as when it ends; a peer's snapshot counts as nothing
+    runs: list[int]  # first run of each block when the read began
+    hits: int  # added to `read_hits` at the end; 0 for internal reads
 
 
 class Reads:
-    """Handles the events of reading but for lookups, and takes snapshots."""
+    """Opens and ends read grants."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -101,7 +96,7 @@ class Reads:
         return tuple(answers)
 
     def begin_batch(self, event: BeginReadBatch) -> ReadBatch:
-        """Grant reads of parts, all under one grant; raises as `begin` does."""
+        """Open a read of several parts under one grant."""
         namespace = self._namespaces.get(event.namespace)
         self._check_open(1)
         items = event.items
@@ -130,9 +125,9 @@ class Reads:
     def one(
         self, name: NamespaceId, fingerprint_digest: bytes, item: tuple[bytes, int, int]
     ) -> tuple[int, PartSpan] | None:
-        """Grant the usual read: one block of one part, hot; None for any other.
+        """Fast path for one resident single-part block; None if it does not apply.
 
-        A third of the time of `_begin_mixed`, which is most of what the node adds to a small read.
+        Three times as fast as `_begin_mixed`.
         """
         (key, part, group), namespace = item, self._namespaces.find(name)
         if namespace is None or part or not namespace.plain:
@@ -151,14 +146,10 @@ class Reads:
         return grant_id, self._parts.span(run, stored)
 
     def end(self, event: EndRead) -> None:
-        """End a read, a batch of reads, or a snapshot.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """Release a read grant."""
         ticket = self._tickets.pop(event.grant_id, None)
         if ticket is None:
-            raise InternalError(f"no read grant {event.grant_id} is open")
+            raise InternalError(f"read grant {event.grant_id} is not open")
         self._counters.read_hits += ticket.hits
         if len(ticket.rows) >= _MANY:
             self._end_many(ticket)
@@ -186,7 +177,7 @@ class Reads:
             self._damage.spoil(row)
 
     def corrupt_part(self, event: CorruptPart) -> bool:
-        """Take a block's wrong bytes out of use, if it still is the one that was read."""
+        """Discard a corrupt part, unless the block has changed since it was read."""
         namespace = self._namespaces.find(event.namespace)
         row = None if namespace is None else namespace.rows.get(event.key)
         if namespace is None or row is None or self._rows.group[row] != event.group:
@@ -202,7 +193,7 @@ class Reads:
         return True
 
     def snapshot(self, name: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """Open a read of a whole block for a peer; counts as no use. Else say why it is not hot."""
+        """Implement `Engine.snapshot`."""
         namespace = self._namespaces.find(name)
         if namespace is None:
             return Miss.NEVER_STORED
@@ -217,7 +208,7 @@ class Reads:
         return Snapshot(self._open([row], hits=0), self.block(namespace, row), extents)
 
     def block(self, namespace: Namespace, row: int) -> ReplicaBlock:
-        """Return a block as a peer, or the cold tier, is told of it."""
+        """Return a block's metadata for a peer or the cold tier."""
         rows = self._rows
         extents = tuple(map(self._parts.extent, self._parts.of(rows.run[row])))
         return ReplicaBlock(
@@ -238,20 +229,12 @@ class Reads:
         )
 
     def open_held(self, rows: list[int]) -> int:
-        """Open a read of whole blocks that counts as nothing; return its grant.
-
-        Raises:
-            OverloadedError: too many reads are open.
-        """
+        """Open a read of whole blocks that counts as no access; return its grant id."""
         self._check_open(1)
         return self._open(rows, hits=0)
 
     def end_held(self, grant_id: int, wrong: Sequence[int]) -> None:
-        """End such a read; the blocks at the positions `wrong` have damaged bytes in the arena.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """End an `open_internal` read; the blocks at positions `wrong` are corrupt."""
         ticket = self._tickets.get(grant_id)
         if ticket is not None:
             for at in wrong:
@@ -293,7 +276,7 @@ class Reads:
         rows, runs = np.array(ticket.rows), np.array(ticket.runs)
         if ticket.hits:
             self._slot_reads.add_many(table.all_slot[rows])
-        if (table.all_run[rows] != runs).any():  # something was dropped or replaced meanwhile
+        if (table.all_run[rows] != runs).any():  # a block was dropped or replaced meanwhile
             for row, run in zip(ticket.rows, ticket.runs, strict=True):
                 self._store.end_read(row, run)
             return
@@ -319,14 +302,14 @@ class Reads:
         if not 0 <= part < namespace.parts:
             return Miss.FINGERPRINT
         if group not in (0, self._rows.group[row]):
-            return Miss.INVALIDATED  # the group that the reader means was replaced
+            return Miss.INVALIDATED  # the requested group was replaced
         return row
 
     def _check_open(self, more: int) -> None:
         if len(self._tickets) + more > self._open_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
-                f"{len(self._tickets)} reads are open",
+                f"too many open reads: {len(self._tickets)}",
                 field="engine.open_reads_max",
                 limit=f"{self._open_max} reads",
             )
@@ -343,20 +326,20 @@ def _differ(wanted: int, stored: int) -> bool:
 
 
 class Copy(NamedTuple):
-    """A copy in the cold tier: its handle, and the block that it is of."""
+    """A block's copy in the cold tier."""
 
     handle: int
     block: ReplicaBlock
 
 
 class Scrub(NamedTuple):
-    """Blocks to look at.
+    """Blocks to verify.
 
     Attributes:
-        grant_id: of the read that holds those in the arena until `EndScrub`; 0 if there are none.
-        position: where to go on; 0 if these were the last.
-        hot: of each block in the arena, where its parts lie.
-        copies: those that any of the blocks have.
+        grant_id: holds the resident blocks until `EndScrub`; 0 if there are none.
+        position: cursor for the next batch; 0 after the last.
+        hot: the extents of each resident block.
+        copies: the cold copies of the blocks.
     """
 
     grant_id: int
@@ -367,11 +350,7 @@ class Scrub(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginScrub(Event[Scrub]):
-    """Which blocks come next, of `bytes_max` bytes at most but at least one? It is no use of them.
-
-    Raises:
-        OverloadedError: too many reads are open.
-    """
+    """Open a read of the next `bytes_max` bytes, at least one block, without counting an access."""
 
     position: int
     bytes_max: int
@@ -379,18 +358,14 @@ class BeginScrub(Event[Scrub]):
 
 @dataclass(frozen=True, slots=True)
 class EndScrub(Event[None]):
-    """Blocks were looked at. `wrong` are the positions in `hot` of those that are damaged.
-
-    Raises:
-        InternalError: no such grant is open.
-    """
+    """End a scrub; `wrong` holds the positions in `hot` of the corrupt blocks."""
 
     grant_id: int
     wrong: Sequence[int] = ()
 
 
 class Scrubbing:
-    """Handles these events."""
+    """Handles `BeginScrub` and `EndScrub`."""
 
     def __init__(self, state: State, reads: Reads) -> None:
         self._rows = state.rows
@@ -401,7 +376,7 @@ class Scrubbing:
         self._reads = reads
 
     def begin(self, event: BeginScrub) -> Scrub:
-        """Hold the next blocks."""
+        """Open a read of the next blocks."""
         rows, position = self._next(event)
         self._counters.scrubbed_blocks += len(rows)
         flags = self._rows.flags
@@ -413,7 +388,7 @@ class Scrubbing:
         return Scrub(self._reads.open_held(hot) if hot else 0, position, extents, copies)
 
     def end(self, event: EndScrub) -> None:
-        """Take damaged bytes out of use, and let the blocks go."""
+        """Discard corrupt blocks and release the grant."""
         self._reads.end_held(event.grant_id, event.wrong)
 
     def _next(self, event: BeginScrub) -> tuple[list[int], int]:

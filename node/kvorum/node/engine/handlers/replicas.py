@@ -1,10 +1,4 @@
-"""Blocks and deletes that peers carry here, and how two replicas come to hold the same group.
-
-Restamping: what was stored and deleted while this node's clock was ahead, put right.
-
-Peers refuse times that lie far ahead. Once this node has the right time again, its blocks and
-deletes from the future get the present time, and are offered to the peers anew.
-"""
+"""Applies blocks replicated from peers, resolves conflicts and corrects future timestamps."""
 
 from __future__ import annotations
 
@@ -62,7 +56,7 @@ class Replicas:
         return len(self._tickets)
 
     def begin(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
-        """Grant memory for a peer's block if it is to be stored here."""
+        """Reserve memory for a peer's block unless it is obsolete."""
         block = event.block
         try:
             namespace = self._namespaces.for_writing(block.namespace, block.fingerprint_digest)
@@ -78,14 +72,16 @@ class Replicas:
             return error
 
     def commit(self, event: CommitReplica) -> Outcome | KvorumError:
-        """Make a peer's block visible, unless something better came meanwhile."""
+        """Make a peer's block visible unless it became obsolete meanwhile."""
         ticket = self._tickets.pop(event.grant_id, None)
         if ticket is None:
-            return InternalError(f"no replica grant {event.grant_id} is open")
+            return InternalError(f"replica grant {event.grant_id} is not open")
         namespace, block = ticket.namespace, ticket.block
         try:
             if namespace.gone:
-                raise NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+                raise NamespaceNotFoundError(
+                    "namespace was deleted during the write", field="namespace.name"
+                )
             if self.is_settled(namespace, block) or self._is_doubtful(block):
                 self._counters.replica_kept += 1
                 self._give_back(ticket)
@@ -98,25 +94,21 @@ class Replicas:
         return Outcome.STORED
 
     def abort(self, event: AbortReplica) -> None:
-        """Give a peer's block's memory back.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """Release the memory of an aborted transfer."""
         ticket = self._tickets.pop(event.grant_id, None)
         if ticket is None:
-            raise InternalError(f"no replica grant {event.grant_id} is open")
+            raise InternalError(f"replica grant {event.grant_id} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += event.is_corrupt
         self._give_back(ticket)
 
     def is_settled(self, namespace: Namespace, block: ReplicaBlock) -> bool:
-        """Whether there is nothing to store: ours stays, or the block was deleted or is too old.
+        """Whether the block loses to the local copy, was deleted or has expired.
 
-        If both are the same group, the times of the better of the two stores stand from now on.
+        If both copies have the same group, the local one adopts the winning timestamp.
         """
         if block.created not in (0, namespace.record.created):
-            return True  # of a namespace of that name that was deleted since
+            return True  # belongs to an earlier namespace of the same name
         if self.is_deleted(namespace, block) or self._is_too_old(namespace, block):
             return True
         row = self._store.find(namespace, block.key)
@@ -134,9 +126,9 @@ class Replicas:
         return True
 
     def is_deleted(self, namespace: Namespace, block: ReplicaBlock) -> bool:
-        """Whether a delete of the block, or of the one before it, is later than its store.
+        """Whether a tombstone of the block or its parent is newer than the block.
 
-        A delete reaches all that continues the block, also what was not here to be deleted.
+        A delete covers all descendants, including those that were absent when it was applied.
         """
         if self._tombstones.latest(namespace, block.key) >= block.clock:
             return True
@@ -149,7 +141,7 @@ class Replicas:
         return True
 
     def _tell_of_delete(self, namespace: Namespace, block: ReplicaBlock) -> None:
-        """Carry a delete to the peer again that still has the block: it may never have heard."""
+        """Replicate a tombstone again, because the peer that sent the block may have missed it."""
         deleted = self._tombstones.latest(namespace, block.key)
         if deleted >= block.clock:
             record = namespace.record
@@ -160,7 +152,7 @@ class Replicas:
             )
 
     def _is_doubtful(self, block: ReplicaBlock) -> bool:
-        """Whether the block may have been deleted, and nobody here would know any more."""
+        """Whether an expired tombstone may have covered the block."""
         is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
         self._counters.replica_doubtful += is_doubtful
         return is_doubtful
@@ -222,7 +214,11 @@ class Replicas:
 
 
 class Restamping:
-    """Handles `SetSkew`."""
+    """Restamps blocks and tombstones written while the local clock was far ahead.
+
+    Peers reject such timestamps. Once the clock is corrected, these entries get the current time
+    and are replicated again.
+    """
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -235,12 +231,12 @@ class Restamping:
         self._is_due = False
 
     def set_skew(self, event: SetSkew) -> None:
-        """Follow the right time; see whether this node was ahead of it."""
+        """Apply a skew estimate and start restamping if the clock was ahead."""
         if self._clock.adjust(event.skew_ms, is_sure=event.is_sure):
             self._is_due = True
 
     def step(self, count_max: int) -> int:
-        """Put at most `count_max` deletes or blocks right, deletes first; return how many."""
+        """Restamp at most `count_max` entries, tombstones first; return how many."""
         if not self._is_due:
             return 0
         count = self._restamp_deletes(count_max) or self._restamp_blocks(count_max)

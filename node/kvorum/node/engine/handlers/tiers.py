@@ -1,9 +1,4 @@
-"""Blocks that leave the arena for the cold tier, and come back; see `cold` for the states.
-
-The cold tier's blocks at a start: what `Tiering.restore` does for one, column by column.
-
-Blocks that are encoded in place while they wait in the arena; see `warm`.
-"""
+"""Handles the cold-tier and warm-tier events of `events.tiers`."""
 
 from __future__ import annotations
 
@@ -48,10 +43,10 @@ from kvorum.node.engine.index.table import COLD, COPIED, FUTILE, LIVE, NOTHING, 
 from kvorum.node.engine.state import State
 
 HANDLE_END: Final = 1 << 63
-"""First number that is no handle; they begin at 1."""
+"""Exclusive upper bound of handles, which start at 1."""
 
-# How many of the policy's candidates one event looks at: when all of them have a copy, enough is
-# ready to go, and an event must not take long.
+# Candidates examined per event. This bounds its duration, and later candidates are likely to be
+# used again before they are evicted.
 _LOOKED_AT_MAX: Final = 1_024
 _ZEROS: Final = ("hot", "pins", "holds", "readers", "leased")
 _NOTHINGS: Final = ("above", "child", "next", "before")
@@ -68,7 +63,7 @@ class _Ticket:
 
 
 class Tiering:
-    """Handles the events of `cold`."""
+    """Handles demotion, promotion and the registry of cold copies."""
 
     def __init__(self, state: State, reads: Reads, replicas: Replicas) -> None:
         self._namespaces = state.namespaces
@@ -91,12 +86,12 @@ class Tiering:
         return len(self._tickets)
 
     def demotable(self, event: Demotable) -> DemotionBatch:
-        """Hold the blocks that should get a copy next, those before them in the segment first."""
+        """Open a read of the next blocks to demote."""
         rows = self._rows
         chosen: dict[int, None] = {}
         left = event.bytes_max
         for leaf in self._retention.coldest(_LOOKED_AT_MAX):
-            # A block whose predecessor goes without a copy is lost with it: copy that one first.
+            # Ancestors first: a block is lost if its parent is evicted without a copy.
             for row in reversed(tuple(rows.line(leaf))):
                 if rows.flags[row] & (COLD | COPIED) or row in chosen:
                     continue
@@ -108,11 +103,7 @@ class Tiering:
         return self._hold(chosen)
 
     def set_cold(self, event: SetCold) -> bool:
-        """Note that a block has a copy.
-
-        Raises:
-            InvalidArgumentError: the handle is none, or names another copy already.
-        """
+        """Register a cold copy; raise `InvalidArgumentError` for an invalid or duplicate handle."""
         self._check_handle(event.handle)
         namespace = self._namespaces.find(event.namespace)
         row = None if namespace is None else self._store.find(namespace, event.key)
@@ -126,7 +117,7 @@ class Tiering:
         return True
 
     def begin_promote(self, event: BeginPromote) -> PromoteGrant | None:
-        """Grant memory for a cold block's bytes; raises as `Room.stage` does."""
+        """Reserve memory for a cold block; raises as `Reservations.stage` does."""
         namespace = self._namespaces.get(event.namespace)
         row = self._store.find(namespace, event.key)
         if row is None or not self._rows.flags[row] & COLD or row in self._promoting:
@@ -145,7 +136,7 @@ class Tiering:
         except KvorumError:
             self._give_back(_Ticket(namespace, row, handle, tuple(runs)))
             raise
-        if not self._is_same(ticket):  # making room took the block itself
+        if not self._is_same(ticket):  # eviction dropped the block itself
             self._give_back(ticket)
             return None
         grant_id = next(self._grant_ids)
@@ -154,11 +145,7 @@ class Tiering:
         return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, runs)))
 
     def commit_promote(self, event: CommitPromote) -> bool:
-        """Make a cold block hot, unless it went or was replaced meanwhile.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """Make a cold block resident, unless it was dropped or replaced meanwhile."""
         ticket = self._close(event.grant_id)
         if not self._is_same(ticket):
             self._give_back(ticket)
@@ -170,20 +157,11 @@ class Tiering:
         return True
 
     def abort_promote(self, event: AbortPromote) -> None:
-        """Leave a block cold.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """Cancel a promotion."""
         self._give_back(self._close(event.grant_id))
 
     def restore(self, event: RestoreCold) -> bool:
-        """Take in a block that the tier found at its start.
-
-        Raises:
-            InvalidArgumentError: the block is none of its namespace, or the handle is none.
-            OverloadedError: what describes the blocks has no more room.
-        """
+        """Register a cold block found at startup."""
         block = event.block
         self._check_handle(event.handle)
         namespace = self._namespaces.find(block.namespace)
@@ -208,7 +186,7 @@ class Tiering:
         return True
 
     def forget(self, event: ForgetCold) -> int:
-        """Note that copies are gone; blocks that have nothing else go. Return how many."""
+        """Unregister copies; return how many blocks were dropped as a result."""
         gone = 0
         for handle in event.handles:
             row = self._copies.row(handle)
@@ -238,20 +216,20 @@ class Tiering:
     def _check_handle(self, handle: int) -> None:
         if not 0 < handle < HANDLE_END or self._copies.row(handle) is not None:
             raise InvalidArgumentError(
-                f"the handle is {handle}",
+                f"cold handle {handle} is out of range or already in use",
                 field="handle",
-                limit=f"1 to {HANDLE_END - 1}, and of no other copy",
+                limit=f"1 to {HANDLE_END - 1}",
             )
 
     def _is_same(self, ticket: _Ticket) -> bool:
-        """Whether the block is still the one that is being promoted, and cold."""
+        """Whether the block is still cold and has the same copy."""
         is_cold = self._rows.flags[ticket.row] & COLD
         return bool(is_cold) and self._copies.handle(ticket.row) == ticket.handle
 
     def _close(self, grant_id: int) -> _Ticket:
         ticket = self._tickets.pop(grant_id, None)
         if ticket is None:
-            raise InternalError(f"no promotion {grant_id} is open")
+            raise InternalError(f"promotion {grant_id} is not open")
         self._promoting.discard(ticket.row)
         return ticket
 
@@ -261,7 +239,7 @@ class Tiering:
 
 
 class Restoring:
-    """Handles `RestoreColdBatch`."""
+    """Handles `RestoreColdBatch`, a vectorised `ColdTierHandler.restore`."""
 
     def __init__(self, state: State, replicas: Replicas, tiering: Tiering) -> None:
         self._namespaces = state.namespaces
@@ -279,7 +257,7 @@ class Restoring:
         self._tiering = tiering
 
     def restore(self, event: RestoreColdBatch) -> list[bool]:
-        """Take in blocks that the tier found at its start."""
+        """Register cold blocks found at startup."""
         rows = event.rows
         count = len(rows.keys)
         namespace = self._namespaces.find(rows.namespace)
@@ -301,7 +279,7 @@ class Restoring:
         described = sum(map(costs.__getitem__, frames))
         try:
             self._room.check_index(described)
-        except KvorumError:  # one by one it is seen which of them is in the way
+        except KvorumError:  # restore as many as fit
             return self._restore_singly(rows)
         self._clock.trust(max(wanted.clocks))
         self._add(namespace, wanted, frames)
@@ -311,16 +289,16 @@ class Restoring:
 
     def _restore_singly(self, rows: ColdRows) -> list[bool]:
         answers = [False] * len(rows.keys)
-        for position in reversed(range(len(rows.keys))):  # of two with one key the later one
+        for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
             event = RestoreCold(rows.block(position), rows.handles[position])
             try:
                 answers[position] = self._tiering.restore(event)
-            except KvorumError:  # the tier counts it with the other refusals
+            except KvorumError:  # reported as False
                 continue
         return answers
 
     def _are_plain(self, namespace: Namespace, rows: ColdRows) -> bool:
-        """Whether all blocks are right, of one part each, and differ."""
+        """Whether all blocks are valid, distinct and single-part."""
         if {*map(len, rows.frame_sizes), *map(len, rows.frame_crc32c)} != {1}:
             return False
         if min(rows.groups) <= 0 or max(rows.groups) >= _GROUP_END:
@@ -345,7 +323,7 @@ class Restoring:
         return are_plain(namespace, columns)
 
     def _wanted(self, namespace: Namespace, rows: ColdRows) -> list[bool]:
-        """Return which blocks are neither here, nor deleted, nor too old."""
+        """Return a mask of the blocks that are not present, deleted or expired."""
         known = namespace.rows
         wanted = [key not in known for key in rows.keys]
         ttl_ms = namespace.record.policy.ttl_ms
@@ -398,7 +376,7 @@ class Restoring:
     def _link(
         self, namespace: Namespace, wanted: ColdRows, rows: NDArray[np.int64], chosen: list[int]
     ) -> None:
-        """Cut the blocks into chains; link each to what it continues in its segment, if known."""
+        """Split the blocks into chains and link each chain to its parent, if present."""
         keys, parents, indexes = wanted.keys, wanted.parents, wanted.indexes
         per_segment = namespace.blocks_per_segment
         heads = [
@@ -414,7 +392,7 @@ class Restoring:
         self._rows.all_child[rows[:-1][later]] = rows[1:][later]
         known, flags = namespace.rows, self._rows.all_flags
         for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
-            # One chain after the other: what comes later is not linked yet.
+            # Index one chain at a time, because later chains are not linked yet.
             known.update(zip(keys[start:end], chosen[start:end], strict=True))
             if self._begin(namespace, chosen[start], parents[start], indexes[start]):
                 flags[rows[start:end]] |= REACHABLE
@@ -424,7 +402,7 @@ class Restoring:
                         self._store.adopt(namespace, chosen[at])
 
     def _name(self, wanted: ColdRows, chosen: Sequence[int], heads: Sequence[bool]) -> None:
-        """Note keys; the key before a block that another one has is the same object."""
+        """Fill the key columns, sharing each parent key object with the previous row."""
         key_of, parent_of, before = self._rows.key, self._rows.parent, b""
         for row, key, parent, is_head in zip(
             chosen, wanted.keys, wanted.parents, heads, strict=True
@@ -434,7 +412,7 @@ class Restoring:
             before = key
 
     def _begin(self, namespace: Namespace, row: int, parent: bytes, index: int) -> bool:
-        """Link the head of a chain to what it continues; return whether lookups find it."""
+        """Link a chain's head to its parent; return whether it is reachable."""
         table = self._rows
         is_first = not index % namespace.blocks_per_segment
         above = None if is_first else namespace.rows.get(parent)
@@ -449,9 +427,6 @@ class Restoring:
         return bool(table.flags[above] & REACHABLE)
 
 
-# How many of the policy's candidates one event looks at; what is behind them is used too soon.
-
-
 @dataclass(slots=True)
 class _RecodeTicket:
     namespace: Namespace
@@ -461,7 +436,7 @@ class _RecodeTicket:
 
 
 class Recoding:
-    """Handles the events of `warm`. The grant of the read that holds a block is its ticket's id."""
+    """Handles the warm tier's recode events; a recode's id is that of its read grant."""
 
     def __init__(self, state: State, reads: Reads) -> None:
         self._namespaces = state.namespaces
@@ -478,11 +453,11 @@ class Recoding:
         return len(self._tickets)
 
     def staged(self) -> list[int]:
-        """Return the runs of encodings under way."""
+        """Return the runs reserved by open recodes."""
         return [run for ticket in self._tickets.values() for run in ticket.runs]
 
     def begin(self, event: BeginRecode) -> tuple[Recodable, ...]:
-        """Hold the blocks that should be encoded next."""
+        """Open reads of the next blocks to encode."""
         spaces = {
             namespace.number
             for name in event.namespaces
@@ -499,29 +474,29 @@ class Recoding:
         held: list[Recodable] = []
         try:
             held.extend(map(self._hold, chosen))
-        except OverloadedError:  # too many reads are open; what is held is enough
+        except OverloadedError:  # too many open reads: return those opened so far
             if not held:
                 raise
         return tuple(held)
 
     def stage(self, event: StageRecode) -> tuple[Extent, ...] | None:
-        """Grant memory for an encoded block."""
+        """Reserve memory for an encoded block."""
         ticket = self._ticket(event.id)
         if ticket.runs:
-            raise InternalError(f"the encoding {event.id} has memory already")
+            raise InternalError(f"recode {event.id} is already staged")
         if not self._is_same(ticket):
             return None
         try:
             for sizes, checksums in event.parts:
                 run = self._room.stage(ticket.namespace, sizes, checksums, event.codec)
                 ticket.runs.append(run)
-        except KvorumError:  # no room now: the block stays as it is
+        except KvorumError:  # no memory: the block stays raw
             self._give_back(ticket)
             return None
         return tuple(map(self._parts.extent, ticket.runs))
 
     def commit(self, event: CommitRecode) -> bool:
-        """Give a block its encoded parts, unless it went or changed, or somebody reads it."""
+        """Switch a block to its encoded parts, unless it changed or is being read."""
         ticket = self._ticket(event.id)
         if not ticket.runs or not self._is_same(ticket):
             self.abort(AbortRecode(event.id))
@@ -530,7 +505,7 @@ class Recoding:
         old, runs = ticket.run, tuple(ticket.runs)
         ticket.runs.clear()
         self._room.unstage(namespace, runs)
-        # What a block is compared by is what its writer stored.
+        # Replicas are compared by the digest of the original write.
         parts.origins[runs[0]] = parts.digest(old)
         new = parts.join(runs, row)
         before, after = parts.arena_bytes(old), parts.arena_bytes(new)
@@ -539,13 +514,13 @@ class Recoding:
         self._retention.grow(row, after - before)
         self._close(event.id)
         self._rows.run[row] = new
-        self._rows.flags[row] |= FUTILE  # once is enough, also after an overwrite
+        self._rows.flags[row] |= FUTILE  # recode once, even after an overwrite
         parts.free(old)
         self._counters.recoded_blocks += 1
         return True
 
     def abort(self, event: AbortRecode) -> None:
-        """Let a block stay as it is."""
+        """Cancel a recode."""
         ticket = self._ticket(event.id)
         self._give_back(ticket)
         if event.is_futile and self._is_current(ticket):
@@ -576,12 +551,12 @@ class Recoding:
         return Recodable(grant_id, namespace.record.id, key, group, extents)
 
     def _is_current(self, ticket: _RecodeTicket) -> bool:
-        """Whether the block is visible and has what it had."""
+        """Whether the block is visible and has the same payload."""
         rows, row = self._rows, ticket.row
         return bool(rows.flags[row] & LIVE) and rows.run[row] == ticket.run
 
     def _is_same(self, ticket: _RecodeTicket) -> bool:
-        """Whether nothing stands against the block's encoded parts."""
+        """Whether the encoded parts can still replace the block's payload."""
         if ticket.namespace.gone or not self._is_current(ticket):
             return False
         is_copied = self._rows.flags[ticket.row] & COPIED
@@ -590,7 +565,7 @@ class Recoding:
     def _ticket(self, identity: int) -> _RecodeTicket:
         ticket = self._tickets.get(identity)
         if ticket is None:
-            raise InternalError(f"no encoding {identity} is open")
+            raise InternalError(f"recode {identity} is not open")
         return ticket
 
     def _give_back(self, ticket: _RecodeTicket) -> None:

@@ -1,4 +1,4 @@
-"""Is what a writer announces a block of this namespace? Checked before anything is allocated."""
+"""Validates keys and block metadata against a namespace before memory is allocated."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from kvorum.node.engine.events import ReplicaBlock, WriteItem
 from kvorum.node.engine.index.namespaces import Namespace
 
 CODECS_END: Final = 256
-"""First number that is no codec: a part's codec takes one byte."""
+"""Exclusive upper bound of codec numbers, which are stored in one byte."""
 ENCODED_REST_BYTES_MAX: Final = 64
-"""Bytes by which a codec may make a frame larger than the layout's, at most."""
+"""Bytes by which an encoded frame may exceed its raw size."""
 Items: TypeAlias = "tuple[tuple[Any, ...], ...]"
 """Columns of `WriteItem`s, the checksums packed."""
 
@@ -25,28 +25,26 @@ _INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX
 
 
 def check_item(namespace: Namespace, item: WriteItem) -> None:
-    """Check one part of a block.
+    """Validate one part of a block.
 
     Raises:
-        InvalidArgumentError: names the field and its limit.
+        InvalidArgumentError: a field is out of range.
         TooLargeError: the part has too many frames or bytes.
-        FingerprintError: the part is not of the shape that the namespace's fingerprint has.
+        FingerprintError: the part's shape does not match the fingerprint.
     """
     _check_place(namespace, item)
     if item.parts != namespace.parts:
         raise FingerprintError(
-            f"the block has {item.parts} parts", field="items.parts", limit=str(namespace.parts)
+            f"part count mismatch: expected {namespace.parts}, got {item.parts}",
+            field="items.parts",
+            limit=str(namespace.parts),
         )
     check_range("items.part", item.part, item.parts)
     _check_frames(namespace, item.frame_sizes, item.frame_crc32c, item.codec)
 
 
 def are_plain(namespace: Namespace, items: Items) -> bool:
-    """Return whether all items are right, one part each, and of blocks that differ.
-
-    It checks what `check_item` checks, for hundreds at once; what it finds wrong, `check_item`
-    names.
-    """
+    """Vectorised `check_item`: return whether all items are valid, distinct and single-part."""
     keys, parents, indexes, slots, numbers, parts, frames, checksums, _, codecs = items
     wrong_keys = len(set(keys)) < len(keys) or {*map(len, keys), *map(len, parents)} != _KEY_LENGTH
     if wrong_keys or any(map(operator.eq, keys, parents)):
@@ -66,7 +64,7 @@ def are_plain(namespace: Namespace, items: Items) -> bool:
 
 
 def are_in_order(keys: tuple[bytes, ...], parents: tuple[bytes, ...]) -> bool:
-    """Return whether none of some blocks that differ comes before the one that it continues."""
+    """Return whether no block precedes its parent; keys must be distinct."""
     if keys[:-1] == parents[1:]:  # one chain
         return parents[0] not in keys
     places = {key: place for place, key in enumerate(keys)}
@@ -87,27 +85,27 @@ def _are_frames(namespace: Namespace, sizes: tuple[int, ...], crc_bytes: int, co
 
 
 def _is_allowed(namespace: Namespace, codec: int) -> bool:
-    """Return whether readers expect the error of a codec; lossless ones have none."""
+    """Return whether the codec is lossless or is the lossy one that the fingerprint declares."""
     wanted = LOSSY_CLASSES.get(codec)
     return wanted is None or namespace.record.fingerprint.codec_class == wanted
 
 
 def check_replica(namespace: Namespace, block: ReplicaBlock) -> None:
-    """Check a whole block that a peer offers; raises as `check_item` does."""
+    """Validate a block sent by a peer; raises as `check_item` does."""
     _check_place(namespace, block)
     if len(block.frame_sizes) != namespace.parts or len(block.frame_crc32c) != namespace.parts:
         raise FingerprintError(
-            f"the block has {len(block.frame_sizes)} parts",
+            f"part count mismatch: expected {namespace.parts}, got {len(block.frame_sizes)}",
             field="entries.parts",
             limit=str(namespace.parts),
         )
     if not 0 < block.group < 1 << 64:
         raise InvalidArgumentError(
-            f"the group is {block.group}", field="entries.group", limit="1 to 2**64 - 1"
+            f"invalid part group {block.group}", field="entries.group", limit="1 to 2**64 - 1"
         )
     if block.codecs and len(block.codecs) != namespace.parts:
         raise InvalidArgumentError(
-            f"the block has {len(block.codecs)} codecs",
+            f"expected one codec per part, got {len(block.codecs)}",
             field="entries.codecs",
             limit=f"none, or {namespace.parts}",
         )
@@ -127,18 +125,18 @@ def check_keys(keys: Sequence[bytes], count_max: int) -> None:
         return
     for count, key in enumerate(keys):
         if count >= count_max:
-            raise TooLargeError("too many blocks", field="keys", limit=f"{count_max} blocks")
+            raise TooLargeError(
+                f"too many keys: {len(keys)}", field="keys", limit=f"{count_max} blocks"
+            )
         _check_key("keys", key)
 
 
 def check_range(field: str, value: int, end: int) -> None:
-    """Check that 0 <= value < end.
-
-    Raises:
-        InvalidArgumentError: it is not.
-    """
+    """Raise `InvalidArgumentError` unless 0 <= value < end."""
     if not 0 <= value < end:
-        raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"0 to {end - 1}")
+        raise InvalidArgumentError(
+            f"{field} is out of range: {value}", field=field, limit=f"0 to {end - 1}"
+        )
 
 
 def _check_place(namespace: Namespace, block: WriteItem | ReplicaBlock) -> None:
@@ -148,16 +146,18 @@ def _check_place(namespace: Namespace, block: WriteItem | ReplicaBlock) -> None:
     check_range("block.slot", block.slot, limits.SLOTS)
     if namespace.first_in_segment(block.index) and block.slot != slot_of(block.key):
         raise InvalidArgumentError(
-            f"the slot is {block.slot}", field="block.slot", limit=f"{slot_of(block.key)}"
+            f"slot mismatch: expected {slot_of(block.key)}, got {block.slot}",
+            field="block.slot",
+            limit=f"{slot_of(block.key)}",
         )
     if block.parent == block.key:
-        raise InvalidArgumentError("the block is its own parent", field="parent")
+        raise InvalidArgumentError("block key equals its parent key", field="parent")
 
 
 def _check_key(field: str, key: bytes) -> None:
     if len(key) != limits.KEY_BYTES:
         raise InvalidArgumentError(
-            f"a key has {len(key)} bytes", field=field, limit=f"{limits.KEY_BYTES} bytes"
+            f"invalid key length: {len(key)} bytes", field=field, limit=f"{limits.KEY_BYTES} bytes"
         )
 
 
@@ -172,41 +172,44 @@ def _check_frames(
     check_range("items.codec", codec, CODECS_END)
     if not _is_allowed(namespace, codec):
         raise FingerprintError(
-            f"the codec {LOSSY_CLASSES[codec]} is lossy, and the fingerprint does not name it",
+            f"lossy codec {LOSSY_CLASSES[codec]} is not declared in the fingerprint",
             field="fingerprint.codec_class",
             limit=LOSSY_CLASSES[codec],
         )
     if not sizes or len(sizes) != count:
         raise InvalidArgumentError(
-            f"{len(sizes)} frames and {count:g} checksums",
+            f"invalid part: {len(sizes)} frames and {count:g} checksums",
             field=field,
-            limit="at least 1, and one checksum for each",
+            limit="at least 1 frame, and one checksum per frame",
         )
     if len(sizes) > limits.PART_FRAMES_MAX:
         raise TooLargeError(
-            f"the part has {len(sizes)} frames",
+            f"part has too many frames: {len(sizes)}",
             field=field,
             limit=f"{limits.PART_FRAMES_MAX} frames",
         )
     if min(sizes) <= 0:
-        raise InvalidArgumentError("a frame has no bytes", field=field, limit="at least 1 byte")
+        raise InvalidArgumentError(
+            f"invalid frame size: {min(sizes)} bytes", field=field, limit="at least 1 byte"
+        )
     if sum(sizes) > limits.PART_BYTES_MAX:
         raise TooLargeError(
-            f"the part has {sum(sizes)} bytes",
+            f"part is too large: {sum(sizes)} bytes",
             field=field,
             limit=f"{limits.PART_BYTES_MAX} bytes",
         )
     want = namespace.frame_sizes
     if want is not None and not _is_shape(sizes, want, codec):
         raise FingerprintError(
-            f"the part has {len(sizes)} frames, {sum(sizes)} bytes",
+            f"part shape does not match the fingerprint: got {len(sizes)} frames, {sum(sizes)} "
+            "bytes",
             field=field,
-            limit=f"{len(want)} frames, {sum(want)} bytes, as the fingerprint says",
+            limit=f"{len(want)} frames, {sum(want)} bytes",
         )
 
 
 def _is_shape(sizes: tuple[int, ...], want: tuple[int, ...], codec: int) -> bool:
-    """Whether frames are of the layout's sizes, or encoded and not much larger than these."""
+    """Whether raw frames match the layout exactly, or encoded frames are not much larger."""
     if not codec:
         return sizes == want
     return len(sizes) == len(want) and max(sizes) <= want[0] + ENCODED_REST_BYTES_MAX

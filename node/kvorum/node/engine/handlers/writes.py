@@ -1,4 +1,4 @@
-"""Stores by writers: begin, commit and abort of parts, and the moment a block becomes visible."""
+"""Handles per-part writes. A block becomes visible when one writer has committed all parts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Writes:
         return len(self._tickets)
 
     def begin(self, event: BeginWrite) -> tuple[WriteGrant | WriteReply | KvorumError, ...]:
-        """Answer each item with a grant, with what is stored already, or with a refusal."""
+        """Answer each item with a grant, a reply if no transfer is needed, or an error."""
         try:
             namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
         except KvorumError as error:
@@ -75,10 +75,10 @@ class Writes:
         return tuple(answers)
 
     def commit(self, event: CommitWrite) -> WriteReply | KvorumError:
-        """Keep a part, and make the block visible if it was the last of its group."""
+        """Commit a part, and make the block visible if its group is now complete."""
         ticket = self._tickets.pop(event.grant_id, None)
         if ticket is None:
-            return InternalError(f"no write grant {event.grant_id} is open")
+            return InternalError(f"write grant {event.grant_id} is not open")
         group = ticket.group
         self._staging.close_part(group)
         try:
@@ -88,18 +88,14 @@ class Writes:
             return error
 
     def run_of(self, grant_id: int) -> int:
-        """Return the run of a grant that is open."""
+        """Return the run of an open grant."""
         return self._tickets[grant_id].run
 
     def abort(self, event: AbortWrite) -> None:
-        """Give a part's memory back.
-
-        Raises:
-            InternalError: no such grant is open.
-        """
+        """Release the memory of an aborted part."""
         ticket = self._tickets.pop(event.grant_id, None)
         if ticket is None:
-            raise InternalError(f"no write grant {event.grant_id} is open")
+            raise InternalError(f"write grant {event.grant_id} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += event.is_corrupt
         self._room.give_back(ticket.group.namespace, (ticket.run,))
@@ -145,9 +141,9 @@ class Writes:
         for index, parent in places:
             if (index, parent) != (item.index, item.parent):
                 raise InvalidArgumentError(
-                    "another part of the block names another place in the chain",
+                    f"part at index {item.index} disagrees with the block's known index or parent",
                     field="items.index",
-                    limit=f"index {index} after the same parent",
+                    limit=f"index {index} and the same parent",
                 )
         if group is None:
             prefix = self._retention.prefix_of(namespace, item.key, item.parent)
@@ -160,7 +156,9 @@ class Writes:
         namespace = group.namespace
         if namespace.gone:
             self._room.give_back(namespace, (ticket.run,))
-            raise NamespaceNotFoundError("the namespace was deleted", field="namespace.name")
+            raise NamespaceNotFoundError(
+                "namespace was deleted during the write", field="namespace.name"
+            )
         if self._staging.keep(group, ticket.part, ticket.run):
             self._counters.staged_restarts += 1
         row = self._store.find(namespace, group.item.key)
@@ -176,10 +174,10 @@ class Writes:
     def _stored_already(
         self, namespace: Namespace, row: int | None, condition: Condition, if_group: int
     ) -> WriteReply | None:
-        """Return the answer to a store that its condition makes needless.
+        """Return a reply if the condition makes the write unnecessary.
 
         Raises:
-            InvalidArgumentError: the condition forbids the store.
+            InvalidArgumentError: the `IF_GROUP` condition fails.
         """
         if condition is Condition.IF_ABSENT and row is not None:
             return self.already(namespace, row)
@@ -187,12 +185,14 @@ class Writes:
             group = 0 if row is None else self._rows.group[row]
             if group != if_group or row is None:
                 raise InvalidArgumentError(
-                    f"the group {group} is stored", field="items.if_group", limit=f"{if_group}"
+                    f"part group mismatch: expected {if_group}, found {group}",
+                    field="items.if_group",
+                    limit=f"{if_group}",
                 )
         return None
 
     def already(self, namespace: Namespace, row: int) -> WriteReply:
-        """Count a store of a block that is here, as a use of it; return the answer to it."""
+        """Count a redundant write as an access and return its reply."""
         self._counters.already_stored += 1
         self._retention.use(row, is_end=True)
         return WriteReply(
@@ -200,7 +200,7 @@ class Writes:
         )
 
     def _complete(self, group: StagedGroup, row: int | None) -> WriteReply:
-        """Make a complete group visible. If it is not to be, its memory comes back."""
+        """Make a complete group visible, or release it if the block already has this group."""
         namespace, item, parts = group.namespace, group.item, self._parts
         runs = group.runs()
         number = self._number(item, group.writer, runs)
@@ -227,18 +227,18 @@ class Writes:
         *,
         is_alone: bool,
     ) -> WriteReply:
-        """Make a block of one part visible that was in no group.
+        """Commit a single-part block that bypassed the staging area.
 
-        `is_alone` says that the event does nothing else: then the policy hears of it afterwards.
+        If `is_alone`, the event writes nothing else and the policy update is deferred.
 
         Raises:
-            KvorumError: it may not be stored; its memory is still staged.
+            KvorumError: the write is rejected; the caller must release its run.
         """
         row = self._store.find(namespace, item.key)
         checksums = self._parts.checksums(run)
         head = _group_head(writer, item.frame_sizes)
         digest = hashlib.sha3_256(item.key + head + checksums).digest()
-        number = int.from_bytes(digest[:8], "little") or 1  # `group_of`, in a third of the time
+        number = int.from_bytes(digest[:8], "little") or 1  # inlined `group_of`, 3 times as fast
         stored = None
         if row is not None and (
             condition is Condition.IF_ABSENT or self._rows.group[row] == number
@@ -292,10 +292,7 @@ class Writes:
     def _replicate(
         self, namespace: Namespace, item: WriteItem, payload: Payload, size_bytes: int
     ) -> None:
-        """Ask for the block to be carried, to whoever is to hold it besides this node.
-
-        That may be somebody even with one replica: this node may stand in for another.
-        """
+        """Emit `Replicate`, even for one replica: this node may be standing in for the owner."""
         self._effects.append(
             Replicate(
                 namespace.record.id,
@@ -311,5 +308,5 @@ class Writes:
 
 @lru_cache(maxsize=256)
 def _group_head(writer: str, frame_sizes: tuple[int, ...]) -> bytes:
-    """Return what stands between key and checksums in what `group_of` hashes."""
+    """Return the bytes that `group_of` hashes between the key and the checksums."""
     return writer_name(writer) + shape_name(frame_sizes)

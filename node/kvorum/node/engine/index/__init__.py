@@ -1,1 +1,1 @@
-"""Part of the engine: index."""
+"""The in-memory index: namespaces, blocks, their parts, and tombstones."""

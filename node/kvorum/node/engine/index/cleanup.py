@@ -1,11 +1,4 @@
-"""What goes with time: blocks that outlive their policy, and those of deleted namespaces.
-
-Damage: what becomes of a block whose bytes turn out wrong, and of those that continue it.
-
-Only what is damaged goes. A block whose arena bytes are wrong is read from its cold copy from then
-on. One that has nothing right left goes alone: what continues it waits for it, as for a block that
-never came, and the driver is asked to fetch it again from a replica.
-"""
+"""Removes expired blocks, blocks of deleted namespaces, and corrupt blocks."""
 
 from __future__ import annotations
 
@@ -22,7 +15,7 @@ from kvorum.node.engine.index.table import COLD, COPIED, LIVE, REACHABLE
 
 
 class Sweeps:
-    """Drops blocks whose time is over, a bounded number a call."""
+    """Drops expired blocks and those of deleted namespaces, a bounded number per call."""
 
     def __init__(self, store: Store, namespaces: Namespaces, clock: Clock) -> None:
         self._store = store
@@ -32,16 +25,16 @@ class Sweeps:
         self._rechecks: dict[Namespace, Iterator[int]] = {}
 
     def bury(self, namespace: Namespace) -> None:
-        """Take a deleted namespace: its blocks are out of sight, their memory comes back later."""
+        """Queue a deleted namespace, whose memory `reclaim` frees later."""
         self._rechecks.pop(namespace, None)
         self._graves.append(namespace)
 
     def recheck(self, namespace: Namespace) -> None:
-        """Look at every block of a namespace again, because its policy changed."""
+        """Queue all blocks of a namespace for rescheduling after its TTLs changed."""
         self._rechecks[namespace] = iter(tuple(namespace.rows.values()))
 
     def reclaim(self, count_max: int) -> int:
-        """Drop about `count_max` blocks of deleted namespaces; return how many went."""
+        """Drop about `count_max` blocks of deleted namespaces; return how many."""
         count = 0
         while count < count_max and self._graves:
             grave = self._graves[0]
@@ -54,7 +47,7 @@ class Sweeps:
         return count
 
     def expire(self, count_max: int) -> int:
-        """Drop blocks that have outlived their policy, about `count_max`; return how many."""
+        """Process about `count_max` blocks that are due to expire; return how many."""
         store = self._store
         count = self._recheck(count_max)
         while count < count_max:
@@ -79,14 +72,18 @@ class Sweeps:
                 del self._rechecks[namespace]
                 continue
             count += 1
-            # The row may have gone, and come again for another block, since the list was made.
+            # The row may have been reused for another block since the list was made.
             if rows.flags[row] & LIVE and rows.space[row] == namespace.number:
                 self._store.watch(namespace, row)
         return count
 
 
 class Damage:
-    """Takes damaged bytes out of use."""
+    """Discards corrupt data and nothing else.
+
+    A block with a cold copy falls back to it. A block without one is dropped alone and refetched
+    from a replica; its descendants wait as orphans.
+    """
 
     def __init__(
         self, ground: Ground, retention: Retention, store: Store, effects: list[Effect]
@@ -100,7 +97,7 @@ class Damage:
         self._effects = effects
 
     def spoil(self, row: int) -> None:
-        """Take the arena bytes of a block that is not cold out of use."""
+        """Discard the corrupt arena bytes of a resident block."""
         if not self._rows.flags[row] & COPIED:
             self.lose(row)
             return
@@ -114,7 +111,7 @@ class Damage:
             self._retention.settle(one)
 
     def lose(self, row: int) -> None:
-        """Drop a block that has nothing right left, and ask for it again if others may have it."""
+        """Drop a block that has no intact copy, and emit `Refetch` if it is replicated."""
         rows = self._rows
         namespace = self._namespaces.numbered(rows.space[row])
         if namespace.gone:
@@ -126,7 +123,7 @@ class Damage:
             self._effects.append(Refetch(record.id, rows.key[row], rows.slot[row], replicas, size))
         behind = self._leave(row)[1:]
         for one in reversed(behind):
-            # No lookup finds it for now, and so a pin would help nobody.
+            # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
         self._part(namespace, row)
         self._store.drop(row, Miss.CHECKSUM)
@@ -135,7 +132,7 @@ class Damage:
             self._retention.settle(one)
 
     def _part(self, namespace: Namespace, row: int) -> None:
-        """Cut off the blocks that continue a block: they wait for another of its name."""
+        """Turn the children of a block into orphans."""
         rows = self._rows
         children = list(rows.children(row))
         for child in children:
@@ -145,9 +142,9 @@ class Damage:
             namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
 
     def _leave(self, row: int) -> list[int]:
-        """Take a block and all that continue it from the eviction policy, the last ones first."""
+        """Remove a subtree from the eviction policy, leaves first; return its rows."""
         family = [row]
-        for one in family:  # grows while it is walked: the tree, level by level
+        for one in family:  # breadth-first: the list grows during iteration
             family.extend(self._rows.children(one))
         for one in reversed(family):
             self._retention.chill(one)

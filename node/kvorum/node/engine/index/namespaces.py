@@ -1,14 +1,4 @@
-"""Which namespaces exist, at which revision, which were deleted, and what each holds.
-
-Sums of what a namespace holds, by which two nodes compare it; see `comparison`.
-
-Each block has a number, a hash of its key and its group. A namespace keeps the sum of its blocks'
-numbers for each bucket of slots, so that storing and dropping cost half a microsecond and comparing
-what is equal costs nothing but the sums. Sums have no order: it doesn't matter who stored when.
-
-Numbers are no proof. Whoever may write to a namespace could make unlike blocks of it look alike,
-and would keep its own blocks from being repaired.
-"""
+"""The namespace registry, with each namespace's block map, usage and anti-entropy digest."""
 
 from __future__ import annotations
 
@@ -34,7 +24,7 @@ from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord
 
 _FACTOR: Final = 0x9E3779B97F4A7C15
 _MASK: Final = (1 << 64) - 1
-# A word of the key that neither slots nor filters use.
+# A word of the key that neither slot hashing nor Bloom filters use.
 _START: Final = 32
 _END: Final = _START + 8
 EVENTUAL: Final = 1
@@ -42,10 +32,10 @@ _DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
 
 
 class Sums:
-    """What one namespace holds.
+    """Order-independent digest of a namespace: the sum of block hashes per bucket of slots.
 
-    Attributes:
-        buckets: a sum for each.
+    An update takes 0.5 µs. The hash covers key and group and is not cryptographic: a writer could
+    forge a collision, but would only prevent the repair of its own namespace.
     """
 
     __slots__ = ("_all", "buckets")
@@ -55,55 +45,47 @@ class Sums:
         self._all = np.frombuffer(self.buckets, np.uint64)
 
     def add(self, key: bytes, slot: int, group: int) -> None:
-        """Count a block."""
+        """Add a block."""
         number = (int.from_bytes(key[_START:_END], "little") ^ group) * _FACTOR & _MASK
         sums, bucket = self.buckets, slot % BUCKETS
         sums[bucket] = sums[bucket] + (number ^ number >> 32) & _MASK
 
     def take(self, key: bytes, slot: int, group: int) -> None:
-        """Count a block no more."""
+        """Remove a block."""
         number = (int.from_bytes(key[_START:_END], "little") ^ group) * _FACTOR & _MASK
         sums, bucket = self.buckets, slot % BUCKETS
         sums[bucket] = sums[bucket] - (number ^ number >> 32) & _MASK
 
     def add_many(self, keys: Sequence[bytes], slots: Sequence[int], groups: Sequence[int]) -> None:
-        """Count blocks."""
+        """Add many blocks."""
         numbers = numbers_of(keys, np.array(groups, np.uint64))
         np.add.at(self._all, np.array(slots) % BUCKETS, numbers)
 
 
 def numbers_of(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Return the number of each block."""
+    """Return the 64-bit hash of each block."""
     words = np.frombuffer(b"".join([key[_START:_END] for key in keys]), "<u8")
     mixed = (words ^ groups) * np.uint64(_FACTOR)
     return mixed ^ (mixed >> np.uint64(32))
 
 
 class Namespace:
-    """A namespace that exists, and its blocks.
+    """A live namespace and its blocks.
 
     Attributes:
-        record: its definition at the latest revision; `define` changes it.
-        mortal: whether its policy ends blocks at some time.
-        plain: whether its blocks are of the eventual tier, have one part each, and stay for ever.
-        adaptive: whether a predictor chooses when, between the policy's two times.
-        number: that no other namespace of this engine ever had.
-        tag: the number as 8 bytes.
-        digest: name of its fingerprint, 64 bytes.
-        blocks_per_segment: blocks that share one slot.
-        parts: parts that a block must have.
-        frame_sizes: bytes of each frame that a part must have; None if any may come.
-        rows: the rows of its visible blocks by key.
-        sums: what they amount to, for comparison with other nodes.
-        orphans: rows of blocks that wait for the block before them, by that block's key.
-        loose: rows that may be evicted and that no lookup can find, the first to go first; a row
-            may be in it that is none of these any more.
-        root: the key before the first block of the chain that came last; most chains share it.
-        used_bytes: arena bytes of its visible blocks.
-        staged_bytes: arena bytes of its stores that are not visible yet.
-        lookup_hits: blocks that lookups asked for and that were present.
-        lookup_misses: blocks that lookups asked for and that were not.
-        gone: true once it was deleted.
+        record: the latest definition; set by `define`.
+        has_ttl: whether blocks expire.
+        has_fast_path: whether blocks are eventual, single-part and never expire.
+        adaptive: whether the idle TTL is predicted per block.
+        number: unique within this engine and never reused; `tag` is its 8-byte form.
+        digest: the 64-byte fingerprint digest.
+        frame_sizes: required frame sizes of a part; None if any are allowed.
+        rows: visible blocks by key.
+        orphans: rows whose parent is absent, by parent key.
+        orphan_queue: evictable unreachable rows in eviction order; may hold stale entries.
+        root: parent key of the most recent chain's first block, which most chains share.
+        used_bytes: arena bytes of visible blocks.
+        staged_bytes: arena bytes of writes in progress.
     """
 
     __slots__ = (
@@ -149,7 +131,7 @@ class Namespace:
         self.gone = False
 
     def define(self, record: NamespaceRecord) -> None:
-        """Take the definition of another revision; its fingerprint is the same."""
+        """Apply another revision with the same fingerprint."""
         self.record = record
         policy = record.policy
         self.mortal = policy.ttl_ms > 0 or policy.idle_ttl_ms > 0
@@ -157,7 +139,7 @@ class Namespace:
         self.adaptive = policy.adaptive_ttl and policy.ttl_ms > 0 and policy.idle_ttl_ms > 0
 
     def expires_ms(self, stored_ms: int, used_ms: int) -> int:
-        """Return when the policy ends a block; 0 for never."""
+        """Return a block's expiry time; 0 for never."""
         policy = self.record.policy
         ends = stored_ms + policy.ttl_ms if policy.ttl_ms else 0
         if policy.idle_ttl_ms:
@@ -171,7 +153,7 @@ class Namespace:
 
 
 class Namespaces:
-    """The namespaces of a cluster as this node knows them."""
+    """This node's view of the cluster's namespaces."""
 
     def __init__(self) -> None:
         self._live: dict[NamespaceId, Namespace] = {}
@@ -180,11 +162,11 @@ class Namespaces:
         self._by_number: dict[int, Namespace] = {}
 
     def live(self) -> tuple[Namespace, ...]:
-        """Return all namespaces that exist."""
+        """Return all live namespaces."""
         return tuple(self._live.values())
 
     def records(self) -> tuple[NamespaceRecord, ...]:
-        """Return every record, deleted ones included: what peers exchange."""
+        """Return all records, including tombstones."""
         return (*(one.record for one in self._live.values()), *self._deleted.values())
 
     def find(self, name: NamespaceId) -> Namespace | None:
@@ -192,48 +174,45 @@ class Namespaces:
         return self._live.get(name)
 
     def numbered(self, number: int) -> Namespace:
-        """Return the namespace of a block, which may be a deleted one that still has blocks."""
+        """Return a namespace by number, including a deleted one that still has blocks."""
         return self._by_number[number]
 
     def with_number(self, number: int) -> Namespace | None:
-        """Return the namespace of that number; None if it exists no more."""
+        """Return a namespace by number, or None if it was deleted."""
         namespace = self._by_number.get(number)
         return None if namespace is None or namespace.gone else namespace
 
     def forget(self, namespace: Namespace) -> None:
-        """Let go of a deleted namespace that has no blocks any more."""
+        """Remove a deleted namespace once it has no blocks."""
         self._by_number.pop(namespace.number, None)
 
     def get(self, name: NamespaceId) -> Namespace:
-        """Return a namespace whose blocks an engine holds.
+        """Return a namespace of the eventual tier.
 
         Raises:
             NamespaceNotFoundError: it does not exist.
-            InvalidArgumentError: its blocks are of the strong tier.
+            InvalidArgumentError: it belongs to the strong tier.
         """
         namespace = self._live.get(name)
         if namespace is None:
-            raise NamespaceNotFoundError(f"no namespace {name.name!r}", field="namespace.name")
+            raise NamespaceNotFoundError(
+                f"namespace {name.name!r} not found", field="namespace.name"
+            )
         if namespace.record.policy.tier != EVENTUAL:
             raise InvalidArgumentError(
-                f"the blocks of {name.name!r} are of the strong tier",
+                f"namespace {name.name!r} belongs to the strong tier",
                 field="namespace.name",
-                limit="gRPC",
+                hint="access it over gRPC",
             )
         return namespace
 
     def for_writing(self, name: NamespaceId, fingerprint_digest: bytes) -> Namespace:
-        """Return a namespace for somebody who changes its blocks.
-
-        Raises:
-            NamespaceNotFoundError: it does not exist.
-            InvalidArgumentError: its blocks are of the strong tier.
-            FingerprintError: its fingerprint is another one.
-        """
+        """Like `get`, but raise `FingerprintError` unless the fingerprint matches."""
         namespace = self.get(name)
         if namespace.digest != fingerprint_digest:
             raise FingerprintError(
-                f"the namespace {name.name!r} has another fingerprint",
+                f"fingerprint mismatch for namespace {name.name!r}: expected digest "
+                f"{namespace.digest[:8].hex()}, got {fingerprint_digest[:8].hex()}",
                 field="namespace.fingerprint_digest",
             )
         return namespace
@@ -244,13 +223,12 @@ class Namespaces:
         return namespace.record if namespace is not None else self._deleted.get(name)
 
     def apply(self, record: NamespaceRecord) -> tuple[bool, Namespace | None]:
-        """Take a record in; return whether it was news, and the namespace that ended by it.
+        """Merge a record; return whether it won, and the namespace that it deleted or replaced.
 
-        Another fingerprint ends the namespace too: its blocks are of no use to the new one. So
-        does another creation: it was deleted in between, and this node did not hear of it.
+        A different fingerprint or creation number replaces the namespace and discards its blocks.
 
         Raises:
-            TooLargeError: it would be one namespace too many.
+            TooLargeError: there are too many namespaces.
         """
         known = self.record(record.id)
         if known is not None and precedence(known) >= precedence(record):
@@ -271,7 +249,7 @@ class Namespaces:
     def _add(self, record: NamespaceRecord) -> None:
         if record.id not in self._live and len(self._live) >= limits.NAMESPACES_MAX:
             raise TooLargeError(
-                "the cluster has as many namespaces as it may",
+                f"too many namespaces: {len(self._live)} exist",
                 field="namespace",
                 limit=f"{limits.NAMESPACES_MAX} namespaces",
             )
@@ -288,7 +266,7 @@ class Namespaces:
 
 
 def precedence(record: NamespaceRecord) -> tuple[int, int, bool, bytes]:
-    """Return a record's place in the order in which members agree on one; the greatest wins."""
+    """Return the key by which members resolve conflicting records; the greatest wins."""
     policy = record.policy
     numbers = (policy.replicas, policy.ttl_ms, policy.idle_ttl_ms, policy.quota_bytes, policy.codec)
     canonical = record.fingerprint.canonical() + struct.pack(
@@ -305,7 +283,7 @@ def _expected_frames(record: NamespaceRecord) -> tuple[int, ...] | None:
     try:
         layout = BlockLayout.of(record.fingerprint)
     except TooLargeError:
-        return ()  # no part can have this shape, so none may come
+        return ()  # no part can be this large, so reject all
     except InvalidArgumentError:
-        return None  # opaque, or split over context ranks: any frames may come
+        return None  # opaque or context-parallel layout: accept any frames
     return (layout.frame_bytes,) * layout.layers

@@ -1,12 +1,7 @@
-"""What is stored of a block: its parts, the checksums of their frames, and their place.
+"""Metadata of block parts: arena location, frame sizes, checksums and part groups.
 
-The parts of a block are runs of the arena, joined in a list that the block's row begins. An
-overwrite gives a block other parts, and the old ones stay until their last reader is done.
-
-Shapes: the frame sizes that many parts have in common, each kept once and named by a number.
-
-All blocks of a model have the same shape unless a codec made their frames. Those differ from part
-to part, so that only so many are shared, and the rest is kept with its part.
+A block's parts are a linked list of allocator runs, identified by the first run. An overwrite
+attaches new parts; the old ones stay until their last read ends.
 """
 
 from __future__ import annotations
@@ -27,20 +22,20 @@ from kvorum.node.engine.memory.allocator import AWAY, GRANULE_BYTES, SPARE, Allo
 
 NO_SHAPE: Final = 0
 _FRAMES_MAX: Final = 65_536
-# Measured with tracemalloc, CPython 3.11: a row, a run, a key, its places in the dictionary and in
-# the policy; and what frames add when there is more than one.
+# Measured with tracemalloc on CPython 3.11: row, run, key, and dict and policy entries per part,
+# plus the extra cost of multi-frame parts.
 _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
 _CRC_BYTES: Final = 4
-_NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # half the time of `PartSpan(...)`
+_NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # twice as fast as `PartSpan(...)`
 
 
 class Shapes:
-    """Frame sizes by number, and numbers by frame sizes. Numbers begin at 1.
+    """Interns tuples of frame sizes as numbers from 1.
 
-    Attributes:
-        sizes: frame sizes by number.
+    All raw parts of a model share one shape. Encoded parts differ, so the table is bounded and
+    further shapes are stored per part.
     """
 
     def __init__(self) -> None:
@@ -52,7 +47,7 @@ class Shapes:
         return len(self._numbers)
 
     def number(self, frames: tuple[int, ...]) -> int:
-        """Return the number of a shape, `NO_SHAPE` if there are too many already."""
+        """Return the number of a shape, or `NO_SHAPE` if the table is full."""
         known = self._numbers.get(frames)
         if known is not None:
             return known
@@ -65,22 +60,16 @@ class Shapes:
 
 
 def index_bytes(frames: int, *, is_shared: bool = True) -> int:
-    """Return what it costs to describe a part of so many frames, in bytes of memory.
-
-    `is_shared` says whether their sizes are kept once for all parts of the shape.
-    """
+    """Return the index memory of a part with `frames` frames; `is_shared` if its shape is."""
     more = _FRAMES_BYTES + _FRAME_BYTES * frames
     return _PART_BYTES + (more if frames > 1 else 0) + (0 if is_shared else more)
 
 
 class Parts:
-    """Parts by run.
+    """Part metadata by run.
 
     Attributes:
-        allocator: which bytes of the arena are taken.
-        runs: what is known of each run.
-        origins: of blocks that were encoded here, the digest of what was stored, by first run.
-        shapes: the frame sizes that parts share.
+        origins: original digest of each block recoded on this node, by first run.
     """
 
     def __init__(self, allocator: Allocator) -> None:
@@ -90,7 +79,7 @@ class Parts:
         self.shapes = Shapes()
 
     def describe(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> None:
-        """Note what a run is to hold."""
+        """Set the metadata of a run."""
         runs = self.runs
         runs.length[run] = sum(frames)
         runs.codec[run] = codec
@@ -99,7 +88,7 @@ class Parts:
         self.set_checksums(run, checksums)
 
     def set_checksums(self, run: int, checksums: bytes) -> None:
-        """Note the checksums of a run's frames, 4 little-endian bytes each."""
+        """Set a run's frame checksums, 4 little-endian bytes each."""
         if len(checksums) == _CRC_BYTES:
             self.runs.crc[run] = int.from_bytes(checksums, "little")
         else:
@@ -121,7 +110,7 @@ class Parts:
         return self.runs.crc[run].to_bytes(4, "little") if crcs is None else crcs
 
     def is_same(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> bool:
-        """Return whether frames of these sizes and checksums are what the run holds."""
+        """Return whether the run has these frame sizes, checksums and codec."""
         return (
             self.checksums(run) == checksums
             and self.runs.codec[run] == codec
@@ -160,24 +149,24 @@ class Parts:
         return sum(self.runs.length[run] for run in self.of(first))
 
     def index_bytes(self, first: int) -> int:
-        """Return what it costs to describe a block's parts."""
+        """Return the index memory of a block's parts."""
         if self.runs.next[first] == NOTHING:
             return self.cost_of(first)
         return sum(self.cost_of(run) for run in self.of(first))
 
     def cost(self, frames: tuple[int, ...]) -> int:
-        """Return what it costs to describe a part of this shape, before there is one."""
+        """Return the index memory that a part of this shape would need."""
         return index_bytes(len(frames), is_shared=self.shapes.number(frames) != NO_SHAPE)
 
     def cost_of(self, run: int) -> int:
-        """Return what it costs to describe a part."""
+        """Return the index memory of a part."""
         is_shared = self.runs.shape[run] != NO_SHAPE
         if is_shared and run not in self.runs.crcs:
             return _PART_BYTES
         return index_bytes(self.frames(run), is_shared=is_shared)
 
     def cost_of_many(self, runs: Sequence[int]) -> int:
-        """Return what it costs to describe so many parts."""
+        """Return the total index memory of parts."""
         return sum(map(self.cost_of, runs))
 
     def describe_many(
@@ -187,7 +176,7 @@ class Parts:
         checksums: Sequence[bytes],
         codecs: Sequence[int],
     ) -> None:
-        """Note what many runs are to hold."""
+        """Vectorised `describe`."""
         table, many = self.runs, np.array(runs)
         sizes = {one: (sum(one), self.shapes.number(one)) for one in set(frames)}
         table.all_length[many] = [sizes[one][0] for one in frames]
@@ -209,14 +198,14 @@ class Parts:
         return 1 if crcs is None else len(crcs) // 4
 
     def extent(self, run: int) -> Extent:
-        """Return a part as events name it; a cold one lies nowhere, at offset 0."""
+        """Return a part as an `Extent`; a cold part has offset 0."""
         runs = self.runs
         offset = 0 if runs.state[run] == AWAY else runs.start[run] * GRANULE_BYTES
         sizes, checksums = self.frame_sizes(run), unpacked(self.checksums(run))
         return Extent(offset, sizes, checksums, runs.codec[run])
 
     def span(self, run: int, group: int) -> PartSpan:
-        """Return a part as a batch names it."""
+        """Return a part as a `PartSpan`."""
         runs = self.runs
         return PartSpan(
             runs.start[run] * GRANULE_BYTES,
@@ -228,7 +217,7 @@ class Parts:
         )
 
     def spans(self, numbers: NDArray[np.int64], groups: Iterable[int]) -> list[PartSpan]:
-        """Return parts as a batch names them."""
+        """Vectorised `span`."""
         runs = self.runs
         chosen: list[int] = numbers.tolist()
         offsets = runs.all_start[numbers].astype(np.int64) * GRANULE_BYTES
@@ -252,17 +241,14 @@ class Parts:
         return list(map(_NEW_SPAN, columns))
 
     def digest(self, first: int) -> int:
-        """Return the CRC-32C over all frame checksums of all parts, each 4 little-endian bytes.
-
-        Of parts that were encoded here it is that of the parts as they were stored.
-        """
+        """Return the CRC-32C of all packed frame checksums, as originally written."""
         known = self.origins.get(first)
         if known is not None:
             return known
         return crc32c(b"".join(self.checksums(run) for run in self.of(first)))
 
     def send_away(self, first: int) -> int:
-        """Return parts like a block's, of the same owner, that have no place in the arena."""
+        """Copy a block's metadata to runs without arena memory; return the first."""
         runs = self.runs
         away = []
         for run in self.of(first):
@@ -279,7 +265,7 @@ class Parts:
         return made
 
     def bring_back(self, away: int, parts: Sequence[int]) -> int:
-        """Put parts in the place of those like them that `send_away` made; return the first."""
+        """Replace the runs made by `offload` with resident `parts`; return the first."""
         first = self.join(parts, self.runs.owner[away])
         self._inherit(first, away)
         self.free(away)
@@ -293,7 +279,7 @@ class Parts:
     def away(
         self, frames: Sequence[tuple[int, ...]], checksums: Sequence[bytes], codecs: Sequence[int]
     ) -> list[int]:
-        """Return parts that have no place in the arena, newly described."""
+        """Create runs without arena memory for a cold block's parts."""
         made = []
         for sizes, crcs, codec in zip(frames, checksums, codecs, strict=True):
             run = self.runs.take()
@@ -309,7 +295,7 @@ class Parts:
         codecs: Sequence[int],
         owners: NDArray[np.int64],
     ) -> NDArray[np.int64]:
-        """Return one part for each owner, which has no place in the arena; see `away`."""
+        """Vectorised `new_offloaded` for single-part blocks."""
         made = self.runs.take_many(len(frames))
         self.runs.all_state[made], self.runs.all_size[made] = AWAY, 0
         self.describe_many(made.tolist(), frames, checksums, codecs)
@@ -317,7 +303,7 @@ class Parts:
         return made
 
     def free(self, first: int) -> None:
-        """Give up a block's parts, and their memory."""
+        """Free a block's parts and their arena memory."""
         runs = self.runs
         if self.origins:
             self.origins.pop(first, None)
@@ -332,30 +318,30 @@ class Parts:
 
 
 def rank(group: int, clock: int, *, overwrite: bool) -> tuple[bool, int, int]:
-    """Return the place in the order in which replicas of a block agree on one; greatest wins.
+    """Return the key by which replicas resolve conflicting writes; the greatest wins.
 
-    A total order, so that replicas end equal whatever the order of arrival: an overwrite beats a
-    plain store; of overwrites the latest wins, of plain stores the first.
+    The order is total, so replicas converge. An overwrite beats a plain write; the latest overwrite
+    wins, and the earliest plain write.
     """
     sign = 1 if overwrite else -1
     return overwrite, sign * clock, sign * group
 
 
 def writer_name(writer: str) -> bytes:
-    """Return a writer as it goes into `group_of`."""
+    """Encode a writer for `group_of`."""
     name = writer.encode()
     return struct.pack("<I", len(name)) + name
 
 
 def shape_name(frames: tuple[int, ...]) -> bytes:
-    """Return frame sizes as they go into `group_of`."""
+    """Encode frame sizes for `group_of`."""
     return struct.pack("<I", len(frames)) + packed(frames)
 
 
 def group_of(key: bytes, writer: str, parts: Iterable[tuple[tuple[int, ...], bytes]]) -> int:
-    """Return the number that names one writer's parts of a block: 64 bits, never 0.
+    """Return the non-zero 64-bit id of one writer's parts of a block.
 
-    `parts` are (frame sizes, packed checksums) in order.
+    `parts` yields (frame sizes, packed checksums) in order.
     """
     told = [key, writer_name(writer)]
     for frames, checksums in parts:
@@ -381,14 +367,14 @@ def groups_of(
 
 
 def packed(numbers: Sequence[int] | bytes) -> bytes:
-    """Return numbers as 4 little-endian bytes each; what is packed stays."""
+    """Pack integers as 4 little-endian bytes each; bytes pass through."""
     if isinstance(numbers, bytes):
         return numbers
     return struct.pack(f"<{len(numbers)}I", *numbers)
 
 
 def unpacked(numbers: tuple[int, ...] | bytes) -> tuple[int, ...]:
-    """Return what `packed` packed."""
+    """Invert `packed`; tuples pass through."""
     if isinstance(numbers, bytes):
         return struct.unpack(f"<{len(numbers) // 4}I", numbers)
     return numbers

@@ -1,17 +1,8 @@
-"""The visible blocks: their places in the segments' trees, and the memory of what is stored.
+"""Inserts, finds, replaces and drops visible blocks in the per-segment prefix trees.
 
-A block may be stored whose predecessor in the segment is absent. It is an *orphan*: no lookup
-finds it, it is the first to be evicted, and it joins its predecessor when that arrives. Refusing
-it would be worse: ranks, streams and the pipe deliver the blocks of a prompt in any order, and a
-block that was refused for coming a moment too early would be computed again.
-
-Which blocks have a copy in the cold tier, and which have nothing else.
-
-What the engine remembers of blocks that are gone: why each went.
-
-What a block is to hold, on its way into the store.
-
-Many blocks that become visible at once: what `Store.add` does for one, column by column.
+A block whose parent is absent is accepted as an *orphan*: lookups cannot reach it, it is evicted
+first, and it is linked when the parent arrives. Ranks, streams and replication deliver blocks in
+any order, so rejecting orphans would force recomputation.
 """
 
 from __future__ import annotations
@@ -54,11 +45,7 @@ _STAMP_MASK: Final = 0xFFFF_FFFF
 
 
 class Copies:
-    """Handles of cold copies by row, and the cold rows in the order in which they became it.
-
-    Attributes:
-        cold_blocks: blocks whose bytes are only in the cold tier.
-    """
+    """Maps rows to cold-copy handles, and keeps cold-only rows in the order of their eviction."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
@@ -75,35 +62,35 @@ class Copies:
         return self._by_row.get(row, 0)
 
     def row(self, handle: int) -> int | None:
-        """Return the block that a copy is of."""
+        """Return the row that owns a handle, if any."""
         return self._by_handle.get(handle)
 
     def are_new(self, handles: Iterable[int]) -> bool:
-        """Return whether no block has a copy of these handles."""
+        """Return whether none of the handles is in use."""
         return self._by_handle.keys().isdisjoint(handles)
 
     def set(self, row: int, handle: int) -> None:
-        """Note that a block has a copy."""
+        """Register a block's copy."""
         self._by_row[row] = handle
         self._by_handle[handle] = row
         self._rows.flags[row] |= COPIED
 
     def set_chilled(self, rows: Sequence[int], handles: Sequence[int]) -> None:
-        """Note that new blocks have a copy and nothing else; their flags say so already."""
+        """Register new cold-only blocks whose flags are already set."""
         self._by_row.update(zip(rows, handles, strict=True))
         self._by_handle.update(zip(handles, rows, strict=True))
         self._chilled.extend(rows)
         self.cold_blocks += len(rows)
 
     def lose(self, row: int) -> int:
-        """Note that a block has no copy any more; return its handle."""
+        """Unregister a block's copy and return its handle."""
         self._rows.flags[row] &= ~COPIED
         handle = self._by_row.pop(row)
         del self._by_handle[handle]
         return handle
 
     def chill(self, row: int) -> None:
-        """Note that a block's bytes left the arena."""
+        """Mark a block as cold-only."""
         flags = self._rows.flags
         flags[row] |= COLD
         self.cold_blocks += 1
@@ -112,33 +99,30 @@ class Copies:
             self._chilled = deque(dict.fromkeys(one for one in self._chilled if flags[one] & COLD))
 
     def warm(self, row: int) -> None:
-        """Note that a block is not cold any more: its bytes are back, or it goes."""
+        """Clear the cold-only mark of a promoted or dropped block."""
         if self._rows.flags[row] & COLD:
             self._rows.flags[row] &= ~COLD
             self.cold_blocks -= 1
 
     def coldest(self) -> int | None:
-        """Return a block that has been cold for long and that nothing continues; None if none."""
+        """Return a cold leaf under the longest-cold block, if there is one."""
         rows, queue = self._rows, self._chilled
         while queue:
             row = leaf = queue[0]
             if not rows.flags[row] & COLD:
                 queue.popleft()
                 continue
-            while rows.child[leaf] != NOTHING:  # what continues a cold block goes before it
+            while rows.child[leaf] != NOTHING:  # descendants are dropped first
                 leaf = rows.child[leaf]
             return leaf if rows.flags[leaf] & COLD else None
         return None
 
 
 class History:
-    """Why blocks went; the latest `blocks_max` times that one did.
+    """Miss reasons of the last `blocks_max` dropped blocks.
 
-    A name is in the queue once for each time its block went, and only the last of them counts; so
-    the dictionary never holds more than the queue, and the queue is bounded.
-
-    Time and reason are one number: of tuples the garbage collector would look at every one, again
-    and again.
+    A key is queued once per drop and only its last entry counts. Serial number and reason share one
+    integer, because the garbage collector would scan tuples.
     """
 
     def __init__(self, blocks_max: int) -> None:
@@ -151,7 +135,7 @@ class History:
         return len(self._reasons)
 
     def record(self, namespace: Namespace, key: bytes, reason: Miss) -> None:
-        """Remember that a block went."""
+        """Record why a block was dropped."""
         if not self._blocks_max:
             return
         name = namespace.tag + key
@@ -165,21 +149,21 @@ class History:
                 del self._reasons[oldest]
 
     def forget(self, namespace: Namespace, keys: Iterable[bytes]) -> None:
-        """Blocks are back."""
+        """Remove the entries of `keys`."""
         if self._reasons:
             tag, reasons = namespace.tag, self._reasons
             for key in keys:
                 reasons.pop(tag + key, None)
 
     def reason(self, namespace: Namespace, key: bytes) -> Miss:
-        """Return why the block is absent, as far as is remembered."""
+        """Return the recorded reason, or NEVER_STORED."""
         known = self._reasons.get(namespace.tag + key)
         return Miss.NEVER_STORED if known is None else _REASONS[known & _REASON_MASK]
 
 
 @dataclass(slots=True)
 class Payload:
-    """What a block is to hold: a group, its times, and its parts as runs."""
+    """Contents of a block that is about to be inserted or replaced."""
 
     group: int
     clock: int
@@ -198,11 +182,9 @@ class Store:
     """Adds, finds, replaces and drops blocks.
 
     Attributes:
-        blocks: blocks that are visible.
-        copies: which of them have a copy in the cold tier, and which only that.
-        expiry: when to look whether a block has outlived its policy.
-        draining_bytes: arena bytes of what no block has and readers still read.
-        index_bytes: memory that describes what is stored.
+        expiry: when to check each block's TTL.
+        draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
+        index_bytes: index memory of the stored parts.
     """
 
     def __init__(
@@ -224,10 +206,10 @@ class Store:
         self.draining_bytes = 0
         self.index_bytes = 0
 
-    # ------------------------------------------------------------ finding
+    # Queries
 
     def find(self, namespace: Namespace, key: bytes) -> int | None:
-        """Return a visible block; one that has outlived its policy is dropped instead."""
+        """Return the row of a visible block; an expired block is dropped instead."""
         row = namespace.rows.get(key)
         if row is not None and namespace.mortal and self.is_expired(namespace, row):
             self.drop(row, Miss.EXPIRED)
@@ -235,26 +217,26 @@ class Store:
         return row
 
     def is_expired(self, namespace: Namespace, row: int) -> bool:
-        """Whether the namespace's policy ends the block now."""
+        """Whether the block's TTL has passed."""
         return 0 < self.expires_ms(namespace, row) <= self._clock.now_ms
 
     def expires_ms(self, namespace: Namespace, row: int) -> int:
-        """Return when the namespace's policy ends the block; 0 for never."""
+        """Return the block's expiry time; 0 for never."""
         if namespace.adaptive:
             return self._lifespans.ends_ms(namespace, row)
         return namespace.expires_ms(self.rows.stored_ms[row], self.rows.used_ms[row])
 
     def is_reachable(self, row: int) -> bool:
-        """Whether all blocks before it in the segment are present; lookups find no other."""
+        """Whether all of the block's ancestors in its segment are present."""
         return bool(self.rows.flags[row] & REACHABLE)
 
     def view(self, namespace: Namespace, row: int) -> BlockView:
-        """Return a block as a lookup sees it."""
+        """Return a block's state for a lookup reply."""
         size = self.parts.size_bytes(self.rows.run[row])
         return BlockView(None, size, namespace.parts, self.rows.group[row])
 
     def waiting_for(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
-        """Return the blocks that continue the absent block `key`."""
+        """Return the orphans whose parent is `key`."""
         return tuple(namespace.orphans.get(key, ()))
 
     def arena_bytes(self, row: int) -> int:
@@ -262,11 +244,11 @@ class Store:
         return self.parts.arena_bytes(self.rows.run[row])
 
     def rank(self, row: int) -> tuple[int, int, bool]:
-        """Return (group, clock, whether it was an overwrite) of what is stored."""
+        """Return the block's (group, HLC timestamp, overwrite flag)."""
         rows = self.rows
         return rows.group[row], rows.clock[row], bool(rows.flags[row] & OVERWRITE)
 
-    # ------------------------------------------------------------ coming
+    # Insertion
 
     def add(
         self,
@@ -278,10 +260,10 @@ class Store:
         handle: int = 0,
         settle: Callable[[int], None] | None = None,
     ) -> int:
-        """Make a block visible at `place`: parent, index and slot. Return its row.
+        """Insert a block at `place`, a (parent, index, slot) tuple, and return its row.
 
-        With a `handle` it is cold, and its runs have no place in the arena. `settle` is called in
-        place of the method of that name, which it must call before anything else happens.
+        With a `handle` the block is cold-only. `track` may defer `BlockStore.track`, but must call
+        it before the next operation.
         """
         parent, index, slot = place
         rows = self.rows
@@ -304,20 +286,20 @@ class Store:
         return row
 
     def settle(self, row: int) -> None:
-        """Let the eviction policy know of a new block, if lookups can find it."""
+        """Register a new block with the eviction policy, or as an orphan."""
         if self.rows.flags[row] & REACHABLE:
             self._reach(row)
         self._retention.touch(row)
         self._retention.settle(row)
 
     def adopt(self, namespace: Namespace, row: int) -> None:
-        """Link a new block to those that wait for it; lookups find them if they find it."""
+        """Link the orphans that wait for a new block, and update their reachability."""
         self._adopt(namespace, row)
         if self.rows.flags[row] & REACHABLE:
             self._reach(row)
 
     def shared(self, namespace: Namespace, parent: bytes, index: int) -> bytes:
-        """Return the key before a block, the same object for all that have it, if that is cheap."""
+        """Return an existing object equal to `parent` if one is at hand, to save memory."""
         known = namespace.rows.get(parent)
         if known is not None:
             return self.rows.key[known]
@@ -328,7 +310,7 @@ class Store:
         return parent
 
     def replace(self, row: int, payload: Payload) -> None:
-        """Give a visible block another payload; readers of the old one keep it."""
+        """Replace a block's payload; open reads keep the old one."""
         rows = self.rows
         namespace = self._namespaces.numbered(rows.space[row])
         before = self.arena_bytes(row)
@@ -344,26 +326,26 @@ class Store:
         if namespace.mortal:
             self.watch(namespace, row)
 
-    # ------------------------------------------------------------ going
+    # Removal and offloading
 
     def drop(self, row: int, reason: Miss) -> list[int]:
-        """Drop a block with all that continue it; return how many went."""
+        """Drop a block and its descendants; return their rows."""
         gone = [row]
-        for one in gone:  # grows while it is walked: the tree, level by level
+        for one in gone:  # breadth-first: the list grows during iteration
             gone.extend(self.rows.children(one))
         for one in reversed(gone):
             self._drop_leaf(one, reason)
         return gone
 
     def names(self, row: int) -> list[tuple[bytes, int]]:
-        """Return (key, slot) of a block and of all that continue it."""
+        """Return (key, slot) of a block and its descendants."""
         found = [row]
         for one in found:
             found.extend(self.rows.children(one))
         return [(self.rows.key[one], self.rows.slot[one]) for one in found]
 
     def evict(self, row: int) -> None:
-        """Take a block's memory: it becomes cold if it has a copy, and goes otherwise."""
+        """Free a block's arena memory; it becomes cold if it has a copy, else it is dropped."""
         if not self.rows.flags[row] & COPIED:
             self.drop(row, Miss.EVICTED)
             return
@@ -371,7 +353,7 @@ class Store:
         self.chill(row)
 
     def chill(self, row: int) -> None:
-        """Let go of a block's arena bytes, and keep its copy; readers keep what they read."""
+        """Make a block cold-only; open reads keep its arena bytes."""
         rows, arena_bytes = self.rows, self.arena_bytes(row)
         self._namespaces.numbered(rows.space[row]).used_bytes -= arena_bytes
         self._retention.chill(row)
@@ -386,12 +368,12 @@ class Store:
             self._retention.settle(above)
 
     def forget_coldest(self) -> bool:
-        """Drop a block that has been cold for long; return whether there was any."""
+        """Drop a long-cold block; return whether there was one."""
         row = self.copies.coldest()
         return row is not None and bool(self.drop(row, Miss.EVICTED))
 
     def warm(self, row: int, runs: Sequence[int]) -> None:
-        """Give a cold block its bytes in the arena again; it keeps its copy."""
+        """Attach arena runs to a cold block, which keeps its copy."""
         rows = self.rows
         rows.run[row] = self.parts.bring_back(rows.run[row], runs)
         arena_bytes = self.arena_bytes(row)
@@ -401,19 +383,19 @@ class Store:
         self._retention.settle(row)
 
     def drop_copy(self, row: int) -> None:
-        """Ask for the end of a block's cold copy, if it has one."""
+        """Emit `DropCold` for a block's copy, if it has one."""
         if self.rows.flags[row] & COPIED:
             self._effects.append(DropCold(self.copies.lose(row)))
 
-    # ------------------------------------------------------------ reading
+    # Reads
 
     def begin_read(self, row: int) -> int:
-        """Keep what is stored until `end_read`; return its first run, which names it there."""
+        """Protect the payload until `end_read`; return its first run, which identifies it."""
         self.rows.readers[row] += 1
         return self.rows.run[row]
 
     def end_read(self, row: int, run: int) -> None:
-        """End one read; the last read of what was dropped or replaced frees its memory."""
+        """End one read; the last read of a dropped or replaced payload frees its memory."""
         rows = self.rows
         if rows.run[row] == run:
             rows.readers[row] -= 1
@@ -426,8 +408,6 @@ class Store:
             del self._drains[run]
             self.draining_bytes -= drain.arena_bytes
             self._free(run)
-
-    # ------------------------------------------------------------ inside
 
     def _drop_leaf(self, row: int, reason: Miss) -> None:
         rows = self.rows
@@ -456,7 +436,7 @@ class Store:
             self._retention.settle(above)
 
     def _warm(self, row: int) -> None:
-        """Note that a block that was cold has bytes in the arena."""
+        """Update flags, parent and policy for a block that is no longer cold."""
         rows = self.rows
         self.copies.warm(row)
         above = rows.above[row]
@@ -482,7 +462,7 @@ class Store:
             self._adopt(namespace, row)
 
     def join(self, row: int, above: int) -> None:
-        """Link a block to the one that it continues."""
+        """Link a block to its parent."""
         rows = self.rows
         rows.link(row, above)
         if not rows.flags[row] & COLD:
@@ -504,7 +484,7 @@ class Store:
             namespace.orphans[rows.key[row]] = strangers
 
     def _reach(self, row: int) -> None:
-        """Note that lookups can find a block from now on, and so all that continue it."""
+        """Mark a block and its descendants as reachable."""
         rows = self.rows
         reached = [row]
         for one in reached:
@@ -526,7 +506,7 @@ class Store:
                 del namespace.orphans[parent]
 
     def watch(self, namespace: Namespace, row: int) -> None:
-        """Note when to look whether the block has outlived its policy."""
+        """Schedule the block's next TTL check."""
         expires_ms = self.expires_ms(namespace, row)
         if expires_ms:
             self.expiry.set(row, expires_ms)
@@ -552,7 +532,7 @@ class Store:
         self._let_go(row, run, arena_bytes)
 
     def _let_go(self, row: int, run: int, arena_bytes: int) -> None:
-        """Free what a block had, now or after its last reader."""
+        """Free a payload now, or when its last read ends."""
         readers = self.rows.readers[row]
         if readers:
             self.rows.readers[row] = 0
@@ -569,7 +549,7 @@ class Store:
 
 
 class Arrival(NamedTuple):
-    """Blocks of one part that are absent, in columns; no key comes twice."""
+    """New, distinct single-part blocks in columnar form."""
 
     keys: Sequence[bytes]
     parents: Sequence[bytes]
@@ -583,7 +563,7 @@ class Arrival(NamedTuple):
 
 
 class Arrivals:
-    """Makes many blocks visible."""
+    """Vectorised `BlockStore.add`."""
 
     def __init__(
         self, ground: Ground, retention: Retention, history: History, store: Store
@@ -597,17 +577,14 @@ class Arrivals:
         self._store = store
 
     def add(self, namespace: Namespace, arrival: Arrival) -> None:
-        """Make the blocks visible, and link those that continue one another or one that is here.
-
-        No block of the namespace may wait for one of them: orphans join one at a time.
-        """
+        """Insert and link the blocks. The namespace must have no orphans that wait for them."""
         rows = self._rows.take_many(len(arrival.keys))
         chosen: list[int] = rows.tolist()
         self._fill(namespace, arrival, rows)
         key_of, parent_of, root = self._rows.key, self._rows.parent, namespace.root
         for row, key, parent in zip(chosen, arrival.keys, arrival.parents, strict=True):
             key_of[row] = key
-            # One object for the key before the first block of all chains; see `Store.shared`.
+            # Share the root key object; see `BlockStore.intern_parent`.
             parent_of[row] = root if parent == root else parent
         namespace.rows.update(zip(arrival.keys, chosen, strict=True))
         namespace.sums.add_many(arrival.keys, arrival.slots, arrival.groups)
@@ -637,8 +614,8 @@ class Arrivals:
         )
         runs = np.array(arrival.runs)
         table.all_run[rows] = runs
-        self._parts.runs.all_newer[runs] = rows  # their owner
-        self._parts.runs.all_older[runs] = NOTHING  # no next part
+        self._parts.runs.all_newer[runs] = rows  # the `owner` column
+        self._parts.runs.all_older[runs] = NOTHING  # the `next` column
 
     def _weigh(self, namespace: Namespace, arrival: Arrival) -> None:
         sizes = self._parts.runs.all_size[np.array(arrival.runs)]
@@ -649,7 +626,7 @@ class Arrivals:
     def _link(
         self, namespace: Namespace, arrival: Arrival, rows: NDArray[np.int64], chosen: list[int]
     ) -> None:
-        """Cut the blocks into chains, each the continuation of one block or of none."""
+        """Split the blocks into chains and link each chain to its parent."""
         keys, parents, indexes = arrival.keys, arrival.parents, arrival.indexes
         per_segment = namespace.blocks_per_segment
         heads = [
@@ -678,7 +655,7 @@ class Arrivals:
         keys: Sequence[bytes],
         chosen: list[int],
     ) -> None:
-        """Link every block that is no head of a chain to the one before it in the batch."""
+        """Link each block that is not a chain head to the previous block of the batch."""
         table = self._rows
         later = ~heads[1:]
         below, above = rows[1:][later], rows[:-1][later]
@@ -690,7 +667,7 @@ class Arrivals:
             parent_of[chosen[at + 1]] = keys[at]
 
     def _begin(self, namespace: Namespace, row: int) -> None:
-        """Link the head of a chain to what it continues in its segment, if that is here."""
+        """Link a chain's head to its parent, or record it as an orphan."""
         table = self._rows
         above = namespace.rows.get(table.parent[row])
         if above is not None and table.index[above] == table.index[row] - 1:
@@ -702,7 +679,7 @@ class Arrivals:
     def _meet_singles(
         self, namespace: Namespace, rows: NDArray[np.int64], chosen: list[int], names: list[int]
     ) -> None:
-        """Tell the policy of blocks that begin a segment each and that nothing continues yet."""
+        """Register blocks that each start a segment and have no children with the policy."""
         self._rows.all_flags[rows] |= KNOWN | REACHABLE | CANDIDATE
         store, insert = self._retention.policy.store, self._retention.policy.insert
         index = self._rows.index
@@ -714,7 +691,7 @@ class Arrivals:
     def _meet(
         self, namespace: Namespace, chain: list[int], names: list[int], *, begins: bool
     ) -> None:
-        """Tell the policy of a chain if lookups can find it; its last block may be evicted."""
+        """Register a reachable chain with the policy; its last block becomes a candidate."""
         flags, above = self._rows.flags, self._rows.above[chain[0]]
         if begins or (above != NOTHING and flags[above] & REACHABLE):
             known = above if above != NOTHING and flags[above] & KNOWN else NOTHING

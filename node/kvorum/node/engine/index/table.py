@@ -1,15 +1,8 @@
-"""Tables whose columns are arrays: what a million blocks need without a million objects.
+"""Columnar tables that hold millions of blocks without one object per block.
 
-A row is a small whole number. One row costs the bytes of its columns and nothing else; a batch of
-rows is read and written with one operation of numpy for each column. A row that was given back is
-handed out again, so whoever keeps a row's number must know that the row is still the one meant.
-
-The visible blocks, one row each: place in the segment's tree, use, what holds it, what it is.
-
-    segment's first block ── child ── child        above, child, and the siblings' next and before
-                               └───── child        at most `blocks_per_segment` deep
-
-A row that was dropped while somebody holds it (`holds`) is not handed out again until they let go.
+A row is a small integer, and a batch of rows takes one NumPy operation per column. Released rows
+are reused, so code that keeps a row number must check that it still means the same block. A block's
+row is not reused while its `holds` count is positive.
 """
 
 from __future__ import annotations
@@ -22,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 NOTHING: Final = -1
-"""In place of a row: there is none."""
+"""The null row."""
 
 _FEWEST: Final = 256
 _GROWTH_SHIFT: Final = 4
@@ -37,35 +30,35 @@ _DTYPES: Final = {
 LIVE: Final = 1
 """The block is visible."""
 CANDIDATE: Final = 2
-"""The eviction policy, or the queue of orphans, holds it."""
+"""The block is in the eviction policy's candidate set or in the orphan queue."""
 ORPHANED: Final = 4
-"""It is a candidate in the queue of orphans."""
+"""The block is in the orphan queue."""
 KNOWN: Final = 8
-"""The eviction policy was told that it came and not yet that it went."""
+"""The block is registered with the eviction policy."""
 REACHABLE: Final = 16
-"""All blocks before it in its segment are visible; lookups find no other."""
+"""All of the block's ancestors in its segment are visible, so lookups can find it."""
 PINNED: Final = 32
-"""It was pinned itself."""
+"""The block itself is pinned, not only a descendant."""
 PARKED: Final = 64
-"""The queue of leases holds it."""
+"""The block is set aside until its lease ends."""
 OVERWRITE: Final = 128
-"""The store at its origin was an overwrite."""
+"""The block was written as an overwrite."""
 COLD: Final = 256
-"""Its bytes are not in the arena."""
+"""The block is not in the arena."""
 COPIED: Final = 512
-"""It has a copy in the cold tier."""
+"""The block has a copy in the cold tier."""
 FUTILE: Final = 1_024
-"""Not to be encoded in the arena: it gained too little, or is encoded already."""
+"""The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048
 """`SegmentLinks` may have entries for it."""
 
 
 class Columns:
-    """A table. Subclasses name the columns in `numbers` and `objects`.
+    """A table whose columns subclasses declare in `numbers` and `objects`.
 
-    A column of numbers `x` is an `array` (fast for one row); `all_x` is a numpy view of the same
-    memory (fast for many). The array stays the same object for ever; a view does not: it must not
-    be kept past the next `take` or `take_many`, because an array cannot grow under a view.
+    A numeric column `x` is an `array`, fast for one row; `all_x` is a NumPy view of it, fast for
+    many. The array object is stable. Do not keep a view across `acquire` or `acquire_many`: an
+    array cannot grow while a view exists.
     """
 
     numbers: ClassVar[Mapping[str, str]]
@@ -83,11 +76,11 @@ class Columns:
         self._grow(_FEWEST)
 
     def __len__(self) -> int:
-        """Return the number of rows that are taken."""
+        """Return the number of rows in use."""
         return self._next - len(self._spare)
 
     def take(self) -> int:
-        """Return a row that is free, now taken; its columns hold what they held."""
+        """Allocate a row; its numeric columns keep their old values."""
         if self._spare:
             return self._spare.pop()
         row = self._next
@@ -97,7 +90,7 @@ class Columns:
         return row
 
     def take_many(self, count: int) -> NDArray[np.int64]:
-        """Return so many rows that are free, now taken."""
+        """Allocate `count` rows."""
         rows = np.empty(count, np.int64)
         again = min(count, len(self._spare))
         if again:
@@ -112,7 +105,7 @@ class Columns:
         return rows
 
     def give(self, row: int) -> None:
-        """Take a row back."""
+        """Free a row."""
         for column in self._objects:
             column[row] = None
         self._spare.append(row)
@@ -130,30 +123,30 @@ class Columns:
 
 
 class Rows(Columns):
-    """One row for each block.
+    """One row per block; the blocks of a segment form a tree.
 
     Attributes:
-        key: its name, 64 bytes.
-        parent: the key before in the chain, 64 bytes.
-        space: number of its namespace.
-        index: its position in the chain.
-        slot: its segment's slot.
-        above: the block of the same segment that it continues, if that is visible.
-        child: the first of the blocks of the same segment that continue it.
-        next: the sibling after it.
-        before: the sibling before it.
-        hot: blocks that continue it and whose bytes are in the arena.
-        stamp: number of the last event that used it or a block that continues it.
+        key: the 64-byte block key.
+        parent: the previous key in the chain.
+        ns_id: namespace number.
+        index: position in the chain.
+        slot: the segment's slot.
+        parent_row: row of the parent, if it is visible and in the same segment.
+        child: first child.
+        next: next sibling.
+        prev: previous sibling.
+        hot: number of children that are in the arena.
+        stamp: the last event that accessed the block or a descendant.
         used_ms: time of that event.
-        leased: end of the longest lease; see `leases`.
+        leased: lease expiry; see `Leases`.
         pins: pinned blocks among itself and its descendants.
-        holds: stores in progress that continue or replace it, and segments linked to it.
-        readers: reads of what is stored that are under way.
-        flags: see the constants above.
-        group: which of the groups that writers offered is stored.
-        clock: hybrid time of the store at its origin.
-        stored_ms: when it was stored at its origin, by this node's time.
-        run: the run of its first part.
+        holds: writes in progress that extend or replace it, and segments linked to it.
+        readers: open reads of the current payload.
+        flags: the constants above.
+        group: id of the stored part group.
+        clock: HLC timestamp of the write.
+        stored_ms: time of the original write, no later than local time.
+        run: run of the first part.
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
@@ -221,7 +214,7 @@ class Rows(Columns):
     all_run: NDArray[np.int32]
 
     def open(self, space: int, key: bytes, parent: bytes, index: int, slot: int) -> int:
-        """Return a new row for a block that is not visible yet and whose payload is not set."""
+        """Allocate and initialise the row of a block that is not visible yet."""
         row = self.take()
         self.key[row], self.parent[row] = key, parent
         self.space[row], self.index[row], self.slot[row] = space, index, slot
@@ -232,24 +225,24 @@ class Rows(Columns):
         return row
 
     def close(self, row: int) -> None:
-        """Give the row of a block back that is not visible any more and that nobody holds."""
+        """Free the row of a dropped block that has no holds."""
         self.run[row] = NOTHING
         self.give(row)
 
     def line(self, row: int) -> Iterator[int]:
-        """Yield a block and those that it continues, up to the first that is visible."""
+        """Yield a block and its visible ancestors in the segment."""
         while row != NOTHING:
             yield row
             row = self.above[row]
 
     def top(self, row: int) -> int:
-        """Return the first of those that it continues."""
+        """Return the block's topmost visible ancestor in the segment."""
         while (above := self.above[row]) != NOTHING:
             row = above
         return row
 
     def children(self, row: int) -> Iterator[int]:
-        """Yield the blocks of the same segment that continue a block."""
+        """Yield the block's children."""
         child = self.child[row]
         while child != NOTHING:
             yield child
@@ -262,11 +255,11 @@ class Rows(Columns):
         if first != NOTHING:
             self.before[first] = row
         self.child[above] = row
-        # Equal bytes: one object less.
+        # Share the key object to save memory.
         self.parent[row] = self.key[above]
 
     def unlink(self, row: int) -> None:
-        """Take a block out of the children of the one that it continues."""
+        """Remove a block from its parent's children."""
         before, after = self.before[row], self.next[row]
         if before == NOTHING:
             self.child[self.above[row]] = after

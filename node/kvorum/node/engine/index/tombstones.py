@@ -1,8 +1,8 @@
-"""Tombstones: which blocks were deleted, and when, so that no copy from before a delete comes back.
+"""In-memory tombstones, which stop late replicas from resurrecting deleted blocks.
 
-They are bounded in number and in age. What is forgotten leaves its time with its slot: a peer's
-block of that slot that was stored no later might be the deleted one, and is not taken. So a block
-that was deleted stays away however late a copy arrives; at the bound the price is a miss.
+Tombstones are bounded in number and age. Discarding one raises its slot's watermark, and replicated
+blocks at or below the watermark are rejected. So a delete holds however late a copy arrives, at the
+cost of some extra misses.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _TAG_BYTES: Final = 8
 
 
 class Tombstone(NamedTuple):
-    """One delete: `clock` is its hybrid time, `noted_ms` when this node heard of it."""
+    """A delete with HLC timestamp `clock`, recorded on this node at `noted_ms`."""
 
     key: bytes
     slot: int
@@ -33,10 +33,7 @@ class Tombstone(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RecallTombstones(Event[None]):
-    """The driver remembers these deletes of a namespace from before its start.
-
-    `forgotten` has (slot, hybrid time) of deletes that it remembers no more than that of.
-    """
+    """Load a namespace's persisted tombstones; `forgotten` holds (slot, HLC) watermarks."""
 
     namespace: NamespaceId
     tombstones: Sequence[Tombstone]
@@ -44,17 +41,7 @@ class RecallTombstones(Event[None]):
 
 
 class Tombstones:
-    """The deletes of all namespaces.
-
-    Attributes:
-        overflowed: tombstones that were forgotten before their time, for others.
-
-    Args:
-        tombstones_max: how many are kept.
-        ttl_ms: how long each is kept.
-        clock: time.
-        effects: where the driver is asked to write down what peers tell.
-    """
+    """Tombstones of all namespaces; `overflowed` counts those discarded before their TTL."""
 
     def __init__(
         self, tombstones_max: int, ttl_ms: int, clock: Clock, effects: list[Effect]
@@ -71,17 +58,17 @@ class Tombstones:
         return len(self._known)
 
     def record(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
-        """Remember that the block was deleted at `hybrid`; the latest delete counts."""
+        """Record a delete at HLC timestamp `hybrid`; the latest delete wins."""
         self._note(namespace.tag + key, slot, hybrid, self._clock.now_ms)
 
     def learn(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
-        """Remember a delete that this node did not begin, and have it written down."""
+        """Record a peer's delete and emit `PersistTombstone` if it is new."""
         if hybrid > self.latest(namespace, key):
             self._effects.append(KeepTombstone(namespace.record.id, key, slot, hybrid))
         self.record(namespace, key, slot, hybrid)
 
     def recall(self, namespace: Namespace, event: RecallTombstones) -> None:
-        """Remember what the driver remembers."""
+        """Load persisted tombstones and watermarks."""
         for slot, hybrid in event.forgotten:
             self._forget(slot, hybrid)
         for one in event.tombstones:
@@ -89,7 +76,7 @@ class Tombstones:
             self._note(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)
 
     def beyond(self, limit: int, count_max: int) -> list[tuple[int, bytes, int]]:
-        """Return (namespace's number, key, slot) of deletes later than `limit`."""
+        """Clamp watermarks to `limit`; return (namespace number, key, slot) of later deletes."""
         for slot, hybrid in enumerate(self._forgotten):
             if hybrid > limit:
                 self._forgotten[slot] = limit
@@ -101,7 +88,7 @@ class Tombstones:
         return list(islice(found, count_max))
 
     def of_slots(self, slots: Collection[int]) -> list[tuple[int, bytes, int, int]]:
-        """Return (namespace's number, key, slot, hybrid time) of deletes in some slots."""
+        """Return (namespace number, key, slot, HLC timestamp) of the deletes in `slots`."""
         return [
             (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot, hybrid)
             for name, (hybrid, _, slot) in self._known.items()
@@ -109,22 +96,22 @@ class Tombstones:
         ]
 
     def restamp(self, number: int, key: bytes, hybrid: int) -> None:
-        """Give a delete another time."""
+        """Change the timestamp of a tombstone."""
         name = number.to_bytes(_TAG_BYTES, "little") + key
         _, noted_ms, slot = self._known[name]
         self._known[name] = hybrid, noted_ms, slot
 
     def latest(self, namespace: Namespace, key: bytes) -> int:
-        """Return the hybrid time of the block's latest delete; 0 if none is remembered."""
+        """Return the HLC timestamp of the block's tombstone; 0 if it has none."""
         known = self._known.get(namespace.tag + key)
         return 0 if known is None else known[0]
 
     def may_cover(self, slot: int, hybrid: int) -> bool:
-        """Whether a delete that is forgotten may be later than a store of the slot at `hybrid`."""
+        """Whether a discarded tombstone may cover a write to `slot` at `hybrid`."""
         return hybrid <= self._forgotten[slot]
 
     def expire(self, count_max: int) -> int:
-        """Forget at most `count_max` tombstones that are too old; return how many."""
+        """Discard at most `count_max` expired tombstones; return how many."""
         horizon = self._clock.now_ms - self._ttl_ms
         count = 0
         while count < count_max and self._known:

@@ -1,1 +1,1 @@
-"""Part of the engine: memory."""
+"""Arena memory: the allocator, reservations for writes, and the staging of incomplete blocks."""

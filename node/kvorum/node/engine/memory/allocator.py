@@ -1,12 +1,9 @@
-"""Arena offsets: TLSF, the two-level segregated fit of Masmano, Ripoll, Crespo and Real (2004).
+"""A TLSF (two-level segregated fit) allocator of arena offsets.
 
-"TLSF: a new dynamic memory allocator for real-time systems", ECRTS 2004. Free extents are kept in
-lists by size class; two levels of bitmaps find a list that surely fits in constant time, and a
-freed extent merges with its free neighbours at once, so no fragment outlives its cause. Only
-numbers live here: the bytes are the arena's. What is handed out is named by its run, a row of
-`Runs`, so that neither its size nor its place has to be looked up anywhere.
-
-Runs: stretches of the arena, and the parts of blocks that lie in them.
+See Masmano, Ripoll, Crespo and Real, "TLSF: a new dynamic memory allocator for real-time systems",
+ECRTS 2004. Free extents are listed by size class, two levels of bitmaps find a fitting list in
+constant time, and freed extents merge with their neighbours immediately. An allocation is
+identified by its *run*, a row of `RunTable`. The allocator never touches arena bytes.
 """
 
 from __future__ import annotations
@@ -22,47 +19,45 @@ from kvorum.core.errors import InternalError, InvalidArgumentError
 from kvorum.node.engine.index.table import NOTHING, Columns
 
 SPARE: Final = 0
-"""State of a row that is no run at present."""
+"""State of an unused row."""
 FREE: Final = 1
 LIVE: Final = 2
 AWAY: Final = 3
-"""State of a part that has no place in the arena: its block is cold."""
+"""State of a cold block's part, which has no arena memory."""
 GRANULE_BYTES: Final = 512
-"""Unit of allocation. Small: a block of 1 KiB must not cost the memory of 4."""
+"""Allocation unit; small, so that a 1 KiB block does not occupy a whole page."""
 
 _SPLIT_BITS: Final = 5
 _SPLITS: Final = 1 << _SPLIT_BITS
-# How many extents of a request's own class to try when all greater classes are empty. Without it
-# an extent that fits exactly could stay unseen, because the class also holds smaller ones.
+# Extents of the request's own size class to try when all larger classes are empty. That class may
+# hold an exact fit among smaller extents.
 _OWN_CLASS_TRIES: Final = 8
 _LOWEST: Final = 0
 _CAPACITY_BYTES_MAX: Final = GRANULE_BYTES << 31
 _ENTRY_MAX: Final = (1 << 32) - 1
-_SPREAD: Final = 0x9E37_79B1  # 2**32 over the golden ratio: blocks lie at equal distances
+_SPREAD: Final = 0x9E37_79B1  # Fibonacci hashing, because block offsets are evenly spaced
 
 
 Ledger: TypeAlias = "list[int] | memoryview[int]"
 
 
 class Runs(Columns):
-    """One row for each run of the arena, free or live, and for each part of a cold block.
+    """One row per free or allocated extent of the arena, and per part of a cold block.
 
     Attributes:
         start: first granule.
-        size: granules.
-        below: the run before it in the arena.
-        above: the run after it.
-        newer: of a free run, the one before it in its list.
-        older: of a free run, the one after it in its list.
-        owner: of a live run, the row of the block that it is a part of; the column of `newer`.
-        next: of a live run, the run of the block's next part; the column of `older`.
-        state: one of the numbers above.
-        length: bytes of the part.
-        crc: checksum of the part's frame, if it has one frame.
-        codec: number of the codec that made the frames.
-        shape: number of the part's shape, see `shapes`; 0 if it is in `packed`.
-        packed: packed sizes of the frames, by run, of parts whose shape has no number.
-        crcs: packed checksums of the frames, by run, of parts that have more frames than one.
+        size: length in granules.
+        below: the preceding run in the arena.
+        above: the following run.
+        newer: previous run in the free list.
+        older: next run in the free list.
+        owner: block row of an allocated run; aliases `newer`.
+        next: run of the block's next part; aliases `older`.
+        length: size of the part in bytes.
+        crc: checksum of a single-frame part.
+        shape: `ShapeTable` number; 0 if the frame sizes are in `packed`.
+        packed: packed frame sizes of parts without a shape number, by run.
+        crcs: packed checksums of multi-frame parts, by run.
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
@@ -104,19 +99,19 @@ class Runs(Columns):
 
     def __init__(self) -> None:
         super().__init__()
-        # A live run is in no list, so its two links are free for what its owner has to know.
+        # An allocated run is in no free list, so its list links are reused.
         self.owner = self.newer
         self.next = self.older
         self.packed: dict[int, bytes] = {}
         self.crcs: dict[int, bytes] = {}
 
     def give(self, row: int) -> None:
-        """Take a row back."""
+        """Free a row."""
         self.strip(row)
         super().give(row)
 
     def strip(self, run: int) -> None:
-        """Let go of what a few parts have beside their columns."""
+        """Remove a run's entries from `crcs` and `packed`."""
         if self.crcs:
             self.crcs.pop(run, None)
         if self.packed:
@@ -124,17 +119,17 @@ class Runs(Columns):
 
 
 def granule_bytes(size_bytes: int) -> int:
-    """Return the bytes of the arena that `size_bytes` occupy."""
+    """Round `size_bytes` up to the granule."""
     return -(-size_bytes // GRANULE_BYTES) * GRANULE_BYTES
 
 
 def entry_of(offset: int, entries: int) -> int:
-    """Return the index of the entry, in a ledger of so many, for what begins at an offset."""
+    """Return the index of an offset's counter in a generation table of size `entries`."""
     return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries
 
 
 def _class_holding(size: int) -> int:
-    """Return the class in whose list a free run of `size` granules lies."""
+    """Return the size class of a free run of `size` granules."""
     if size < _SPLITS:
         return size
     level = size.bit_length() - 1 - _SPLIT_BITS
@@ -142,7 +137,7 @@ def _class_holding(size: int) -> int:
 
 
 def _class_fitting(size: int) -> int:
-    """Return the first class all of whose runs have at least `size` granules."""
+    """Return the first size class whose runs all have at least `size` granules."""
     if size >= _SPLITS:
         size += (1 << (size.bit_length() - 1 - _SPLIT_BITS)) - 1
     return _class_holding(size)
@@ -153,12 +148,7 @@ def _lowest_bit(bits: int) -> int:
 
 
 class Allocator:
-    """Hands out runs of [0, capacity) and takes them back, each in constant time.
-
-    Attributes:
-        capacity_bytes: bytes of the arena.
-        runs: what is known of each run.
-        ledger: numbers that change when memory is given up; see `renounce`.
+    """Allocates and frees runs in [0, capacity) in constant time.
 
     Raises:
         InvalidArgumentError: the capacity is not a positive multiple of the granule, or too large.
@@ -167,7 +157,7 @@ class Allocator:
     def __init__(self, capacity_bytes: int) -> None:
         if not 0 < capacity_bytes <= _CAPACITY_BYTES_MAX or capacity_bytes % GRANULE_BYTES:
             raise InvalidArgumentError(
-                f"the arena has {capacity_bytes} bytes",
+                f"invalid arena capacity: {capacity_bytes} bytes",
                 field="capacity_bytes",
                 limit=f"a multiple of {GRANULE_BYTES} bytes from 1 to {_CAPACITY_BYTES_MAX} bytes",
             )
@@ -180,7 +170,7 @@ class Allocator:
         self._levels = 0
         self._splits = [0] * levels
         self._used = 0
-        # The run at the beginning is always row 0: what is split or merged keeps its lower row.
+        # The first run is always row 0, because splits and merges keep the lower run's row.
         lowest = runs.take()
         runs.start[lowest], runs.size[lowest] = 0, granules
         runs.below[lowest] = runs.above[lowest] = NOTHING
@@ -188,17 +178,17 @@ class Allocator:
 
     @property
     def used_bytes(self) -> int:
-        """Bytes handed out, rounded up to the granule."""
+        """Allocated bytes, rounded up to the granule."""
         return self._used * GRANULE_BYTES
 
     @property
     def free_bytes(self) -> int:
-        """Bytes not handed out."""
+        """Unallocated bytes."""
         return self.capacity_bytes - self.used_bytes
 
     @property
     def largest_free_bytes(self) -> int:
-        """Bytes of the longest free extent; walks the list of the greatest class."""
+        """Size of the largest free extent; scans the largest size class."""
         if not self._levels:
             return 0
         level = self._levels.bit_length() - 1
@@ -214,13 +204,9 @@ class Allocator:
         return self.runs.start[run] * GRANULE_BYTES
 
     def allocate(self, size_bytes: int) -> int | None:
-        """Return a free run of at least `size_bytes`, now taken; None if there is none.
-
-        Raises:
-            InternalError: the size is not positive.
-        """
+        """Allocate a run of at least `size_bytes`, which must be positive; None if none fits."""
         if size_bytes <= 0:
-            raise InternalError(f"an extent of {size_bytes} bytes was asked for")
+            raise InternalError(f"allocation size must be positive, got {size_bytes}")
         size = -(-size_bytes // GRANULE_BYTES)
         run = self._find(size)
         if run == NOTHING:
@@ -236,10 +222,7 @@ class Allocator:
         return self._find(-(-size_bytes // GRANULE_BYTES)) != NOTHING
 
     def allocate_many(self, sizes: Sequence[int]) -> list[int]:
-        """Return a run for each size in granules, as far as there is room; in order.
-
-        They lie in a row where one free run takes them all, and as far as possible otherwise.
-        """
+        """Allocate runs of `sizes` granules, contiguously if possible; stop when memory ends."""
         total = sum(sizes)
         run = self._find(total)
         if run == NOTHING:
@@ -255,24 +238,20 @@ class Allocator:
         return self._cut(run, sizes) if len(sizes) > 1 else [run]
 
     def renounce(self, run: int) -> None:
-        """Note that the bytes of a run are not any more what they were: others will be written.
+        """Increment a run's generation counter before its memory is reused.
 
-        Whoever knows its entry in the ledger from before sees by it that this happened. Several
-        runs share an entry, so it may have changed for another's sake.
+        Shared-memory readers compare the counter to detect reuse. Runs share counters, so false
+        positives are possible.
         """
         ledger = self.ledger
         entry = entry_of(self.offset(run), len(ledger))
         ledger[entry] = ledger[entry] % _ENTRY_MAX + 1  # never 0
 
     def free(self, run: int) -> int:
-        """Take a run back and return its bytes.
-
-        Raises:
-            InternalError: it was not handed out, or it came back already.
-        """
+        """Free a run and return its size in bytes; raise `InternalError` on a double free."""
         runs = self.runs
         if runs.state[run] != LIVE:
-            raise InternalError(f"run {run} is not handed out")
+            raise InternalError(f"run {run} is not allocated")
         self.renounce(run)
         size = runs.size[run]
         self._used -= size
@@ -290,10 +269,7 @@ class Allocator:
         return size * GRANULE_BYTES
 
     def neighbours(self, run: int) -> tuple[int, int]:
-        """Return the live runs next below and next above a live run.
-
-        Free space between does not count; `NOTHING` where the arena ends.
-        """
+        """Return the nearest allocated runs below and above `run`, or `NO_ROW` at either end."""
         runs = self.runs
         below, above = runs.below[run], runs.above[run]
         # Free runs merge, so there is at most one on either side.
@@ -312,7 +288,7 @@ class Allocator:
             run = runs.above[run]
 
     def _split(self, run: int, size: int) -> None:
-        """Cut a run that is in no list after `size` granules, and put the rest into its list."""
+        """Split an unlisted run after `size` granules and add the rest to its free list."""
         runs = self.runs
         rest, above = runs.take(), runs.above[run]
         runs.start[rest] = runs.start[run] + size
@@ -325,7 +301,7 @@ class Allocator:
         self._put(rest)
 
     def _cut(self, run: int, sizes: Sequence[int]) -> list[int]:
-        """Cut a run that is in no list into live runs of these sizes, which fill it."""
+        """Split an unlisted run into allocated runs whose `sizes` fill it exactly."""
         runs = self.runs
         above = runs.above[run]
         rows = np.empty(len(sizes), np.int64)
@@ -378,7 +354,7 @@ class Allocator:
         self._splits[level] |= 1 << split
 
     def _take(self, run: int) -> None:
-        """Take a free run out of its list; it is live from now on."""
+        """Remove a run from its free list and mark it allocated."""
         runs = self.runs
         runs.state[run] = LIVE
         newer, older = runs.newer[run], runs.older[run]

@@ -1,21 +1,7 @@
-"""Room in the arena for parts that are on their way, made by evicting what may go.
+"""Reserves arena memory for writes, enforcing limits and quotas and evicting as needed.
 
-Bytes of a store that is not visible yet are *staged*: they are bounded, they count against the
-quotas of namespace and tenant, and they come back when the store breaks off.
-
-Quotas: what a namespace, and a tenant with all its namespaces, may hold in the arena.
-
-Sparing: who of those that may go has a cold copy goes before those that have none.
-
-When blocks are stored faster than they get cold copies, evicting in the policy's order loses blocks
-for ever. A victim that has a copy is only a slower read, so one is preferred if there is one among
-the next few.
-
-Turnover: a block goes, and its place in the arena is the next one's as it is.
-
-A cache that is full stores blocks of the size of those that it evicts. Then nothing has to be
-freed, merged, searched and split: the run changes hands. With all that dropping such a block takes
-done in one place, making room costs half the time.
+Memory of a write that is not visible yet is *staged*. It is bounded, counts against the namespace
+and tenant quotas, and is released if the write aborts.
 """
 
 from __future__ import annotations
@@ -55,26 +41,25 @@ from kvorum.node.engine.index.table import (
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.settings import EngineSettings
 
-# So many victims without a copy are passed over in search of one that has one.
+# Victims without a cold copy that may be skipped in favour of one with a copy.
 _PASSED_MAX: Final = 8
 _PLAIN: Final = LIVE | CANDIDATE | KNOWN | REACHABLE
 _BELOW: Final = 0
 _ABOVE: Final = 1
 _RECLAIM_STEP: Final = 64
-# As many as go in about a millisecond.
+# About one millisecond of evictions.
 _STEP_BLOCKS: Final = 64
 _PREPARED_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """A bound on what some namespaces hold together.
+    """A byte limit on a namespace or tenant.
 
     Attributes:
-        whose: "namespace" or "tenant".
-        field: what sets it.
-        limit_bytes: the bound.
-        namespaces: those that it bounds; the first to give something up comes first.
+        scope: "namespace" or "tenant".
+        field: the setting that defines the limit.
+        namespaces: the namespaces covered, in eviction order.
     """
 
     whose: str
@@ -83,18 +68,19 @@ class Quota:
     namespaces: tuple[Namespace, ...]
 
     def has_room(self, need: int) -> bool:
-        """Whether so many bytes more are within the bound."""
+        """Whether `need` more bytes fit the quota."""
         return self._held_bytes() + need <= self.limit_bytes
 
     def may_have(self, need: int) -> bool:
-        """Whether they would be if everything visible went."""
+        """Whether `need` more bytes would fit after evicting all visible blocks."""
         staged = sum(one.staged_bytes for one in self.namespaces)
         return staged + need <= self.limit_bytes
 
     def error(self, need: int) -> QuotaError:
-        """Return the refusal of so many bytes."""
+        """Return the error for a rejected request of `need` bytes."""
         return QuotaError(
-            f"the {self.whose} holds {self._held_bytes()} bytes and {need} more are asked for",
+            f"{self.whose} quota exceeded: {self._held_bytes()} bytes in use, {need} more "
+            "requested",
             field=self.field,
             limit=f"{self.limit_bytes} bytes",
         )
@@ -104,24 +90,20 @@ class Quota:
 
 
 class Quotas:
-    """The quotas of one engine.
-
-    Args:
-        namespaces: which namespaces exist.
-    """
+    """The namespace and tenant quotas of one engine."""
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
         self._tenants: dict[str, int] = {}
 
     def set(self, event: SetQuota) -> None:
-        """Take a tenant's quota in."""
+        """Set or clear a tenant's quota."""
         self._tenants.pop(event.tenant, None)
         if event.quota_bytes:
             self._tenants[event.tenant] = event.quota_bytes
 
     def of(self, namespace: Namespace) -> list[Quota]:
-        """Return what bounds a namespace now; usually nothing does."""
+        """Return the quotas that apply to a namespace, usually none."""
         found = []
         own, tenant = namespace.record.policy.quota_bytes, namespace.record.id.tenant
         if own:
@@ -134,9 +116,9 @@ class Quotas:
 
 
 def copied_first(retention: Retention, rows: Rows, namespace: Namespace | None) -> Iterator[int]:
-    """Yield victims as `Retention.victims` does, but those that have a copy before a few others.
+    """Like `Retention.victims`, but prefer a block with a cold copy among the next few.
 
-    The caller drops each before it asks for the next.
+    Otherwise writes that outpace demotion would evict blocks that cannot be read back.
     """
     passed: list[int] = []
     for row in retention.victims(namespace):
@@ -154,12 +136,16 @@ def copied_first(retention: Retention, rows: Rows, namespace: Namespace | None) 
     for one in passed:
         retention.release(one)
     for one in passed:
-        if retention.is_free(one):  # it may have gone as another one's neighbour
+        if retention.is_free(one):  # may already be evicted as an arena neighbour
             yield one
 
 
 class Turnover:
-    """Evicts blocks whose runs fit."""
+    """Eviction fast path that hands the victim's run directly to the new part.
+
+    A full cache mostly replaces blocks with blocks of the same size. Skipping free, merge, search
+    and split, with the drop inlined, halves the cost.
+    """
 
     def __init__(
         self, ground: Ground, retention: Retention, history: History, store: Store
@@ -174,10 +160,10 @@ class Turnover:
         self._store = store
 
     def take(self, row: int, size: int) -> int:
-        """Evict a block that may go, and return its run, which stays handed out.
+        """Evict a block and return its run, still allocated.
 
-        It must be the block's only one, of `size` granules, and the block one that nothing
-        continues and that has no cold copy; otherwise nothing happens, and it is `NOTHING`.
+        Returns `NO_ROW`, without side effects, unless the block is a leaf with one run of `size`
+        granules and no cold copy.
         """
         rows, runs = self._rows, self._parts.runs
         flags, run = rows.flags[row], rows.run[row]
@@ -217,12 +203,11 @@ class Turnover:
 
 
 class Room:
-    """Places parts in the arena.
+    """Reserves and releases arena runs for parts being written.
 
     Attributes:
-        staged_bytes: arena bytes of stores that are not visible yet.
-        index_bytes: memory that describes these.
-        quotas: what bounds namespaces and tenants.
+        staged_bytes: arena bytes of writes that are not visible yet.
+        index_bytes: index memory of those writes.
     """
 
     def __init__(
@@ -257,13 +242,13 @@ class Room:
     def stage(
         self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int
     ) -> int:
-        """Return a run for one part, after evicting what had to go for it.
+        """Reserve a run for one part, evicting as needed.
 
         Raises:
-            TooLargeError: the part is larger than all that may be staged.
-            OverloadedError: too much is staged, or described, or would have to be evicted at once.
-            QuotaError: namespace or tenant are at their quota, and nothing of theirs may go.
-            ArenaFullError: nothing that may be evicted makes room.
+            TooLargeError: the part exceeds `staged_bytes_max`.
+            OverloadedError: the staging, index or per-event eviction limit is reached.
+            QuotaError: the namespace or tenant is at its quota and has nothing evictable.
+            ArenaFullError: eviction cannot free enough memory.
         """
         need = granule_bytes(sum(frame_sizes))
         described = self._parts.cost(frame_sizes)
@@ -286,7 +271,7 @@ class Room:
         checksums: Sequence[bytes],
         codecs: Sequence[int],
     ) -> list[int | KvorumError]:
-        """Return a run, or the reason why there is none, for each of many parts."""
+        """Reserve runs for many parts; return a run or an error for each."""
         shapes = {one: -(-sum(one) // GRANULE_BYTES) for one in set(frames)}
         costs = {one: self._parts.cost(one) for one in shapes}
         sizes = list(map(shapes.__getitem__, frames))
@@ -305,7 +290,7 @@ class Room:
     def _stage_all(
         self, namespace: Namespace, sizes: list[int], described: int
     ) -> list[int] | None:
-        """Return runs for all parts if no bound is in the way; None otherwise."""
+        """Reserve runs for all parts at once, or return None if any limit is reached."""
         need = sum(sizes) * GRANULE_BYTES
         if self.staged_bytes + need > self._settings.staged_bytes_max:
             return None
@@ -315,7 +300,7 @@ class Room:
             self._make_index(described)
             runs = self._runs_for_all(sizes)
         except OverloadedError:
-            return None  # part by part it is said which, and why
+            return None  # the per-part path reports the error
         if runs is not None:
             self.staged_bytes += need
             self.index_bytes += described
@@ -346,7 +331,7 @@ class Room:
                     break
                 runs += more
         except (StopIteration, OverloadedError):
-            pass  # nothing more may go now; part by part it is said why
+            pass  # the per-part path reports the error
         if len(runs) == len(sizes):
             return runs
         for run in runs:
@@ -354,10 +339,10 @@ class Room:
         return None
 
     def prepare(self, sizes: Sequence[int], freed: int) -> int | None:
-        """Evict some of what parts of these sizes will have to evict; see `MakeRoom`.
+        """Evict one step ahead of a write of parts with `sizes`; see `EvictAhead`.
 
-        A single part needs its bytes in a row. When more than them went and no row came of it,
-        the blocks next to each other go, in one step: less would not end up in one place.
+        A single part needs contiguous memory. Once more than its size was freed without a fit,
+        adjacent blocks are evicted in one step.
         """
         need, is_one = sum(map(granule_bytes, sizes)), len(sizes) == 1
         if is_one and self._allocator.fits(need):
@@ -369,7 +354,7 @@ class Room:
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
         average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
         short = need if is_one else need - allocator.free_bytes
-        # Past the bound others take what goes, and the store itself sees to its room.
+        # Give up if other writes keep taking the freed memory; the write then evicts for itself.
         is_lost = freed > _PREPARED_MAX * need or not self._may_fit(need)
         if is_lost or short <= _STEP_BLOCKS * average:
             return None
@@ -386,11 +371,11 @@ class Room:
                 if not is_one and need - allocator.free_bytes <= _STEP_BLOCKS * average:
                     return None
         except OverloadedError:
-            return None  # too many at once: the store itself says so
+            return None  # the write itself reports the error
         return freed if freed > before else None
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> int:
-        """Note that many staged runs belong to visible blocks now; return what describes them."""
+        """Vectorised `unstage`; return the index memory of the runs."""
         need = int(self._parts.runs.all_size[np.array(runs)].sum()) * GRANULE_BYTES
         self.staged_bytes -= need
         described = self._parts.cost_of_many(runs)
@@ -409,16 +394,12 @@ class Room:
         self._check_staged(self._settings.staged_bytes_max // 8)
 
     def check_index(self, need: int) -> None:
-        """Check whether so many bytes more of description fit as things are.
-
-        Raises:
-            OverloadedError: they do not.
-        """
+        """Raise `OverloadedError` unless `need` more bytes of index memory fit."""
         if self.index_bytes_total + need > self._settings.index_bytes_max:
             raise self._no_index()
 
     def unstage(self, namespace: Namespace, staged: Iterable[int]) -> None:
-        """Note that staged runs belong to a visible block now."""
+        """Stop counting runs as staged, because a visible block now owns them."""
         sizes = self._parts.runs.size
         for run in staged:
             need = sizes[run] * GRANULE_BYTES
@@ -427,13 +408,13 @@ class Room:
             namespace.staged_bytes -= need
 
     def give_back(self, namespace: Namespace, staged: Iterable[int]) -> None:
-        """Take the memory of staged runs back."""
+        """Free staged runs."""
         for run in staged:
             self.unstage(namespace, (run,))
             self._parts.free(run)
 
     def _spare_run(self, namespace: Namespace, need: int, described: int) -> int | None:
-        """Return a run if no bound is near and nothing has to go for it; None otherwise."""
+        """Fast path: allocate a run if no limit or quota applies and no eviction is needed."""
         settings = self._settings
         is_over = self.staged_bytes + need > settings.staged_bytes_max
         is_over |= described + self.index_bytes_total > settings.index_bytes_max
@@ -445,12 +426,14 @@ class Room:
         limit = self._settings.staged_bytes_max
         if need > limit:
             raise TooLargeError(
-                f"a part occupies {need} bytes", field="items.frame_sizes", limit=f"{limit} bytes"
+                f"part of {need} bytes exceeds the staging limit",
+                field="items.frame_sizes",
+                limit=f"{limit} bytes",
             )
         if self.staged_bytes + need > limit:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
-                f"stores under way hold {self.staged_bytes} bytes and {need} more are asked for",
+                f"staging is full: {self.staged_bytes} bytes in use, {need} more requested",
                 field="engine.staged_bytes_max",
                 limit=f"{limit} bytes",
             )
@@ -481,7 +464,7 @@ class Room:
     def _no_index(self) -> OverloadedError:
         self._counters.refused_overloaded += 1
         return OverloadedError(
-            "what describes the blocks has no more room",
+            f"block index is full: {self.index_bytes_total} bytes in use",
             field="engine.index_bytes_max",
             limit=f"{self._settings.index_bytes_max} bytes",
         )
@@ -505,7 +488,7 @@ class Room:
                     return run
         self._counters.refused_arena_full += 1
         raise ArenaFullError(
-            f"no room for {need} bytes: all blocks are pinned, leased, in use, "
+            f"cannot allocate {need} bytes: all blocks are pinned, leased, in use, "
             "or earlier blocks of the same prompt",
             field="engine.capacity_bytes",
             limit=f"{self._settings.capacity_bytes} bytes",
@@ -513,19 +496,15 @@ class Room:
         )
 
     def _may_fit(self, need: int) -> bool:
-        """Whether evicting all that is not known to stay would free enough.
-
-        Without this look a store that cannot succeed would empty the cache first.
-        """
+        """Whether eviction could free `need` bytes; avoids emptying the cache for nothing."""
         stays = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
         return self._settings.capacity_bytes - stays >= need
 
     def _evict_for(self, victim: int, need: int, *, in_a_row: bool) -> int | None:
-        """Evict `victim`; return a run of `need` bytes if there is one now.
+        """Evict `victim`; return a run of `need` bytes if one fits now.
 
-        When as many bytes as needed went and lie scattered, `in_a_row` evicts the victim's
-        neighbours in the arena as well: going on by age alone could empty the arena before two
-        holes meet.
+        `contiguous` also evicts its arena neighbours. With fragmented memory, evicting in policy
+        order alone could empty the arena before two holes merge.
         """
         start = self._store.rows.run[victim]
         ends = [self._beyond(start, side, victim) for side in (_BELOW, _ABOVE)] if in_a_row else []
@@ -539,12 +518,12 @@ class Room:
         return run
 
     def _free_owner(self, run: int) -> int:
-        """Return the block that has a run if it may be evicted, and `NOTHING` otherwise."""
+        """Return the block that owns `run` if it is evictable, else `NO_ROW`."""
         owner = NOTHING if run == NOTHING else self._parts.runs.owner[run]
         return owner if owner != NOTHING and self._retention.is_free(owner) else NOTHING
 
     def _beyond(self, run: int, side: int, owner: int) -> int:
-        """Return the live run next to `run` on one side that is not a part of block `owner`."""
+        """Return the nearest allocated run on one side that does not belong to `owner`."""
         while run != NOTHING and self._parts.runs.owner[run] == owner:
             run = self._allocator.neighbours(run)[side]
         return run
@@ -556,7 +535,7 @@ class Room:
         return self._retention.victims(namespace)
 
     def _take_over(self, victim: int, size: int) -> int:
-        """Evict `victim` if its run is right as it is; return that, or `NOTHING`."""
+        """Evict `victim` and return its run if the size matches, else `NO_ROW`."""
         self._check_evictions(victim)
         run = self._turnover.take(victim, size)
         self._evicted += run != NOTHING
@@ -568,21 +547,16 @@ class Room:
         self._store.evict(victim)
 
     def _check_evictions(self, victim: int) -> None:
-        """Check that one more block may be evicted.
-
-        Raises:
-            OverloadedError: this request has evicted too many.
-            InternalError: the block must stay.
-        """
+        """Raise unless `victim` is evictable and the event is below its eviction limit."""
         if self._stamp != self._clock.stamp:
             self._stamp, self._evicted = self._clock.stamp, 0
         if self._evicted >= self._settings.evictions_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
-                "one request would evict too many blocks at once",
+                f"request needs more than {self._evicted} evictions",
                 field="engine.evictions_max",
                 limit=f"{self._settings.evictions_max} blocks",
                 retry_after_s=0.0,
             )
         if not self._retention.is_free(victim):
-            raise InternalError("the eviction policy named a block that must stay")
+            raise InternalError(f"eviction policy returned row {victim}, which is not evictable")

@@ -1,8 +1,8 @@
-"""Groups of parts on their way to becoming visible: one for each block and writer.
+"""Collects the parts of incomplete blocks, in one group per block, writer and condition.
 
-Parts of two writers never meet: a group belongs to one writer and one condition. A group's
-committed parts wait a bounded time for the others. While a writer still fills a part its extent
-stays, whatever happens to the group, because bytes may yet be written there.
+Parts from different writers are never mixed. Committed parts wait a bounded time for the rest. The
+extent of an open part stays reserved even if its group ends, because the writer may still write to
+it.
 """
 
 from __future__ import annotations
@@ -27,13 +27,10 @@ class StagedGroup:
     """One writer's parts of one block.
 
     Attributes:
-        namespace: where it belongs.
-        item: the announcement of its first part; the others agree on the block's place.
-        writer: who writes it.
-        condition: when it may be stored.
+        item: the first part's metadata; later parts must have the same parent and index.
         parts: runs of the committed parts.
-        open: parts that are being filled.
-        held: rows of the visible blocks that it replaces or continues, kept meanwhile.
+        open: number of parts being written.
+        held: rows of the blocks that it replaces or extends, protected from eviction.
     """
 
     namespace: Namespace
@@ -46,7 +43,7 @@ class StagedGroup:
 
     @property
     def name(self) -> GroupName:
-        """What sets it apart among the groups of its block."""
+        """Identifies the group among those of its block."""
         return self.writer, self.condition, self.item.if_group
 
     @property
@@ -60,7 +57,7 @@ class StagedGroup:
 
 
 class Staging:
-    """All groups that are not complete."""
+    """All incomplete groups."""
 
     def __init__(self, ground: Ground, room: Room, retention: Retention, ttl_ms: int) -> None:
         self._parts = ground.parts
@@ -84,7 +81,7 @@ class Staging:
         return self._blocks.get((namespace, key), {}).get(name)
 
     def add(self, group: StagedGroup) -> None:
-        """Begin a group, and keep what it continues or replaces from eviction meanwhile."""
+        """Start a group and hold the blocks that it extends or replaces."""
         groups = self._blocks.setdefault((group.namespace, group.item.key), {})
         groups[group.name] = group
         for row in group.held:
@@ -92,20 +89,20 @@ class Staging:
         self._put_off(group)
 
     def open_part(self, group: StagedGroup) -> None:
-        """Note that a writer begins to fill a part."""
+        """Count a part as being written."""
         group.open += 1
         self._put_off(group)
 
     def close_part(self, group: StagedGroup) -> None:
-        """Note that a writer is done with a part, one way or the other."""
+        """Count a part as committed or aborted."""
         group.open -= 1
         self._put_off(group)
 
     def keep(self, group: StagedGroup, part: int, run: int) -> bool:
-        """Add a committed part; return whether the group had to begin anew for it.
+        """Add a committed part; return whether the group was restarted.
 
-        A part that comes again with the same checksums is spare. One with other checksums belongs
-        to another computation than the parts that are here: they go.
+        An identical duplicate is released. A duplicate with other checksums comes from another
+        computation, so the earlier parts are discarded.
         """
         old = group.parts.get(part)
         if old is not None and self.is_same(old, run):
@@ -117,18 +114,18 @@ class Staging:
         return old is not None
 
     def is_same(self, run: int, other: int) -> bool:
-        """Return whether two runs are to hold the same."""
+        """Return whether two runs have the same frames, checksums and codec."""
         parts = self._parts
         codec = parts.runs.codec[other]
         return parts.is_same(run, parts.frame_sizes(other), parts.checksums(other), codec)
 
     def hand_over(self, group: StagedGroup) -> None:
-        """Let go of a group's parts: they belong to a visible block from now on."""
+        """Transfer a group's parts to the visible block."""
         self._room.unstage(group.namespace, group.parts.values())
         group.parts.clear()
 
     def end(self, group: StagedGroup) -> None:
-        """Give the memory of a group's committed parts back, and forget it if nobody fills one."""
+        """Release a group's committed parts, and remove it unless a part is still open."""
         self._empty(group)
         if group.open:
             return
@@ -142,12 +139,12 @@ class Staging:
             self._retention.release(row)
 
     def end_if_idle(self, group: StagedGroup) -> None:
-        """Forget a group that has no part, neither committed nor being filled."""
+        """Remove a group that has no committed or open part."""
         if not group.parts and not group.open:
             self.end(group)
 
     def end_losers(self, namespace: Namespace, key: bytes) -> None:
-        """End the groups that wanted to store a block only if it was absent: it is there now."""
+        """End the `IF_ABSENT` groups of a block that now exists."""
         for group in tuple(self._blocks.get((namespace, key), {}).values()):
             if group.condition is Condition.IF_ABSENT:
                 self.end(group)
