@@ -1,1 +1,1 @@
-"""Values, errors, limits and keys that every other part of Kvorum shares; pure."""
+"""Values, errors, limits and keys shared by all of Kvorum. Does no I/O."""

@@ -1,8 +1,7 @@
-"""Polling: whether to look again and again for a moment instead of sleeping at once. Pure.
+"""Decides when to busy-poll a socket instead of sleeping.
 
-A thread that sleeps until bytes come is woken late: by 30 µs on a virtual machine, and whoever
-sends the bytes pays for waking it. Where request follows answer and answer follows request, looking
-for another 200 µs is cheaper for both. Where it isn't, it must not cost much: see `Polling`.
+Waking a sleeping thread takes about 30 µs on a virtual machine and also costs the sender CPU. In a
+request-response loop, polling for up to 200 µs is cheaper for both sides.
 """
 
 from __future__ import annotations
@@ -13,26 +12,22 @@ SPAN_S_DEFAULT: Final = 200e-6
 SPAN_S_MAX: Final = 0.01
 
 _SHARE: Final = 0.01
-"""Of a processor, that polls in vain may take for ever."""
+"""Share of one CPU that unsuccessful polls may use in the long run."""
 _EARNED: Final = 0.25
-"""Spans that something that came while it was looked for earns."""
+"""Budget that a successful poll earns, in spans."""
 _SAVED: Final = 4.0
-"""Spans that may be saved up."""
+"""Largest budget, in spans."""
 _LOST_S: Final = 100e-6
-"""Seconds between two looks after which somebody else must have had the processor."""
+"""A longer gap between two checks means that the thread was preempted."""
 
 
 class Polling:
-    """Decides for one who waits. It has a budget of time that it may waste, and polls while it can.
+    """Allows polls of up to `span_s` seconds (0 disables them) while a time budget lasts.
 
-    A poll in vain is paid from the budget; one that brought something earns. So a client of a near
-    node polls always, one of a far node hardly ever. Whoever loses the processor while he looks is
-    in somebody's way, perhaps in that of the one he waits for: the budget is gone.
-
-    All times are seconds of one monotonic clock.
-
-    Args:
-        span_s: seconds that one poll takes at most; 0 to sleep always.
+    An unsuccessful poll spends budget and a successful one earns it, so a client of a nearby node
+    always polls and a client of a distant one rarely does. Preemption during a poll empties the
+    budget: the thread is competing for a CPU, possibly with the peer that it waits for. Times are
+    seconds of one monotonic clock.
     """
 
     __slots__ = ("_began_s", "_budget_s", "_looked_s", "_noted_s", "_span_s")
@@ -43,7 +38,7 @@ class Polling:
         self._began_s = self._looked_s = self._noted_s = 0.0
 
     def begin(self, now_s: float) -> bool:
-        """Return whether to look from now on rather than to sleep."""
+        """Return whether to start a poll instead of sleeping."""
         span_s = self._span_s
         if self._budget_s < span_s:
             self._budget_s += _SHARE * (now_s - self._noted_s)
@@ -54,7 +49,7 @@ class Polling:
         return span_s > 0
 
     def goes_on(self, now_s: float) -> bool:
-        """Return whether to look again, when nothing had come by now."""
+        """Return whether to keep polling after a check found no data."""
         if now_s - self._looked_s > _LOST_S:
             self._budget_s, self._noted_s = 0.0, now_s
             return False
@@ -66,5 +61,5 @@ class Polling:
         return False
 
     def came(self) -> None:
-        """Note that something came while it was looked for."""
+        """Record that data arrived during a poll."""
         self._budget_s = min(self._budget_s + _EARNED * self._span_s, _SAVED * self._span_s)

@@ -18,8 +18,8 @@ class _Sum(Protocol):
 _EMPTY: Final = memoryview(b"")
 
 
-crc32c: Final[_Sum] = crc32.iscsi  # not a function around it: that takes as long as a short sum
-"""Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of bytes, going on from another one."""
+crc32c: Final[_Sum] = crc32.iscsi  # not wrapped: a call costs as much as a short sum
+"""Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of bytes, continuing from `initial`."""
 
 
 class FrameSums:
@@ -92,14 +92,14 @@ def _mismatch(index: int, expected: Sequence[int], actual: int) -> ChecksumError
 
 
 def frame_views(data: memoryview, frame_sizes: Iterable[int]) -> list[memoryview]:
-    """Cut `data` into consecutive frames of so many bytes, without a copy.
+    """Split `data` into consecutive frames without copying.
 
     Raises:
-        InvalidArgumentError: the frames and `data` differ in length, or `data` is not contiguous.
+        InvalidArgumentError: the sizes do not add up to `data`, or `data` is not contiguous.
     """
     if not data.c_contiguous:
         raise InvalidArgumentError(
-            "payload is scattered in memory", field="payload", limit="one contiguous buffer"
+            "payload is not contiguous", field="payload", limit="one contiguous buffer"
         )
     octets = data.cast("B") if data.nbytes else _EMPTY  # an empty view cannot be cast
     sizes = list(frame_sizes)
@@ -109,9 +109,8 @@ def frame_views(data: memoryview, frame_sizes: Iterable[int]) -> list[memoryview
         start += size
     if start != octets.nbytes or any(size < 0 for size in sizes):
         raise InvalidArgumentError(
-            f"the frames have {start} bytes and the payload {octets.nbytes}",
+            f"frame sizes add up to {start} bytes, but the payload has {octets.nbytes}",
             field="frame_sizes",
-            limit="the length of the payload",
         )
     return views
 

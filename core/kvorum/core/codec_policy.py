@@ -1,6 +1,6 @@
-"""CodecPolicy: how a namespace asks for its blocks to be encoded, by name and by number.
+"""A namespace's codec setting.
 
-Apart from `kvorum.core.codecs`, so that nodes, which never decode, load no codec.
+Separate from `kvorum.core.codecs` so that a node does not import a codec to read it.
 """
 
 from __future__ import annotations
@@ -14,36 +14,35 @@ from kvorum.core.fingerprint import Fingerprint
 
 
 class CodecPolicy(enum.Enum):
-    """How a namespace's blocks are encoded; see docs/codecs.md."""
+    """How a namespace's blocks are encoded; see docs/design/codecs.md."""
 
     RAW = "raw"
-    """As they are."""
+    """Not encoded."""
     LOSSLESS = "lossless"
     """Byte planes, entropy coded; decodes to the same bytes."""
     AUTO = "auto"
-    """Lossless where measurement shows that it pays, raw elsewhere."""
+    """Lossless when the measured transfer time saved exceeds the coding time, otherwise raw."""
     INT8 = "int8"
     """8-bit integers; lossy."""
     MIXED = "mixed"
-    """16 bits for the heads that matter most, 8-bit integers for the others; lossy."""
+    """16 bits for calibrated heads, 8-bit integers for the others; lossy."""
     FP8 = "fp8"
     """8-bit floats; lossy."""
 
     @property
     def number(self) -> int:
-        """The number on the wire, that of `kvorum.v1.CodecPolicy`."""
+        """The number of this value in `kvorum.v1.CodecPolicy`."""
         return list(CodecPolicy).index(self) + 1
 
     def check(self, fingerprint: Fingerprint) -> None:
-        """Check that whoever reads under a fingerprint expects the error of a lossy codec.
+        """Check that a lossy codec is declared in the fingerprint, so that readers expect its error.
 
         Raises:
             FingerprintError: the fingerprint names another codec class.
         """
         if self in _LOSSY and fingerprint.codec_class != self.value:
             raise FingerprintError(
-                f"the codec {self.value} is lossy, and codec_class is "
-                f"{shown(fingerprint.codec_class)}",
+                f"codec {self.value} conflicts with codec_class {shown(fingerprint.codec_class)}",
                 field="fingerprint.codec_class",
                 limit=self.value,
             )
@@ -52,14 +51,14 @@ class CodecPolicy(enum.Enum):
 _LOSSY: Final = (CodecPolicy.INT8, CodecPolicy.MIXED, CodecPolicy.FP8)
 
 LOSSY_CLASSES: Final[Mapping[int, str]] = {2: "int8", 3: "mixed", 4: "fp8"}
-"""The codec class that a fingerprint must name for a part of a lossy codec, by its number."""
+"""The `codec_class` that each lossy codec number requires."""
 
 
 def codec_policy_of(value: object, field: str) -> CodecPolicy:
-    """Return a policy by name or number; 0 stands for raw.
+    """Return the policy with this name or number; 0 means raw.
 
     Raises:
-        InvalidArgumentError: there is none of that name or number.
+        InvalidArgumentError: the value is unknown.
     """
     if isinstance(value, CodecPolicy):
         return value
@@ -68,7 +67,7 @@ def codec_policy_of(value: object, field: str) -> CodecPolicy:
         if value == policy.value or policy.number == (1 if number == 0 else number):
             return policy
     raise InvalidArgumentError(
-        f"codec is {shown(value)}",
+        f"unknown codec {shown(value)}",
         field=field,
         limit=", ".join(policy.value for policy in CodecPolicy),
     )

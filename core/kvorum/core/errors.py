@@ -1,32 +1,7 @@
-"""The one error tree of Kvorum.
+"""Kvorum's exception classes; docs/reference/errors.md lists the tree.
 
-KvorumError
-├── InvalidArgumentError          the request can never succeed as it is
-│   ├── TooLargeError             a size or count is over its limit
-│   ├── FingerprintError          a fingerprint field is missing or differs from the namespace's
-│   └── ChecksumError             the bytes that arrived are not the bytes that were announced
-├── UnauthenticatedError          no valid credentials
-├── PermissionDeniedError         valid credentials of another tenant
-├── NamespaceNotFoundError
-├── NamespaceConflictError        the name exists with another definition
-├── ProtocolVersionError          client and server speak different protocol versions
-├── MapMismatchError              client and server hold different cluster maps
-├── NotOwnerError                 this shard does not own the block's slot
-├── IncarnationError              the node was born again since the caller last spoke with it
-├── LeaseExpiredError             a view of shared memory was used for longer than its lease
-├── OutcomeUnknownError           a write may have been applied, may still be, or may never be
-├── OverloadedError       (retry) a bounded queue is full
-│   ├── ArenaFullError    (retry) what is not pinned, leased or in use would not make room
-│   ├── QuotaError        (retry) the namespace or its tenant is at its quota
-│   └── DrainingError     (retry) the node takes no new work; another replica does
-├── DeadlineError         (retry) the caller's deadline passed
-├── UnavailableError      (retry) no connection, or the connection broke
-│   ├── NotLeaderError    (retry) this replica doesn't lead its group; nothing was proposed
-│   └── ReplicaStoppedError (retry) this replica was closed or stopped itself; nothing was proposed
-└── InternalError                 a defect in Kvorum
-
-`retryable` says whether the same request may succeed later or elsewhere. Each class has one
-`code`; `kvorum.v1.status` maps codes to gRPC statuses, and nothing else does.
+`retryable` says whether the same request may succeed later or on another replica. Each class has
+one `code`, which only `kvorum.v1.status` maps to a gRPC status.
 """
 
 from __future__ import annotations
@@ -67,12 +42,13 @@ class ErrorCode(enum.IntEnum):
 
 
 class KvorumError(Exception):
-    """Base class of every error that Kvorum raises on purpose.
+    """Base class of Kvorum's errors.
 
     Attributes:
-        field: the request field or setting at fault, in dotted form; empty if none.
-        limit: the limit that was broken, as text with its unit; empty if none.
-        retry_after_s: a hint, in seconds, when a retry may succeed; None if there is none.
+        field: the request field or setting at fault, in dotted form; may be empty.
+        limit: the allowed range or values, with the unit; may be empty.
+        hint: advice on how to fix the error; may be empty.
+        retry_after_s: when a retry may succeed, if known.
     """
 
     code: ClassVar[ErrorCode] = ErrorCode.INTERNAL
@@ -106,7 +82,7 @@ class KvorumError(Exception):
 
 
 class InvalidArgumentError(KvorumError):
-    """The request can never succeed as it is."""
+    """The request is invalid and cannot succeed unchanged."""
 
     code = ErrorCode.INVALID_ARGUMENT
 
@@ -124,19 +100,19 @@ class FingerprintError(InvalidArgumentError):
 
 
 class ChecksumError(InvalidArgumentError):
-    """The bytes that arrived are not the bytes that were announced."""
+    """The received bytes do not match their checksum or their declared format."""
 
     code = ErrorCode.CHECKSUM
 
 
 class UnauthenticatedError(KvorumError):
-    """The caller showed no valid credentials."""
+    """The credentials are missing or invalid."""
 
     code = ErrorCode.UNAUTHENTICATED
 
 
 class PermissionDeniedError(KvorumError):
-    """The caller's tenant may not use what it asked for."""
+    """The caller's tenant may not access the resource."""
 
     code = ErrorCode.PERMISSION_DENIED
 
@@ -154,72 +130,72 @@ class NamespaceConflictError(KvorumError):
 
 
 class ProtocolVersionError(KvorumError):
-    """Caller and server speak different protocol versions."""
+    """Client and server use different protocol versions."""
 
     code = ErrorCode.PROTOCOL_VERSION
 
 
 class MapMismatchError(KvorumError):
-    """Caller and server hold different cluster maps."""
+    """Client and server have different cluster maps."""
 
     code = ErrorCode.MAP_MISMATCH
 
 
 class NotOwnerError(KvorumError):
-    """The shard that was asked does not own the block's slot."""
+    """The shard does not own the block's slot."""
 
     code = ErrorCode.NOT_OWNER
 
 
 class IncarnationError(KvorumError):
-    """The node was born again since the caller last spoke with it."""
+    """The node restarted since the caller last contacted it."""
 
     code = ErrorCode.INCARNATION
 
 
 class LeaseExpiredError(KvorumError):
-    """The lease of a view of shared memory ended: what was read since may be other bytes."""
+    """A shared-memory view outlived its lease, so bytes read since then may be wrong."""
 
     code = ErrorCode.LEASE_EXPIRED
 
 
 class OutcomeUnknownError(KvorumError):
-    """A write may have been applied, may still be, or may never be.
+    """A write may or may not have been applied, and may still be applied later.
 
-    Not `retryable`, because a blind retry may apply it twice. Whoever sends it again under the
-    same session and sequence number gets the outcome of the first attempt if there was one.
+    Not `retryable`, because a blind retry may apply it twice. A retry with the same session and
+    sequence number returns the outcome of the first attempt, if there was one.
     """
 
     code = ErrorCode.OUTCOME_UNKNOWN
 
 
 class OverloadedError(KvorumError):
-    """A bounded queue is full; the answer is quick so that the caller can go elsewhere."""
+    """A bounded queue is full. Returned at once, so that the caller can try another replica."""
 
     code = ErrorCode.OVERLOADED
     retryable = True
 
 
 class ArenaFullError(OverloadedError):
-    """Evicting all that is not pinned, leased or in use would not make room."""
+    """Evicting every block that is not pinned, leased or in use would not free enough memory."""
 
     code = ErrorCode.ARENA_FULL
 
 
 class QuotaError(OverloadedError):
-    """The namespace or its tenant is at its quota, and nothing of theirs can be evicted."""
+    """The namespace or its tenant is at its quota and has no evictable blocks."""
 
     code = ErrorCode.QUOTA
 
 
 class DrainingError(OverloadedError):
-    """The node takes no new work; another replica does."""
+    """The node is draining and accepts no new work."""
 
     code = ErrorCode.DRAINING
 
 
 class DeadlineError(KvorumError):
-    """The caller's deadline passed before the answer was complete."""
+    """The deadline expired before the response was complete."""
 
     code = ErrorCode.DEADLINE
     retryable = True
@@ -233,11 +209,10 @@ class UnavailableError(KvorumError):
 
 
 class NotLeaderError(UnavailableError):
-    """This replica doesn't lead its group, and nothing was proposed.
+    """This replica is not its group's leader; nothing was proposed.
 
     Attributes:
-        leader: the member that leads as far as this replica knows; None if it knows of none.
-            Only in the process where the error arose: on the wire the message names it.
+        leader: the current leader, if known. Not sent on the wire, where the message names it.
     """
 
     code = ErrorCode.NOT_LEADER
@@ -257,13 +232,13 @@ class NotLeaderError(UnavailableError):
 
 
 class ReplicaStoppedError(UnavailableError):
-    """This replica was closed or stopped itself, and nothing was proposed: another may do."""
+    """This replica is closed or has failed; nothing was proposed."""
 
     code = ErrorCode.REPLICA_STOPPED
 
 
 class InternalError(KvorumError):
-    """A defect in Kvorum."""
+    """A bug in Kvorum."""
 
 
 def _tree(root: type[KvorumError]) -> list[type[KvorumError]]:
@@ -277,7 +252,7 @@ ERROR_BY_CODE: dict[ErrorCode, type[KvorumError]] = {
 
 
 def shown(value: object) -> str:
-    """Return how an error message shows a value that came from outside: short whatever it is."""
+    """Format an untrusted value for an error message, with bounded length."""
     if isinstance(value, int) and value.bit_length() > _SHOWN_BITS_MAX:
         return f"an integer of {value.bit_length()} bits"
     if isinstance(value, str) and len(value) > _SHOWN_CHARS_MAX:

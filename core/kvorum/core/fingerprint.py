@@ -1,8 +1,7 @@
-"""Fingerprint: what must be equal for the KV of one worker to be usable by another.
+"""The model settings that must be equal for two workers to share KV.
 
-KV tensors are numbers that only one exact model can read. Whatever changes the numbers or
-their order is a field here; no field has a default, so that nothing is left out by accident.
-`docs/keys.md` specifies the canonical bytes.
+Everything that changes the values or their order is a field. No field has a default, so none can be
+omitted by accident. docs/reference/keys.md specifies the canonical bytes.
 """
 
 from __future__ import annotations
@@ -47,27 +46,27 @@ class AdapterName(str):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fingerprint:
-    """Identity of the computation that made a KV tensor.
+    """Identity of the computation that produced a KV tensor.
 
     Attributes:
-        model: name of the model, for example "HuggingFaceTB/SmolLM2-135M-Instruct".
+        model: the model's name, for example "HuggingFaceTB/SmolLM2-135M-Instruct".
         weights_revision: commit, checksum or release of the weights.
         tokenizer: name and revision of the tokenizer.
-        adapter: LoRA or other adapter with its revision; "none" without one.
+        adapter: LoRA or other adapter with its revision, or "none".
         kv_dtype: element type of the KV tensors; a key of `DTYPE_BYTES`.
-        layout: order of the axes inside a block; one of `LAYOUTS`.
-        layers: attention layers that have KV, over all pipeline ranks.
-        kv_heads: KV heads a layer, over all tensor-parallel ranks.
-        head_size: elements a head.
-        rope: rotary settings as canonical text; "none" without rotary embedding.
+        layout: order of the axes in a block; one of `LAYOUTS`.
+        layers: attention layers with KV, across all pipeline ranks.
+        kv_heads: KV heads per layer, across all tensor-parallel ranks.
+        head_size: elements per head.
+        rope: rotary embedding settings as canonical text, or "none".
         tp_size: tensor-parallel ranks.
         pp_size: pipeline-parallel ranks.
         cp_size: context-parallel ranks.
-        block_tokens: tokens a block; a multiple of 16 up to 2,048.
-        codec_class: "lossless", or the name of the lossy class whose error the reader accepts.
+        block_tokens: tokens per block; a multiple of 16 up to 2,048.
+        codec_class: "lossless", or the lossy codec whose error readers accept.
 
     Raises:
-        FingerprintError: a field is empty, of the wrong type, or out of its range.
+        FingerprintError: a field is empty, of the wrong type, or out of range.
     """
 
     model: str
@@ -118,7 +117,7 @@ class Fingerprint:
     def _check_split(self, whole: str, ranks: str) -> None:
         if self.layout != "opaque" and getattr(self, whole) % getattr(self, ranks):
             raise FingerprintError(
-                f"{whole} ({getattr(self, whole)}) does not divide among {ranks} "
+                f"{whole} ({getattr(self, whole)}) is not divisible by {ranks} "
                 f"({getattr(self, ranks)})",
                 field=f"fingerprint.{ranks}",
                 limit=f"a divisor of {whole}",
@@ -159,16 +158,16 @@ class Fingerprint:
         return bytes(out)
 
     def digest(self) -> bytes:
-        """Return SHA3-512 of the canonical bytes, 64 bytes: the name on the wire."""
+        """Return the 64-byte SHA3-512 of the canonical bytes, which identifies it in requests."""
         return _digest(self)
 
     @property
     def parts(self) -> int:
-        """Parts that a block is cut into: one for each rank."""
+        """The number of parts in a block: one per rank."""
         return self.tp_size * self.pp_size * self.cp_size
 
 
-@lru_cache(maxsize=256)  # every store asks for it
+@lru_cache(maxsize=256)  # computed for every store
 def _digest(fingerprint: Fingerprint) -> bytes:
     return hashlib.sha3_512(fingerprint.canonical()).digest()
 

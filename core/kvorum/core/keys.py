@@ -3,10 +3,9 @@
     H0 = SHA3-512(canonical fingerprint || tenant salt)
     Hi = SHA3-512(H(i-1) || token ids of block i as little-endian uint32 || key extras of block i)
 
-Hi names block i and, because each link hashes the one before, the whole prefix up to it. Equal
-keys mean equal prefixes in every process. Hashing is over bytes alone, so neither Python's hash
-seed nor the integer type of a token can matter. `docs/keys.md` specifies the bytes and
-`tests/vectors/keys.json` holds examples.
+Hi identifies block i and the whole prefix before it, in every process: it depends on neither
+Python's hash seed nor the tokens' integer type. See docs/reference/keys.md and
+`tests/vectors/keys.json`.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ _SALT_MAGIC: Final = b"kvorum.tenant-salt.v1\0"
 
 
 def tenant_salt(cluster_secret: bytes, tenant: str) -> bytes:
-    """Return the 32 bytes that keep one tenant's keys apart from another's.
+    """Return the 32-byte salt that separates a tenant's keys from those of other tenants.
 
     Raises:
-        InvalidArgumentError: the secret is not 32 bytes, or `tenant` is no name.
+        InvalidArgumentError: the secret is not 32 bytes, or `tenant` is not a valid name.
     """
     _check_bytes(cluster_secret, "cluster_secret", SECRET_BYTES)
     name = check_name(tenant, "tenant").encode()
@@ -60,9 +59,9 @@ class Chain:
 
     Attributes:
         root: H0, 64 bytes.
-        keys: H1 to Hn, one for each full block; the last, partial block has no key.
-        block_tokens: tokens a block.
-        tokens: tokens of the prompt, the partial block included.
+        keys: H1 to Hn; a final partial block has no key.
+        block_tokens: tokens per block.
+        tokens: the prompt's length, including a partial block.
     """
 
     root: bytes
@@ -77,10 +76,9 @@ class Chain:
 
     @property
     def prompt_id(self) -> bytes:
-        """The chain value after the last block that ends within the first 1,024 tokens.
+        """The key of the last block that ends within the first 1,024 tokens.
 
-        A prompt with one block that is longer than that takes its first block; one with no full
-        block takes H0.
+        This is the first key if blocks are longer than that, and H0 without a full block.
         """
         blocks = min(max(limits.PROMPT_ID_TOKENS // self.block_tokens, 1), len(self.keys))
         return self.keys[blocks - 1] if blocks else self.root
@@ -117,10 +115,10 @@ def root_key(fingerprint: Fingerprint, salt: bytes) -> bytes:
 
 
 def _check_bytes(value: object, field: str, size: int) -> None:
-    """Check a secret; the message does not show it."""
+    """Check a secret without including it in the error."""
     if not isinstance(value, bytes) or len(value) != size:
         raise InvalidArgumentError(
-            f"{field} is of another type or length", field=field, limit=f"{size} bytes"
+            f"{field} has the wrong type or length", field=field, limit=f"{size} bytes"
         )
 
 
@@ -133,7 +131,7 @@ def chain(
         InvalidArgumentError: see `kvorum.core.tokens.token_array` and `root_key`.
         TooLargeError: see `token_array`.
     """
-    from kvorum.core.tokens import token_array  # noqa: PLC0415  # a node has ids and no NumPy
+    from kvorum.core.tokens import token_array  # noqa: PLC0415  # keeps NumPy out of nodes
 
     return chain_from(
         root_key(fingerprint, salt), fingerprint.block_tokens, token_array(tokens), extras
@@ -143,12 +141,12 @@ def chain(
 def chain_from(
     root: bytes, block_tokens: int, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None
 ) -> Chain:
-    """Return the keys of every full block of tokens that `token_array` returned, behind H0."""
+    """Return the chain from `root` for an array returned by `token_array`."""
     return chain_of(root, block_tokens, tokens.tobytes(), extras)
 
 
 def chain_of(root: bytes, block_tokens: int, ids: bytes, extras: KeyExtras | None = None) -> Chain:
-    """Return the keys of every full block behind H0; a token is 4 little-endian bytes of `ids`."""
+    """Return the chain from `root` for token ids packed as little-endian uint32."""
     links, link, step, sha3 = [], root, _ID_BYTES * block_tokens, hashlib.sha3_512
     suffixes = extras.suffixes(block_tokens) if extras else {}
     for index, end in enumerate(range(step, len(ids) + 1, step)):

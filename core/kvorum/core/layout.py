@@ -1,8 +1,8 @@
-"""Geometry of a block's bytes: shapes, part sizes, layer frames, and the way back to tensors.
+"""Shapes and sizes of a block's payload, and conversion between blocks and tensors.
 
-A part's payload is the share that one rank holds of one block, in the layout LKHTD:
-[layers, 2, kv_heads, block_tokens, head_size], C order, little-endian, K before V. One *frame*
-is one layer, so that a range of layers can be read, verified and decoded alone.
+A part is one rank's share of one block, in the layout LKHTD: [layers, 2, kv_heads, block_tokens,
+head_size], C order, little-endian, K before V. Each layer is one *frame*, so a range of layers can
+be read, verified and decoded separately.
 """
 
 from __future__ import annotations
@@ -22,13 +22,8 @@ from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 class BlockLayout:
     """Shape of one part of one block.
 
-    Attributes:
-        layers: layers in this part.
-        kv_heads: KV heads in this part.
-        block_tokens: tokens a block.
-        head_size: elements a head.
-        item_bytes: bytes an element.
-        kv_dtype: element type, a key of `DTYPE_BYTES`; "" takes any type of `item_bytes` bytes.
+    `layers` and `kv_heads` are those of one rank. An empty `kv_dtype` accepts any element type of
+    `item_bytes` bytes.
     """
 
     layers: int
@@ -43,9 +38,9 @@ class BlockLayout:
         """Return the layout of one rank's part.
 
         Raises:
-            InvalidArgumentError: the layout is opaque and so has no shape, or the context is split
-                over ranks, which each engine does in its own order: such parts travel as opaque.
-            TooLargeError: a part would have too many layers or bytes to be stored.
+            InvalidArgumentError: the layout is opaque, or the context is split over ranks. Engines
+                order such parts differently, so they must be stored as opaque.
+            TooLargeError: a part would have too many layers or bytes.
         """
         if fingerprint.layout == "opaque":
             raise InvalidArgumentError(
@@ -69,13 +64,13 @@ class BlockLayout:
             raise TooLargeError(
                 f"a part has {layout.layers} layers",
                 field="fingerprint.layers",
-                limit=f"{limits.PART_FRAMES_MAX} layers a part",
+                limit=f"{limits.PART_FRAMES_MAX} layers per part",
             )
         if layout.part_bytes > limits.PART_BYTES_MAX:
             raise TooLargeError(
                 f"a part has {layout.part_bytes} bytes",
                 field="fingerprint.block_tokens",
-                limit=f"{limits.PART_BYTES_MAX} bytes a part",
+                limit=f"{limits.PART_BYTES_MAX} bytes per part",
             )
         return layout
 
@@ -99,13 +94,12 @@ class BlockLayout:
         return (self.layers, 2, self.kv_heads, blocks * self.block_tokens, self.head_size)
 
     def split(self, sequence: npt.NDArray[np.generic], blocks: int) -> npt.NDArray[np.generic]:
-        """Cut [layers, 2, kv_heads, tokens, head_size] into [blocks, *shape]; one copy.
+        """Copy [layers, 2, kv_heads, tokens, head_size] into a new array [blocks, *shape].
 
-        Tokens beyond `blocks` full blocks are left out. The result never shares memory with
-        `sequence`, which its owner may go on writing.
+        Tokens beyond `blocks` full blocks are ignored.
 
         Raises:
-            InvalidArgumentError: another shape or element type, or too few tokens.
+            InvalidArgumentError: wrong shape or element type, or too few tokens.
         """
         self._check_sequence(sequence, blocks, "kv")
         tokens = blocks * self.block_tokens
@@ -117,14 +111,12 @@ class BlockLayout:
     def join(
         self, blocks: npt.NDArray[np.generic], out: npt.NDArray[np.generic] | None = None
     ) -> npt.NDArray[np.generic]:
-        """Put [blocks, *shape] together as [layers, 2, kv_heads, tokens, head_size]; one copy.
+        """Copy [blocks, *shape] into [layers, 2, kv_heads, tokens, head_size].
 
-        `out` may hold more tokens than the blocks fill; the part that they fill is returned. Bits
-        are copied, never converted: blocks as uint16 into `out` as float16 keep their bits.
+        `out` may be longer; the filled part is returned. Bits are copied, never converted.
 
         Raises:
-            InvalidArgumentError: `blocks` or `out` has another shape or element type, or `out`
-                has too few tokens or is read-only.
+            InvalidArgumentError: wrong shape or element type, or `out` is too short or read-only.
         """
         if blocks.shape[1:] != self.shape:
             raise InvalidArgumentError(
@@ -159,10 +151,7 @@ class BlockLayout:
         self._check_dtype(sequence, field)
 
     def _check_dtype(self, array: npt.NDArray[np.generic], field: str) -> None:
-        """Accept the element type itself, or its bits as an unsigned integer.
-
-        NumPy has no bfloat16 and no float8 of its own; whoever adds them gives them these names.
-        """
+        """Accept the element type by name, or its bits as an unsigned integer."""
         dtype = array.dtype
         named = not self.kv_dtype or dtype.kind == "u" or dtype.name == self.kv_dtype
         little = dtype.newbyteorder("<") == dtype

@@ -1,7 +1,6 @@
-"""Every limit of the wire format and of the API in one place, each with its unit.
+"""Limits of the wire format and the API, checked before anything is allocated for a request.
 
-They bound what one message, one request or one name may cost a node before anything is
-allocated for it. `docs/limits.md` is checked against this module.
+A test compares docs/reference/limits.md with this module.
 """
 
 from __future__ import annotations

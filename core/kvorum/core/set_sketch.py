@@ -1,11 +1,10 @@
-"""Sketches of sets: two nodes find out what only one of them has by sending about that much.
+"""Set reconciliation with traffic proportional to the size of the difference.
 
 A sketch is an invertible Bloom lookup table (Goodrich and Mitzenmacher, 2011; difference digests:
-Eppstein et al., SIGCOMM 2011) of 64-bit numbers that are evenly spread already. It has three tables
-of `width` cells, a power of two; a number `x` goes to cell `(x >> 21 * t) % width` of table `t`. A
-cell has the sum of its numbers and the sum of their checks. Of the difference of two sketches, a
-cell in which one number is left gives that number away, which is then taken out of its other two
-cells, and so on, until none is left. It needs no counts: what only the other has is negative.
+Eppstein et al., SIGCOMM 2011) of uniformly distributed 64-bit numbers. It has three tables of
+`width` cells, and `x` goes to cell `(x >> 21 * t) % width` of table `t`. A cell holds the sum of
+its numbers and the sum of their check hashes. Decoding subtracts two sketches and repeatedly peels
+off cells that hold a single number. No counts are needed: the other set's numbers appear negated.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from kvorum.core.errors import InvalidArgumentError, shown
 
 WIDTH_MIN: Final = 4
 WIDTH_MAX: Final = 1 << 17
-"""Finds about 300,000 numbers, with 4.7 MB."""
+"""Decodes a difference of about 300,000 numbers and takes 4.7 MB."""
 CELL_BYTES: Final = 12
 
 _TABLES: Final = 3
@@ -38,13 +37,10 @@ class Difference(NamedTuple):
 
 
 class Sketch:
-    """What a set looks like from afar.
-
-    Args:
-        width: cells of each of the three tables, a power of two.
+    """A fixed-size summary of a set of numbers.
 
     Raises:
-        InvalidArgumentError: no such width.
+        InvalidArgumentError: `width` is not a power of two in range.
     """
 
     __slots__ = ("_checks", "_sums", "width")
@@ -52,7 +48,7 @@ class Sketch:
     def __init__(self, width: int) -> None:
         if not WIDTH_MIN <= width <= WIDTH_MAX or width & (width - 1):
             raise InvalidArgumentError(
-                f"a sketch of the width {shown(width)}",
+                f"invalid sketch width {shown(width)}",
                 field="width",
                 limit=f"a power of two from {WIDTH_MIN} to {WIDTH_MAX}",
             )
@@ -61,7 +57,7 @@ class Sketch:
         self._checks = np.zeros(_TABLES * width, np.uint32)
 
     def add(self, numbers: NDArray[np.uint64]) -> None:
-        """Take in numbers; costs about 0.1 µs for each of many."""
+        """Add numbers, at about 0.1 µs each."""
         checks = _checks(numbers)
         for table in range(_TABLES):
             cells = (numbers >> np.uint64(_SHIFT * table)) & np.uint64(self.width - 1)
@@ -70,20 +66,20 @@ class Sketch:
             np.add.at(self._checks, places, checks)
 
     def encode(self) -> bytes:
-        """Return its bytes: all sums, then all checks, little-endian."""
+        """Serialize all sums, then all checks, little-endian."""
         return self._sums.astype("<u8").tobytes() + self._checks.astype("<u4").tobytes()
 
     @classmethod
     def decode(cls, data: bytes) -> Sketch:
-        """Return a sketch from its bytes.
+        """Parse the output of `encode`.
 
         Raises:
-            InvalidArgumentError: they are none.
+            InvalidArgumentError: the size is invalid.
         """
         width, rest = divmod(len(data), _TABLES * CELL_BYTES)
         if rest:
             raise InvalidArgumentError(
-                f"a sketch of {len(data)} bytes", field="data", limit="whole cells"
+                f"invalid sketch size: {len(data)} bytes", field="data", limit="whole cells"
             )
         made = cls(width)
         sums_bytes = 8 * _TABLES * width
@@ -92,14 +88,14 @@ class Sketch:
         return made
 
     def difference(self, other: Sketch) -> Difference | None:
-        """Return what this set and another one do not share; None if that is too much.
+        """Return the symmetric difference, or None if it is too large to decode.
 
         Raises:
-            InvalidArgumentError: the sketches differ in their width.
+            InvalidArgumentError: the widths differ.
         """
         if self.width != other.width:
             raise InvalidArgumentError(
-                f"a sketch of the width {other.width}", field="width", limit=f"{self.width}"
+                f"sketch width mismatch: got {other.width}", field="width", limit=f"{self.width}"
             )
         sums: list[int] = (self._sums - other._sums).tolist()
         checks: list[int] = (self._checks - other._checks).tolist()
@@ -113,7 +109,7 @@ class Sketch:
                 continue
             (here if sign > 0 else there).append(number)
             if len(here) + len(there) > len(sums):
-                return None  # two sets that were made to go round in circles
+                return None  # crafted input can make peeling loop
             check = _check(number)
             for cell in self._cells(number):
                 sums[cell] = (sums[cell] - sign * number) & _MASK
@@ -130,7 +126,7 @@ class Sketch:
         )
 
     def _lone(self, total: int, check: int, place: int) -> tuple[int, int]:
-        """Return the only number of a cell, and 1 if it is here or -1 if there; else 0, 0."""
+        """Return a cell's only number and its sign (1 local, -1 remote), or (0, 0)."""
         if not total:
             return 0, 0
         if _check(total) == check and place in self._cells(total):
@@ -142,7 +138,7 @@ class Sketch:
 
 
 def _check(number: int) -> int:
-    """Return 32 bits that are no sum of other numbers' checks."""
+    """Return a 32-bit hash that is not linear in `number`."""
     mixed = (number ^ number >> 30) * _FIRST & _MASK
     mixed = (mixed ^ mixed >> 27) * _SECOND & _MASK
     return mixed >> 32

@@ -1,6 +1,6 @@
-"""Token ids of a prompt, from whatever an engine has them in, as the array that keys are made of.
+"""Validates token ids and converts them to the array that keys are hashed from.
 
-Apart from `keys`, because this needs NumPy and a node's control process does without it.
+Separate from `keys` because it needs NumPy, which a node's control process does not load.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ import numpy.typing as npt
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 
-_KINDS: Final = "a sequence, array or tensor of integers in the host's memory"
+_KINDS: Final = "a sequence, array or tensor of integers in host memory"
 _ID_BYTES: Final = 4
 _IDS: Final = np.dtype("<u4")
 
 
 @runtime_checkable
 class SupportsNumpy(Protocol):
-    """A tensor that can show itself as a NumPy array: `torch.Tensor` is one."""
+    """A tensor that converts to a NumPy array, such as `torch.Tensor`."""
 
     def __array__(self, dtype: None = ...) -> npt.NDArray[np.generic]: ...
 
@@ -37,14 +37,14 @@ def token_array(tokens: Tokens) -> npt.NDArray[np.uint32]:
         InvalidArgumentError: empty, not one-dimensional, not integers, or an id out of range.
         TooLargeError: more than `limits.PROMPT_TOKENS_MAX` tokens.
     """
-    if (  # what engines pass; the answer to every question below is known
+    if (  # fast path for an array that needs no conversion
         type(tokens) is np.ndarray
         and tokens.dtype is _IDS
         and tokens.ndim == 1
         and 0 < tokens.size <= limits.PROMPT_TOKENS_MAX
         and tokens.flags.c_contiguous
     ):
-        return cast("npt.NDArray[np.uint32]", tokens)  # its type was looked at
+        return cast("npt.NDArray[np.uint32]", tokens)  # dtype checked above
     array = _as_array(tokens)
     if array.ndim != 1:
         raise InvalidArgumentError(
@@ -83,7 +83,7 @@ def _check_count(count: int) -> None:
 
 def _as_array(tokens: Tokens) -> npt.NDArray[np.generic]:
     if isinstance(tokens, np.ma.MaskedArray):
-        # min() and max() would pass over the ids under the mask, and hashing would not.
+        # min() and max() would skip masked ids, but hashing would not.
         raise InvalidArgumentError("tokens is masked", field="tokens", limit=_KINDS)
     if isinstance(tokens, np.ndarray):
         return tokens
@@ -108,12 +108,12 @@ def _from_sequence(tokens: Sequence[int]) -> npt.NDArray[np.generic]:
         count = len(tokens)
     except OverflowError:  # range(2**70)
         raise TooLargeError(
-            "tokens has more ids than can be counted",
+            "tokens is too long to have a length",
             field="tokens",
             limit=f"{limits.PROMPT_TOKENS_MAX} tokens",
         ) from None
     _check_count(count)
-    # NumPy would turn [1, 2.5] into floats and [True] into numbers: look at each element.
+    # NumPy would accept [True] and convert [1, 2.5] to floats, so check each element.
     if not all(isinstance(t, int | np.integer) and not isinstance(t, bool) for t in tokens):
         raise InvalidArgumentError(
             "tokens holds an element that is not an integer", field="tokens", limit="integers"

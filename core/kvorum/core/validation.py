@@ -1,9 +1,7 @@
-"""Checks of numbers, counts and keys that come from outside, the same on every way in.
+"""Validation of untrusted numbers, counts, keys and names, shared by every API.
 
-Names: the one rule for clusters, zones, members, tenants and namespaces.
-
-Names travel in messages, log lines, metrics and file names, so they are short and have no
-character that any of these would have to escape.
+Names of clusters, zones, members, tenants and namespaces appear in messages, logs, metrics and file
+names, so they are short and need no escaping.
 """
 
 from __future__ import annotations
@@ -19,27 +17,23 @@ _NAME: Final = re.compile(r"[a-z0-9._-]+", re.ASCII)
 
 
 def check_range(value: int, low: int, high: int, field: str) -> None:
-    """Check a number.
-
-    Raises:
-        InvalidArgumentError: below `low` or above `high`.
-    """
+    """Raise `InvalidArgumentError` unless `low <= value <= high`."""
     if not low <= value <= high:
         raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"{low} to {high}")
 
 
 def check_count(items: Collection[object], high: int, field: str, low: int = 1) -> None:
-    """Check how many items there are.
+    """Check the length of a collection.
 
     Raises:
-        InvalidArgumentError: fewer than `low`.
-        TooLargeError: more than `high`.
+        InvalidArgumentError: fewer than `low` items.
+        TooLargeError: more than `high` items.
     """
     check_number(len(items), high, field, low)
 
 
 def check_number(count: int, high: int, field: str, low: int = 1) -> None:
-    """Check how many items are announced; raises as `check_count` does."""
+    """Check a declared item count, like `check_count`."""
     if count < low:
         raise InvalidArgumentError(f"{field} is empty", field=field, limit=f"{low} to {high}")
     if count > high:
@@ -47,11 +41,7 @@ def check_number(count: int, high: int, field: str, low: int = 1) -> None:
 
 
 def check_key(key: bytes, field: str) -> None:
-    """Check a block key.
-
-    Raises:
-        InvalidArgumentError: not 64 bytes.
-    """
+    """Raise `InvalidArgumentError` unless `key` has 64 bytes."""
     if len(key) != limits.KEY_BYTES:
         raise InvalidArgumentError(
             f"{field} has {len(key)} bytes", field=field, limit=f"{limits.KEY_BYTES} bytes"
@@ -59,24 +49,24 @@ def check_key(key: bytes, field: str) -> None:
 
 
 def check_adaptive(ttl: float, idle_ttl: float, field: str) -> None:
-    """Check the two times between which nodes are to choose how long an unused block stays.
+    """Check the bounds of an adaptive TTL.
 
     Raises:
-        InvalidArgumentError: one is missing, or the idle time is the longer one.
+        InvalidArgumentError: one is missing, or the idle TTL exceeds the TTL.
     """
     if not 0 < idle_ttl <= ttl:
         raise InvalidArgumentError(
-            f"{field} with an idle time of {idle_ttl} and a time of {ttl}",
+            f"{field} is set with idle TTL {idle_ttl} and TTL {ttl}",
             field=field,
-            limit="an idle time above 0 and up to the time after the store",
+            limit="0 < idle TTL <= TTL",
         )
 
 
 def check_at_writer(replicas: int, *, is_strong: bool, field: str) -> None:
-    """Check what else is asked of blocks whose only copy is to lie in their writer's zone.
+    """Check a namespace that keeps its only copy in the writer's zone.
 
     Raises:
-        InvalidArgumentError: more copies, or the strong tier, which has them in several zones.
+        InvalidArgumentError: it has several replicas or uses the strong tier.
     """
     if replicas != 1 or is_strong:
         raise InvalidArgumentError(
@@ -87,15 +77,15 @@ def check_at_writer(replicas: int, *, is_strong: bool, field: str) -> None:
 
 
 def check_name(value: object, field: str) -> str:
-    """Return `value` if it is a name: 1 to 128 of `a-z 0-9 . _ -`.
+    """Return `value` if it is a valid name: 1 to 128 of `a-z 0-9 . _ -`.
 
     Raises:
-        InvalidArgumentError: not text, empty, or with another character; it names `field`.
+        InvalidArgumentError: not a string, empty, or with another character.
         TooLargeError: too long.
     """
     rule = f"1 to {limits.NAME_CHARS_MAX} of a-z 0-9 . _ -"
     if not isinstance(value, str) or not value:
-        raise InvalidArgumentError(f"{field} is no name", field=field, limit=rule)
+        raise InvalidArgumentError(f"{field} must be a non-empty string", field=field, limit=rule)
     if len(value) > limits.NAME_CHARS_MAX:
         raise TooLargeError(f"{field} has {len(value)} characters", field=field, limit=rule)
     if not _NAME.fullmatch(value):

@@ -1,11 +1,11 @@
-"""Offload: checksums and compression by whatever does them best, with software to fall back on.
+"""Checksum and compression engines, with plug-ins for accelerators and a software fallback.
 
     engine = choose(OffloadSettings(engine="isal"), required={Algorithm.DEFLATE})
     stored = engine.compress(Algorithm.DEFLATE, frames)
     engine.decompress(Algorithm.DEFLATE, stored, targets, crc32c=checksums)
 
-Plug-ins are packages with an entry point in the group `kvorum.offload`; `docs/offload.md` tells how
-to write one, and `python -m kvorum.offload.conformance NAME` tests it.
+Kvorum itself offloads only the zstd compression of codecs. docs/guides/offload.md explains how to
+write a plug-in, and `python -m kvorum.offload.conformance NAME` tests one.
 """
 
 from kvorum.core.circuit_breaker import BreakerState

@@ -1,7 +1,8 @@
-"""Jobs: one batch of one kind, as the fallback sees it: who does an item, and is the answer right?
+"""Batches of offload work that can run on a plug-in or in software, and checks of their results.
 
-A plug-in never gets a caller's target. It may still be writing when its time is over, or after it
-said that it was done, so it fills scratch memory, and what is copied from there is what is checked.
+A plug-in never receives the caller's target buffer, because it might keep writing after its
+deadline or after reporting completion. It fills scratch memory, and the copy from there is
+verified.
 """
 
 from __future__ import annotations
@@ -20,54 +21,43 @@ ResultT = TypeVar("ResultT")
 
 
 class Job(abc.ABC, Generic[ResultT]):
-    """A batch of items.
-
-    Attributes:
-        algorithm: what is to be done.
-        sizes: bytes of each item, uncompressed.
-    """
+    """A batch of items for one algorithm; `sizes` are their uncompressed sizes."""
 
     algorithm: Algorithm
     sizes: list[int]
 
     @abc.abstractmethod
     def submit(self, engine: OffloadEngine, items: Sequence[int]) -> list[Future[ResultT]]:
-        """Ask a plug-in for some items."""
+        """Submit some items to a plug-in."""
 
     @abc.abstractmethod
     def software(self, engine: SoftwareEngine, items: Sequence[int]) -> list[ResultT]:
-        """Let software do some items.
+        """Process some items in software.
 
         Raises:
-            KvorumError: an item is at fault, not the engine.
+            KvorumError: an item's input is invalid.
         """
 
     @abc.abstractmethod
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> ResultT:
-        """Return the answer of a plug-in if it can be right.
-
-        Args:
-            item: place of the item.
-            result: what the plug-in answered.
-            software: what to check with.
-            verify: whether to check it to the last byte.
+        """Validate a plug-in's result; with `verify`, compare it with software's.
 
         Raises:
-            WrongAnswerError: it is not.
-            DoubtfulAnswerError: it is not, or the data is corrupt.
+            WrongAnswerError: the result is wrong.
+            DoubtfulAnswerError: the result is wrong, or the input is corrupt.
         """
 
 
 class WrongAnswerError(Exception):
-    """A plug-in answered something else than software does."""
+    """A plug-in's result differs from software's."""
 
 
 class DoubtfulAnswerError(Exception):
-    """Either the plug-in is wrong or the data is; software will tell."""
+    """Either the plug-in or its input is wrong; a retry in software decides which."""
 
 
 class Checksums(Job[int]):
-    """CRC-32C of each view."""
+    """Computes the CRC-32C of each view."""
 
     def __init__(self, views: Sequence[Octets]) -> None:
         self.algorithm = Algorithm.CRC32C
@@ -75,24 +65,24 @@ class Checksums(Job[int]):
         self._views = views
 
     def submit(self, engine: OffloadEngine, items: Sequence[int]) -> list[Future[int]]:
-        """Ask a plug-in."""
+        """Submit items to a plug-in."""
         return engine.submit_crc32c([self._views[item] for item in items])
 
     def software(self, engine: SoftwareEngine, items: Sequence[int]) -> list[int]:
-        """Do it."""
+        """Process items in software."""
         return engine.crc32c([self._views[item] for item in items])
 
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> int:
-        """Check that it is a CRC; if told so, that it is this one."""
+        """Check the result's range and, with `verify`, its value."""
         if not isinstance(result, int) or not 0 <= result < 1 << 32:
-            raise WrongAnswerError("no number of 32 bits")
+            raise WrongAnswerError("result is not a 32-bit integer")
         if verify and software.crc32c([self._views[item]]) != [result]:
-            raise WrongAnswerError("another CRC-32C")
+            raise WrongAnswerError("CRC-32C differs from software's")
         return int(result)
 
 
 class Compressions(Job[bytes]):
-    """Each view compressed."""
+    """Compresses each view."""
 
     def __init__(self, algorithm: Algorithm, views: Sequence[Octets]) -> None:
         self.algorithm = algorithm
@@ -100,17 +90,17 @@ class Compressions(Job[bytes]):
         self._views = views
 
     def submit(self, engine: OffloadEngine, items: Sequence[int]) -> list[Future[bytes]]:
-        """Ask a plug-in."""
+        """Submit items to a plug-in."""
         return engine.submit_compress(self.algorithm, [self._views[item] for item in items])
 
     def software(self, engine: SoftwareEngine, items: Sequence[int]) -> list[bytes]:
-        """Do it."""
+        """Process items in software."""
         return engine.compress(self.algorithm, [self._views[item] for item in items])
 
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> bytes:
-        """Check that it is bytes; if told so, that they are this view, compressed."""
+        """Check the result's type and, with `verify`, that it decompresses to the input."""
         if not isinstance(result, bytes):
-            raise WrongAnswerError("no bytes")
+            raise WrongAnswerError("result is not bytes")
         if verify:
             target = memoryview(bytearray(self.sizes[item]))
             try:
@@ -118,19 +108,12 @@ class Compressions(Job[bytes]):
             except ChecksumError as error:
                 raise WrongAnswerError(str(error)) from error
             if target != memoryview(self._views[item]).cast("B"):
-                raise WrongAnswerError("other bytes, compressed")
+                raise WrongAnswerError("result does not decompress to the input")
         return result
 
 
 class Decompressions(Job[None]):
-    """Each target filled.
-
-    Args:
-        algorithm: the format of the data.
-        data: what is compressed.
-        into: one target for each; checked by whoever made this.
-        crc32c: of each target once it is filled; None if the caller checks it, or cannot know.
-    """
+    """Decompresses each item into its target, and verifies it if `crc32c` is given."""
 
     def __init__(
         self,
@@ -142,13 +125,15 @@ class Decompressions(Job[None]):
         for field, others in (("into", into), ("crc32c", crc32c)):
             if others is not None and len(others) != len(data):
                 raise InvalidArgumentError(
-                    f"{len(data)} items and {len(others)} of {field}",
+                    f"{field} has {len(others)} entries for {len(data)} items",
                     field=field,
-                    limit="one for each",
+                    limit="one per item",
                 )
         if any(target.readonly or not target.c_contiguous for target in into):
             raise InvalidArgumentError(
-                "a target is read-only or scattered", field="into", limit="writable, contiguous"
+                "a target is read-only or not contiguous",
+                field="into",
+                limit="writable, contiguous",
             )
         self.algorithm = algorithm
         self.sizes = [target.nbytes for target in into]
@@ -158,7 +143,7 @@ class Decompressions(Job[None]):
         self._scratch: dict[int, bytearray] = {}
 
     def submit(self, engine: OffloadEngine, items: Sequence[int]) -> list[Future[None]]:
-        """Ask a plug-in, which fills scratch memory."""
+        """Submit items to a plug-in, with scratch memory as their targets."""
         scratch = {item: bytearray(self.sizes[item]) for item in items}
         self._scratch.update(scratch)
         return engine.submit_decompress(
@@ -168,7 +153,7 @@ class Decompressions(Job[None]):
         )
 
     def software(self, engine: SoftwareEngine, items: Sequence[int]) -> list[None]:
-        """Do it, and check it."""
+        """Process items in software and verify them."""
         engine.decompress(
             self.algorithm,
             [self._data[item] for item in items],
@@ -177,27 +162,27 @@ class Decompressions(Job[None]):
         for item in items:
             if not self._is_right(item):
                 raise ChecksumError(
-                    f"item {item} of {len(self._data)} has another CRC-32C than announced",
+                    f"CRC-32C mismatch in item {item} of {len(self._data)}",
                     field="data",
                 )
         return [None] * len(items)
 
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> None:
-        """Copy it, then check the copy: by its CRC-32C if that is known, or if told so."""
+        """Copy the result to its target; check its CRC-32C or, with `verify`, its bytes."""
         if result is not None:
-            raise WrongAnswerError("an answer where none belongs")
+            raise WrongAnswerError("decompression returned a value instead of None")
         target = self._into[item]
         fill(target, self._scratch.pop(item))
         if not self._is_right(item):
-            raise DoubtfulAnswerError("another CRC-32C than announced")
+            raise DoubtfulAnswerError("CRC-32C mismatch after decompression")
         if verify and self._crc32c is None:
             again = memoryview(bytearray(target.nbytes))
             try:
                 software.decompress(self.algorithm, [self._data[item]], [again])
             except ChecksumError as error:
-                raise WrongAnswerError("malformed data was taken for good") from error
+                raise WrongAnswerError("malformed data was accepted") from error
             if again != target:
-                raise WrongAnswerError("other bytes")
+                raise WrongAnswerError("decompressed bytes differ from software's")
 
     def _is_right(self, item: int) -> bool:
         return self._crc32c is None or checksum.crc32c(self._into[item]) == self._crc32c[item]

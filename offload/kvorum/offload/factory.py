@@ -1,7 +1,4 @@
-"""choose: the one way in. Settings go in, an engine that works comes out, whatever is installed.
-
-The zstd step of a codec, done by an offload engine that is started when it is first needed.
-"""
+"""Creates offload engines from settings, and adapts one to the codecs' zstd step."""
 
 from __future__ import annotations
 
@@ -19,20 +16,13 @@ from kvorum.offload.settings import SOFTWARE, OffloadSettings
 def choose(
     settings: OffloadSettings | None = None, required: Collection[Algorithm] = ()
 ) -> FallbackEngine:
-    """Start the engine that the settings name, with software behind it.
+    """Start the configured engine with a software fallback; this may take `start_s`.
 
-    Loading and testing a plug-in may take `start_s`; software is there at once.
-
-    Args:
-        settings: which engine, and how far it is trusted; software by default.
-        required: algorithms that a plug-in must have, or it is refused.
-
-    Returns:
-        An engine for all algorithms. If the plug-in was refused it is software, and its `refusal`
-        says why.
+    A plug-in that lacks a `required` algorithm or fails its self-test is rejected. The result then
+    uses software only, and its `refusal` gives the reason.
 
     Raises:
-        UnavailableError: the plug-in was refused, and the settings are strict.
+        UnavailableError: the plug-in was rejected and `settings.strict` is set.
     """
     settings = settings or OffloadSettings()
     if settings.engine == SOFTWARE:
@@ -40,23 +30,20 @@ def choose(
     found = registry.start(settings.engine, required, settings.start_s)
     if isinstance(found, Refusal) and settings.strict:
         raise UnavailableError(
-            f"offload engine {found.engine} is refused: {found.reason}: {found.detail}",
+            f"offload engine {found.engine} was rejected: {found.reason}: {found.detail}",
             field="settings.engine",
         )
     return FallbackEngine(settings, found)
 
 
 class ZstdStep:
-    """Compresses planes with the engine of a name; what it fails software does again.
+    """A codec `Compressor` that starts the named engine on first use.
 
-    The codecs' own zstd is tuned to planes of KV tensors, smaller and faster than software at its
-    usual level, so with `software` there is no step, and the codecs do it by themselves.
-
-    Args:
-        engine: name of the engine, as in `OffloadSettings`.
+    It is falsy for `software`: the codecs' own zstd settings are faster and compress better on KV
+    planes.
 
     Raises:
-        InvalidArgumentError: it cannot be the name of an engine.
+        InvalidArgumentError: the name is invalid.
     """
 
     def __init__(self, engine: str) -> None:
@@ -65,22 +52,22 @@ class ZstdStep:
         self._engine: FallbackEngine | None = None
 
     def __bool__(self) -> bool:
-        """Whether there is an engine to ask."""
+        """Whether an engine other than software is configured."""
         return self._settings.engine != SOFTWARE
 
     def __call__(self, plane: memoryview) -> bytes:
-        """Return a plane as one zstd frame; nothing if the engine was refused.
+        """Return a plane as one zstd frame, or b"" if the engine was rejected. Thread-safe.
 
-        The first call starts the engine, which may take `start_s`. Callable from any thread.
+        The first call may take `start_s`.
         """
         engine = self._started()
         return b"" if engine.refusal else engine.compress(Algorithm.ZSTD, [plane])[0]
 
     def counts(self) -> dict[str, int]:
-        """Return what was done where.
+        """Return the fallback counters.
 
-        `software`: planes that the engine did not do; `moved`: those of them that it failed, or was
-        late with; `refused`: 1 if the engine was not taken at all.
+        `software`: planes compressed in software. `moved`: those among them on which the engine
+        failed or timed out. `refused`: 1 if the engine was rejected.
         """
         engine = self._engine
         if engine is None:

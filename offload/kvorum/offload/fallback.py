@@ -1,8 +1,4 @@
-"""FallbackEngine: a plug-in while it does well, software for whatever it does not get done.
-
-Each call has a deadline. Items that the plug-in failed, answered wrongly or did not finish by then
-are done in software, so the caller sees the same answers, some milliseconds later.
-"""
+"""Runs work on a plug-in and repeats in software whatever fails, is wrong or times out."""
 
 from __future__ import annotations
 
@@ -28,12 +24,12 @@ _WAITING_THREADS = 4
 
 @dataclass(frozen=True, slots=True)
 class OffloadStats:
-    """What was done where, since the start.
+    """Cumulative counters of a `FallbackEngine`.
 
     Attributes:
-        software_items: items that software did.
-        moved_items: of those, the ones that the plug-in had been asked for first.
-        plugin: what became of the calls to it.
+        software_items: items processed in software.
+        moved_items: those among them that were first submitted to the plug-in.
+        plugin: the plug-in's counters.
     """
 
     software_items: int
@@ -42,14 +38,14 @@ class OffloadStats:
 
 
 class FallbackEngine:
-    """An `OffloadEngine` that always has an answer.
+    """An `OffloadEngine` that falls back to software.
 
     Args:
-        settings: how far a plug-in is trusted.
-        found: the plug-in, or why there is none; None if software alone was asked for.
+        settings: deadlines and verification rate for the plug-in.
+        found: the started plug-in, the reason for its rejection, or None for software only.
 
     Attributes:
-        refusal: why the plug-in was not taken; None if it was, or none was asked for.
+        refusal: why the plug-in was rejected, if it was.
     """
 
     def __init__(self, settings: OffloadSettings, found: Started | Refusal | None = None) -> None:
@@ -73,17 +69,17 @@ class FallbackEngine:
 
     @property
     def capabilities(self) -> Capabilities:
-        """Everything: software does what the plug-in does not."""
+        """All algorithms, because software covers those that the plug-in lacks."""
         return replace(self._software.capabilities, name=self.name)
 
     @property
     def state(self) -> BreakerState:
-        """Where the plug-in's breaker stands; closed without one."""
+        """The state of the plug-in's circuit breaker; closed without a plug-in."""
         return self._plugin.state if self._plugin else BreakerState.CLOSED
 
     @property
     def stats(self) -> OffloadStats:
-        """The counters as they stand."""
+        """A snapshot of the counters."""
         plugin = self._plugin.stats if self._plugin else PluginStats()
         with self._lock:
             return OffloadStats(self._software_items, self._moved_items, plugin)
@@ -105,15 +101,11 @@ class FallbackEngine:
     ) -> None:
         """Fill each target; see `OffloadEngine`.
 
-        Args:
-            algorithm: the format of the data.
-            data: what is compressed.
-            into: one target for each.
-            crc32c: CRC-32C of each target once it is filled. With it no wrong byte passes, whoever
-                unpacks; without it the caller has to check.
+        With `crc32c`, the checksums of the decompressed items, every result is verified. Without it
+        the caller must verify them.
 
         Raises:
-            ChecksumError: the data is malformed, or not what the CRC-32C says.
+            ChecksumError: the data is malformed or fails its checksum.
         """
         self._run(Decompressions(algorithm, data, into, crc32c))
 
@@ -136,7 +128,7 @@ class FallbackEngine:
         return self._submit(Decompressions(algorithm, data, into, crc32c))
 
     def close(self) -> None:
-        """Cancel what waits and close both engines; a second call does nothing."""
+        """Cancel pending work and close both engines. Idempotent."""
         with self._lock:
             if self._closed:
                 return
@@ -156,7 +148,7 @@ class FallbackEngine:
         """Return the result of every wanted item.
 
         Raises:
-            KvorumError: an item is at fault.
+            KvorumError: an item's input is invalid.
         """
         asked: Asked[ResultT] = Asked()
         offered = self._plugin.suited(job, wanted) if self._plugin else []
@@ -174,14 +166,14 @@ class FallbackEngine:
         return results
 
     def _submit(self, job: Job[ResultT]) -> list[Future[ResultT]]:
-        """Do a job on a thread of the pool; items cancelled before it begins are left out."""
+        """Run a job on the thread pool, skipping items that are cancelled before it starts."""
         self._software.check_batch(job.algorithm, len(job.sizes))
         futures: list[Future[ResultT]] = [Future() for _ in job.sizes]
         with self._lock:
             self._check_open()
             if self._pending + len(futures) > self._settings.pending_items_max:
                 raise OverloadedError(
-                    f"{self._pending} items wait already",
+                    f"offload queue is full: {self._pending} items pending",
                     field="pending_items_max",
                     limit=f"{self._settings.pending_items_max} items",
                 )
@@ -201,7 +193,7 @@ class FallbackEngine:
         wanted = [at for at, future in enumerate(futures) if future.set_running_or_notify_cancel()]
         try:
             results = self._results(job, wanted)
-        except BaseException:  # noqa: BLE001  # some item's; which one, each is asked for itself
+        except BaseException:  # noqa: BLE001  # retry singly to find the failing item
             for at in wanted:
                 self._fulfil_one(job, at, futures[at])
             return
@@ -211,7 +203,7 @@ class FallbackEngine:
     def _fulfil_one(self, job: Job[ResultT], at: int, future: Future[ResultT]) -> None:
         try:
             (result,) = job.software(self._software, [at])
-        except BaseException as error:  # noqa: BLE001  # told by the future
+        except BaseException as error:  # noqa: BLE001  # delivered through the future
             future.set_exception(error)
         else:
             future.set_result(result)

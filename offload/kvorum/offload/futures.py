@@ -1,7 +1,7 @@
-"""Waiting for futures, cancelled ones included.
+"""Waits for futures, including cancelled ones.
 
-`concurrent.futures.wait` goes on waiting for a future that was cancelled until an executor has
-taken notice, which one that is shut down never does.
+`concurrent.futures.wait` blocks on a cancelled future until its executor dequeues it, which never
+happens after shutdown.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ ResultT = TypeVar("ResultT")
 
 
 def unfinished(futures: Sequence[Future[ResultT]], until: float) -> list[Future[ResultT]]:
-    """Wait, and return the futures that have not ended by `until`, of `time.monotonic`."""
+    """Wait until the monotonic time `until` and return the futures that are still pending."""
     left = []
     for future in futures:
         try:

@@ -1,7 +1,6 @@
-"""IsalEngine: Intel's ISA-L for DEFLATE, several times as fast as zlib.
+"""DEFLATE with Intel's ISA-L, which is several times as fast as zlib.
 
-ISA-L's own checksum is CRC-32, not CRC-32C, and it knows no Zstandard; so it announces DEFLATE
-alone, and software does the rest.
+ISA-L's Python binding offers neither CRC-32C nor Zstandard.
 """
 
 from __future__ import annotations
@@ -15,19 +14,15 @@ from kvorum.offload.protocol import Algorithm, Capabilities
 from kvorum.offload.software import fill, malformed
 
 _LEVEL: Final = 1
-_ITEM_BYTES_MAX: Final = 1 << 30  # its buffers count in 32 bits
+_ITEM_BYTES_MAX: Final = 1 << 30  # ISA-L uses 32-bit lengths
 
 
 class IsalEngine(ItemEngine):
-    """ISA-L's igzip.
-
-    Args:
-        workers: see `ItemEngine`.
-        pending_items_max: see `ItemEngine`.
+    """An `ItemEngine` on ISA-L's igzip.
 
     Raises:
-        UnavailableError: the extra `isal` is not installed.
-        InvalidArgumentError: an argument is out of its range.
+        UnavailableError: the `isal` extra is not installed.
+        InvalidArgumentError: an argument is out of range.
     """
 
     def __init__(self, workers: int = 0, pending_items_max: int = PENDING_ITEMS_MAX) -> None:
@@ -45,7 +40,7 @@ class IsalEngine(ItemEngine):
         """DEFLATE."""
         return self._capabilities
 
-    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:  # noqa: ARG002  # one alone
+    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:  # noqa: ARG002  # only DEFLATE
         """Return `data` as a raw DEFLATE stream."""
         stream: bytes = self._isal.compress(data, _LEVEL, self._isal.COMP_DEFLATE)
         return stream
@@ -62,17 +57,15 @@ class IsalEngine(ItemEngine):
         except self._isal.IsalError as error:
             raise malformed(algorithm, error) from error
         if len(raw) == into.nbytes and (not stream.eof or stream.unused_data):
-            raise malformed(algorithm, "it does not end where it should")
+            raise malformed(algorithm, "the stream is truncated or has trailing data")
         fill(into, raw)
 
 
 def _load() -> tuple[ModuleType, str]:
-    """Import the extra when an engine is made, not before."""
+    """Import the optional dependency."""
     try:
         import isal  # noqa: PLC0415  # an extra
         from isal import igzip_lib  # noqa: PLC0415  # likewise
     except ImportError as error:
-        raise UnavailableError(
-            f"the extra isal is not installed: {error}; {install_hint('isal')}"
-        ) from error
+        raise UnavailableError(f"cannot import isal: {error}", hint=install_hint("isal")) from error
     return igzip_lib, isal.__version__

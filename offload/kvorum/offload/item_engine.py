@@ -1,7 +1,7 @@
-"""ItemEngine: a base for engines that work item by item; a bounded pool makes batches of it.
+"""Base class for engines that process one item per call.
 
-A subclass says what it can do and how one item is done. Batches, futures, limits, cancellation and
-the end come from here, and are the same for every engine built on it.
+A subclass declares its capabilities and implements the `*_one` methods. The base class adds
+batching, futures, limits, cancellation and closing, on a bounded thread pool.
 """
 
 from __future__ import annotations
@@ -28,21 +28,20 @@ ResultT = TypeVar("ResultT")
 WORKERS_MAX: Final = 64
 PENDING_ITEMS_MAX: Final = 4_096
 _CRC32C_SPREAD_BYTES_MIN: Final = 1 << 20
-"""Bytes of an item from which on a second thread gains more than the hand-over to it costs, some
-20 to 50 µs: a checksum runs at 20 GB/s, ..."""
+"""Smallest item worth a thread handoff (20 to 50 µs) for a checksum, which runs at 20 GB/s."""
 _COMPRESSION_SPREAD_BYTES_MIN: Final = 32 << 10
-"""... compression at less than 1 GB/s."""
+"""The same for compression, which runs below 1 GB/s."""
 
 
 class ItemEngine(abc.ABC):
-    """An engine that does one item at a time, on as many threads as it is given.
+    """An engine that processes items independently on a thread pool.
 
     Args:
-        workers: threads; 0 for one a core, 4 at most. A thread starts when there is work for it.
-        pending_items_max: items that may wait or run at once.
+        workers: threads, started on demand; 0 for one per core, at most 4.
+        pending_items_max: items that may be queued or running.
 
     Raises:
-        InvalidArgumentError: an argument is out of its range.
+        InvalidArgumentError: an argument is out of range.
     """
 
     def __init__(self, workers: int = 0, pending_items_max: int = PENDING_ITEMS_MAX) -> None:
@@ -54,7 +53,7 @@ class ItemEngine(abc.ABC):
             raise InvalidArgumentError(
                 f"pending_items_max is {shown(pending_items_max)}",
                 field="pending_items_max",
-                limit="1 at least",
+                limit="at least 1",
             )
         self._workers = workers or min(os.cpu_count() or 1, 4)
         self._pool = ThreadPoolExecutor(self._workers, thread_name_prefix="kvorum-offload")
@@ -66,21 +65,21 @@ class ItemEngine(abc.ABC):
     @property
     @abc.abstractmethod
     def capabilities(self) -> Capabilities:
-        """What it does."""
+        """The supported algorithms and limits."""
 
     def crc32c_one(self, data: memoryview) -> int:
-        """Return the CRC-32C of `data`; called only if it is announced."""
+        """Return the CRC-32C of `data`; required if declared in `capabilities`."""
         raise NotImplementedError
 
     def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:
-        """Return `data` compressed; called only for what is announced."""
+        """Return `data` compressed; required for the declared algorithms."""
         raise NotImplementedError
 
     def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
-        """Fill `into` to its last byte; called only for what is announced.
+        """Fill `into` completely; required for the declared algorithms.
 
         Raises:
-            ChecksumError: the data is malformed or of another length.
+            ChecksumError: the data is malformed or has the wrong length.
         """
         raise NotImplementedError
 
@@ -118,7 +117,7 @@ class ItemEngine(abc.ABC):
         return self._submit(self._decompress_calls(algorithm, data, into))
 
     def close(self) -> None:
-        """Cancel what waits, and let the threads end when they have done what they do."""
+        """Cancel queued items; running ones finish."""
         with self._lock:
             self._closed = True
         self._pool.shutdown(wait=False, cancel_futures=True)
@@ -141,7 +140,7 @@ class ItemEngine(abc.ABC):
         self.check_batch(algorithm, len(data))
         if len(data) != len(into):
             raise InvalidArgumentError(
-                f"{len(data)} items and {len(into)} targets", field="into", limit="one for each"
+                f"{len(data)} items and {len(into)} targets", field="into", limit="one per item"
             )
         targets = [self._octets(view, "into") for view in into]
         if any(target.readonly for target in targets):
@@ -153,42 +152,44 @@ class ItemEngine(abc.ABC):
         ]
 
     def check_batch(self, algorithm: Algorithm, items: int) -> None:
-        """Check that a batch of so many items may be asked for.
+        """Validate a batch against `capabilities`.
 
         Raises:
-            InvalidArgumentError: the algorithm is not announced.
+            InvalidArgumentError: the algorithm is unsupported.
             TooLargeError: there are too many items.
         """
         capabilities = self.capabilities
         if algorithm not in capabilities.algorithms or not isinstance(algorithm, Algorithm):
             raise InvalidArgumentError(
-                f"{capabilities.name} does not do {shown(algorithm)}",
+                f"{capabilities.name} does not support {shown(algorithm)}",
                 field="algorithm",
                 limit=", ".join(sorted(capabilities.algorithms)),
             )
         if items > capabilities.batch_items_max:
             raise TooLargeError(
-                f"{items} items", field="views", limit=f"{capabilities.batch_items_max} items"
+                f"the batch has {items} items",
+                field="views",
+                limit=f"{capabilities.batch_items_max} items",
             )
 
     def _octets(self, data: Octets, field: str) -> memoryview:
         view = memoryview(data)
         if view.nbytes > self.capabilities.item_bytes_max:
             raise TooLargeError(
-                f"an item of {view.nbytes} bytes",
+                f"an item has {view.nbytes} bytes",
                 field=field,
                 limit=f"{self.capabilities.item_bytes_max} bytes",
             )
         if not view.c_contiguous:
             raise InvalidArgumentError(
-                "an item is scattered in memory", field=field, limit="one contiguous buffer"
+                "an item is not contiguous", field=field, limit="one contiguous buffer"
             )
         return view.cast("B") if view.nbytes else view
 
     def _now(
         self, calls: list[Callable[[], ResultT]], size: int, spread_bytes_min: int
     ) -> list[ResultT]:
-        """Return every result; the caller's thread works too, alone if items are small."""
+        """Run the calls synchronously, using the pool only if the items are large."""
         if self._closed:
             raise self._closed_error()
         if len(calls) < 2 or self._workers < 2 or size < len(calls) * spread_bytes_min:
@@ -203,11 +204,11 @@ class ItemEngine(abc.ABC):
     def _shared(
         calls: list[Callable[[], ResultT]], futures: list[Future[ResultT]]
     ) -> list[ResultT]:
-        """Do, from the end, what the pool has not begun yet, and wait for the rest."""
+        """Run the calls that the pool has not started, last first, and wait for the rest."""
         results: dict[int, ResultT] = {}
         try:
             for at in reversed(range(len(calls))):
-                if futures[at].cancel():  # nobody has begun it
+                if futures[at].cancel():  # not started yet
                     results[at] = calls[at]()
             for at, future in enumerate(futures):
                 if at not in results:
@@ -226,7 +227,7 @@ class ItemEngine(abc.ABC):
                 raise self._closed_error()
             if self._pending + len(calls) > self._pending_max:
                 raise OverloadedError(
-                    f"{self._pending} items wait already",
+                    f"offload queue is full: {self._pending} items pending",
                     field="pending_items_max",
                     limit=f"{self._pending_max} items",
                 )

@@ -1,4 +1,4 @@
-"""Plugin: an engine that is not trusted: asked under a deadline, checked, and left alone if bad."""
+"""Calls an untrusted engine with deadlines, result verification and a circuit breaker."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(slots=True)
 class PluginStats:
-    """What became of the calls to a plug-in.
+    """Cumulative counters of a plug-in.
 
     Attributes:
-        items: items that it did.
-        failures: calls, or items, that failed.
-        late: calls that were not done in time.
-        wrong: answers that were wrong.
-        opens: times that it was left alone.
-        probes: self-tests since the start.
+        items: items completed.
+        failures: failed calls or items.
+        late: calls that timed out.
+        wrong: wrong results.
+        opens: times that its circuit breaker opened.
+        probes: self-tests after the initial one.
     """
 
     items: int = 0
@@ -48,12 +48,12 @@ class PluginStats:
 
 @dataclass(slots=True)
 class Asked(Generic[ResultT]):
-    """What came of asking a plug-in.
+    """The outcome of one job on a plug-in.
 
     Attributes:
-        results: what it got done in time, by item.
-        refused: items that it called malformed.
-        doubtful: items that came out otherwise than announced.
+        results: results that arrived in time, by item.
+        refused: items that it rejected as malformed.
+        doubtful: items whose result failed the caller's checksum.
     """
 
     results: dict[int, ResultT] = field(default_factory=dict)
@@ -62,13 +62,7 @@ class Asked(Generic[ResultT]):
 
 
 class Plugin:
-    """A started engine, and what is thought of it.
-
-    Args:
-        started: the engine.
-        settings: how far it is trusted.
-        software: what its answers are checked with.
-    """
+    """A started engine with its circuit breaker; `software` verifies its results."""
 
     def __init__(
         self, started: Started, settings: OffloadSettings, software: SoftwareEngine
@@ -84,7 +78,7 @@ class Plugin:
 
     @property
     def state(self) -> BreakerState:
-        """Where its breaker stands."""
+        """The state of the circuit breaker."""
         with self._lock:
             return self._breaker.state
 
@@ -95,7 +89,7 @@ class Plugin:
             return replace(self._stats, opens=self._breaker.opens)
 
     def suited(self, job: Job[ResultT], wanted: Sequence[int]) -> list[int]:
-        """Return the items that it may be asked for now."""
+        """Return the items that the plug-in can take now, and start a probe if one is due."""
         capabilities = self._started.capabilities
         if job.algorithm not in capabilities.algorithms:
             return []
@@ -111,7 +105,7 @@ class Plugin:
         )
 
     def ask(self, job: Job[ResultT], items: Sequence[int]) -> Asked[ResultT]:
-        """Ask for some items, and wait no longer than they may take."""
+        """Process items within a deadline that grows with their size."""
         until = time.monotonic() + self._settings.deadline_s
         until += self._settings.deadline_s_per_mib * sum(job.sizes[at] for at in items) / _MIB
         step = self._started.capabilities.batch_items_max
@@ -134,18 +128,18 @@ class Plugin:
         return asked
 
     def convict(self, asked: Asked[ResultT]) -> None:
-        """Hold against it what software, asked next, found nothing wrong with."""
+        """Penalize the plug-in for items that software then processed without error."""
         if asked.doubtful:
-            self._wrong("another CRC-32C than announced, and than software's")
+            self._wrong("CRC-32C mismatch on data that software decompressed correctly")
         elif asked.refused:
-            self._failed("refusal", "it called intact data malformed")
+            self._failed("refusal", "it rejected valid data as malformed")
 
     def close(self) -> None:
-        """Close the engine, if it lets itself be closed."""
+        """Close the engine, waiting at most `start_s`."""
         guard = self._started.guard
         try:
             guard.call(self._started.engine.close, time.monotonic() + self._settings.start_s)
-        except Exception:  # noqa: BLE001  # it is let go of anyway
+        except Exception:  # noqa: BLE001  # the engine is discarded anyway
             _LOG.warning("offload engine did not close: engine=%s", self.name, exc_info=True)
         guard.close()
 
@@ -162,17 +156,17 @@ class Plugin:
             self._failed(type(error).__name__, error)
             return None
         if not isinstance(futures, list) or len(futures) != len(batch):
-            self._wrong("not one future for each item")
+            self._wrong("expected one future per item")
             return None
         if not all(isinstance(future, Future) for future in futures):
-            self._wrong("something else than futures")
+            self._wrong("a returned item is not a future")
             return None
         return futures
 
     def _collect(
         self, job: Job[ResultT], futures: dict[int, Future[ResultT]], asked: Asked[ResultT]
     ) -> None:
-        """Take what is done; whatever is not will not be taken any more."""
+        """Collect finished results and cancel the rest."""
         failure: BaseException | None = None
         for at, future in futures.items():
             if not future.done():
@@ -189,19 +183,19 @@ class Plugin:
             self._failed(type(failure).__name__, failure)
 
     def _take(self, job: Job[ResultT], at: int, result: ResultT, asked: Asked[ResultT]) -> bool:
-        """Take one answer; return whether there is reason to take another."""
+        """Validate one result; return False if the remaining ones must be discarded."""
         try:
             asked.results[at] = job.take(at, result, self._software, verify=self._is_checked())
         except DoubtfulAnswerError:
             asked.doubtful.append(at)
         except WrongAnswerError as error:
-            asked.results.clear()  # those that were not checked are worth no more than this one
+            asked.results.clear()  # the unverified ones are equally suspect
             self._wrong(error)
             return False
         return True
 
     def _is_checked(self) -> bool:
-        """Return whether the next item is one of those that software checks."""
+        """Return whether to verify the next item in software."""
         if not self._settings.verify_every:
             return False
         with self._lock:
@@ -221,13 +215,13 @@ class Plugin:
         with self._lock:
             self._stats.late += 1
             self._breaker.record_failure(time.monotonic())
-        _LOG.warning("offload engine late: engine=%s", self.name)
+        _LOG.warning("offload engine timed out: engine=%s", self.name)
 
     def _wrong(self, why: object) -> None:
         with self._lock:
             self._stats.wrong += 1
             self._breaker.distrust()
-        _LOG.error("offload engine distrusted for good: engine=%s: %s", self.name, why)
+        _LOG.error("offload engine disabled after a wrong result: engine=%s: %s", self.name, why)
 
     def _probe(self) -> None:
         started = self._started
@@ -247,4 +241,4 @@ class Plugin:
                 self._stats.probes += 1
                 self._breaker.probe_ended(time.monotonic(), passed=passed)
         if passed:
-            _LOG.info("offload engine is back: engine=%s", self.name)
+            _LOG.info("offload engine recovered: engine=%s", self.name)

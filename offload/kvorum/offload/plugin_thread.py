@@ -1,7 +1,7 @@
-"""Guard: the one thread on which a plug-in is called, so that a call that hangs holds up nobody.
+"""Runs a plug-in's calls on one dedicated thread, so that a hung call blocks no caller.
 
-Python cannot stop a thread. A plug-in that never returns keeps the guard's, and only that one:
-callers stop waiting at their deadline, and what has not begun by then never does.
+Python cannot stop a thread. Callers stop waiting at their deadline, and calls that have not started
+by then are cancelled.
 """
 
 from __future__ import annotations
@@ -21,11 +21,7 @@ WAITING_CALLS_MAX: Final = 64
 
 
 class Guard:
-    """Calls functions one after the other, each under a deadline.
-
-    Args:
-        name: of the plug-in, for the thread and for errors.
-    """
+    """Runs functions sequentially for the plug-in `name`, each with a deadline."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -37,20 +33,16 @@ class Guard:
 
     @property
     def is_closed(self) -> bool:
-        """Whether nothing is called any more."""
+        """Whether `close` was called."""
         return self._closed
 
     def call(self, function: Callable[[], ResultT], until: float) -> ResultT:
-        """Return what `function` returns, or raise what it raises.
-
-        Args:
-            function: to be called.
-            until: when to stop waiting, on the clock of `time.monotonic`.
+        """Call `function` and wait for its result until the monotonic time `until`.
 
         Raises:
             DeadlineError: it did not return in time.
-            OverloadedError: too many calls wait.
-            UnavailableError: closed.
+            OverloadedError: too many calls are queued.
+            UnavailableError: the thread is closed.
         """
         future: Future[ResultT] = Future()
         with self._lock:
@@ -61,19 +53,19 @@ class Guard:
                 self._calls.put_nowait((future, function))
             except queue.Full:
                 raise OverloadedError(
-                    f"too many calls wait for offload engine {self._name}",
+                    f"call queue of offload engine {self._name} is full",
                     field="calls",
                     limit=f"{WAITING_CALLS_MAX} calls",
                 ) from None
         try:
             return future.result(max(until - time.monotonic(), 0.0))
         except TimeoutError:
-            # `function` may have raised a TimeoutError itself, in time: to a caller it is the same.
+            # A TimeoutError raised by `function` itself is treated the same.
             future.cancel()
-            raise DeadlineError(f"offload engine {self._name} did not answer in time") from None
+            raise DeadlineError(f"offload engine {self._name} timed out") from None
 
     def close(self) -> None:
-        """Let the thread end after what it does now; what waits is not called any more."""
+        """Cancel queued calls and stop the thread after the current one."""
         with self._lock:
             self._closed = True
             while not self._calls.empty():
@@ -85,7 +77,7 @@ class Guard:
 
     def _start(self) -> None:
         if self._thread is None:
-            # A daemon: a plug-in that hangs must not keep the process from ending.
+            # A daemon thread, so that a hung plug-in cannot block process exit.
             self._thread = threading.Thread(
                 target=self._serve, name=f"kvorum-offload-{self._name}", daemon=True
             )
@@ -98,9 +90,9 @@ class Guard:
                 continue
             try:
                 result = function()
-            except BaseException as error:  # noqa: BLE001  # whatever a plug-in raises goes to the caller
+            except BaseException as error:  # noqa: BLE001  # delivered to the caller
                 future.set_exception(error)
             else:
                 future.set_result(result)
-            # Or the last call's buffers would be kept until the next one comes.
+            # Do not keep the last call's buffers while idle.
             del call, future, function

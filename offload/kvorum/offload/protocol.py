@@ -1,13 +1,12 @@
-"""OffloadEngine: what checksums and compresses for Kvorum, in software or on a device.
+"""The `OffloadEngine` interface for checksums and compression, in software or on a device.
 
-Formats are public ones, so that whatever one engine wrote every other reads:
+The formats are standard, so engines can read each other's output:
 
 - `CRC32C`: CRC-32C (Castagnoli, RFC 3720 appendix B.4).
 - `ZSTD`: one Zstandard frame (RFC 8878) that states its content size, without a dictionary.
 - `DEFLATE`: one raw DEFLATE stream (RFC 1951).
 
-An engine is told nothing but bytes. What it answers is checked by whoever asked
-(`kvorum.offload.fallback`), so a broken one can cost time, never a wrong byte.
+An engine receives only bytes, and `kvorum.offload.fallback` validates its results.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from typing import Final, Protocol, TypeAlias, runtime_checkable
 from kvorum.core.errors import InvalidArgumentError, shown
 
 INTERFACE_VERSION: Final = 1
-"""The version of this protocol; it changes when an engine of before would not do."""
+"""Incremented on changes that break existing engines."""
 
 ITEM_BYTES_MIN: Final = 1 << 20
-"""What an engine must take as one item, at least: a frame of a block."""
+"""The item size that every engine must support."""
 ITEM_BYTES_MAX: Final = 1 << 32
 BATCH_ITEMS_MAX: Final = 1 << 16
 _NAME_CHARS_MAX: Final = 128
@@ -33,7 +32,7 @@ Octets: TypeAlias = bytes | bytearray | memoryview
 
 
 class Algorithm(enum.StrEnum):
-    """What an engine may do, with the format that it reads and writes."""
+    """An operation and its data format."""
 
     CRC32C = "crc32c"
     ZSTD = "zstd"
@@ -45,20 +44,19 @@ COMPRESSIONS: Final = (Algorithm.ZSTD, Algorithm.DEFLATE)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Capabilities:
-    """What an engine says about itself.
+    """What an engine supports.
 
     Attributes:
-        name: of the engine, for logs and reports.
-        version: of the engine, in its own counting.
-        algorithms: what it does; it is never asked for others.
-        interface_version: the `INTERFACE_VERSION` that it was written for.
-        batch_items_max: items of one call.
-        item_bytes_max: bytes of one item, uncompressed.
-        asynchronous: whether several calls may be under way at once; if not, the next call waits
-            for the last one.
+        name: the engine's name in logs and reports.
+        version: the engine's own version.
+        algorithms: the supported algorithms; others are never submitted.
+        interface_version: the `INTERFACE_VERSION` that it implements.
+        batch_items_max: most items per call.
+        item_bytes_max: largest uncompressed item.
+        asynchronous: whether calls may overlap.
 
     Raises:
-        InvalidArgumentError: a value is out of its range.
+        InvalidArgumentError: a value is out of range.
     """
 
     name: str
@@ -80,7 +78,9 @@ class Capabilities:
                 )
         if not self.algorithms or not all(isinstance(a, Algorithm) for a in self.algorithms):
             raise InvalidArgumentError(
-                "no algorithm, or an unknown one", field="algorithms", limit=", ".join(Algorithm)
+                "algorithms is empty or has an unknown entry",
+                field="algorithms",
+                limit=", ".join(Algorithm),
             )
         self._check_number("interface_version", 1, 1 << 16)
         self._check_number("batch_items_max", 1, BATCH_ITEMS_MAX)
@@ -96,26 +96,25 @@ class Capabilities:
 
 @runtime_checkable
 class OffloadEngine(Protocol):
-    """Checksums and compression, for a batch of items at once; a single item is a batch of one.
+    """Batched checksums and compression.
 
-    Every method may be called from any thread, and by several at once. Answers stand in the order
-    of the items. Errors, in both forms:
+    All methods are thread-safe, and results are in item order. Errors:
 
-    - `TooLargeError`: an item or a batch is over the limit in `capabilities`.
-    - `InvalidArgumentError`: an algorithm that is not announced, a buffer that is not contiguous or
-      that cannot be written, or unequal numbers of `data` and `into`.
-    - `ChecksumError`: compressed data that is malformed, or not exactly as long as its target.
-    - `UnavailableError`: closed, or the device failed.
-    - `OverloadedError`: too much is waiting already.
+    - `TooLargeError`: an item or a batch exceeds a limit in `capabilities`.
+    - `InvalidArgumentError`: an unsupported algorithm, a non-contiguous buffer, a read-only target,
+      or different lengths of `data` and `into`.
+    - `ChecksumError`: compressed data is malformed or does not fill its target exactly.
+    - `UnavailableError`: the engine is closed, or the device failed.
+    - `OverloadedError`: too much work is pending.
 
-    The plain forms raise the first error; of the `submit_` forms each item's future has its own.
-    Buffers must stay as they are until the answer is there. A target whose item failed, or was
-    cancelled, holds unspecified bytes, but nothing outside of targets is ever written.
+    Synchronous methods raise the first error; `submit_` methods report each item's error in its
+    future. Buffers must not change until the result is ready. The target of a failed or cancelled
+    item holds unspecified bytes, but nothing outside the targets is written.
     """
 
     @property
     def capabilities(self) -> Capabilities:
-        """What it does; always the same."""
+        """The supported algorithms and limits; constant."""
 
     def crc32c(self, views: Sequence[Octets]) -> list[int]:
         """Return the CRC-32C of each view."""
@@ -126,18 +125,18 @@ class OffloadEngine(Protocol):
     def decompress(
         self, algorithm: Algorithm, data: Sequence[Octets], into: Sequence[memoryview]
     ) -> None:
-        """Fill each target, to its last byte, with what the data at its place says."""
+        """Decompress each item into its target, filling it completely."""
 
     def submit_crc32c(self, views: Sequence[Octets]) -> list[Future[int]]:
-        """As `crc32c`, at once: one future for each view."""
+        """Start `crc32c` and return one future per view."""
 
     def submit_compress(self, algorithm: Algorithm, views: Sequence[Octets]) -> list[Future[bytes]]:
-        """As `compress`, at once: one future for each view."""
+        """Start `compress` and return one future per view."""
 
     def submit_decompress(
         self, algorithm: Algorithm, data: Sequence[Octets], into: Sequence[memoryview]
     ) -> list[Future[None]]:
-        """As `decompress`, at once: one future for each target."""
+        """Start `decompress` and return one future per target."""
 
     def close(self) -> None:
-        """Let go of everything; what still waits is cancelled. A second call does nothing."""
+        """Release all resources and cancel pending work. Idempotent."""

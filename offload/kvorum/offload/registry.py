@@ -1,7 +1,7 @@
-"""Where engines come from: built in, or installed as plug-ins, and on which terms they are taken.
+"""Finds, loads and self-tests built-in and plug-in engines.
 
-A plug-in is a package with an entry point in the group `kvorum.offload`: a name, and a callable
-without arguments that returns an `OffloadEngine`.
+A plug-in is a package with an entry point in the group `kvorum.offload` that names a callable
+without arguments, which returns an `OffloadEngine`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _DETAIL_CHARS_MAX: Final = 300
 
 
 class RefusalReason(enum.StrEnum):
-    """Why an engine is not taken."""
+    """Why an engine was rejected."""
 
     NOT_FOUND = "not_found"
     AMBIGUOUS = "ambiguous"
@@ -47,13 +47,7 @@ class RefusalReason(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """An engine that is not taken.
-
-    Attributes:
-        engine: its name.
-        reason: why.
-        detail: what happened, for people; at most 300 characters.
-    """
+    """A rejected engine's name, the reason, and up to 300 characters of detail."""
 
     engine: str
     reason: RefusalReason
@@ -62,13 +56,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """An engine that was loaded and passed its self-test.
-
-    Attributes:
-        engine: the engine.
-        capabilities: what it said it does, read once.
-        guard: the thread on which it is called.
-    """
+    """An engine that passed its self-test, with its capabilities and the thread that calls it."""
 
     engine: OffloadEngine
     capabilities: Capabilities
@@ -87,10 +75,10 @@ def names() -> tuple[str, ...]:
 
 
 def factory(name: str) -> Callable[[], OffloadEngine]:
-    """Return what makes an engine, on nobody's terms: for those who test it.
+    """Return an engine's factory without any checks, for conformance tests.
 
     Raises:
-        UnavailableError: there is none of that name, several, or it does not load.
+        UnavailableError: the name is unknown or ambiguous, or the plug-in fails to load.
     """
     try:
         return _factory(name)
@@ -101,16 +89,7 @@ def factory(name: str) -> Callable[[], OffloadEngine]:
 
 
 def start(name: str, required: Collection[Algorithm], start_s: float) -> Started | Refusal:
-    """Load an engine, check what it says about itself, and test it.
-
-    Args:
-        name: `software`, `isal`, or the name of an entry point.
-        required: algorithms that it must have; without any, one will do.
-        start_s: seconds that all of it may take.
-
-    Returns:
-        The engine; or why not, which is logged as well.
-    """
+    """Load, validate and self-test an engine within `start_s`; a rejection is also logged."""
     guard = Guard(name)
     until = time.monotonic() + start_s
     try:
@@ -121,7 +100,7 @@ def start(name: str, required: Collection[Algorithm], start_s: float) -> Started
         refusal = Refusal(name, RefusalReason.TOO_SLOW, f"not ready within {start_s:g} s")
     guard.close()
     _LOG.warning(
-        "offload engine refused: engine=%s reason=%s: %s", name, refusal.reason, refusal.detail
+        "offload engine rejected: engine=%s reason=%s: %s", name, refusal.reason, refusal.detail
     )
     return refusal
 
@@ -134,7 +113,7 @@ def _start(name: str, required: Collection[Algorithm], guard: Guard) -> Started:
     except _RefusedError:
         _close(name, engine)
         raise
-    if guard.is_closed:  # nobody waits for it any more
+    if guard.is_closed:  # the start timed out
         _close(name, engine)
     _LOG.info("offload engine started: engine=%s version=%s", name, capabilities.version)
     return Started(engine, capabilities, guard)
@@ -146,9 +125,9 @@ def _factory(name: str) -> Callable[[], OffloadEngine]:
         return BUILT_IN[name]
     if len(installed) > 1 or name in BUILT_IN:
         claims = ", ".join(sorted(point.value for point in installed))
-        raise _RefusedError(RefusalReason.AMBIGUOUS, f"several claim this name: {claims}")
+        raise _RefusedError(RefusalReason.AMBIGUOUS, f"several engines have this name: {claims}")
     if not installed:
-        raise _RefusedError(RefusalReason.NOT_FOUND, f"there are {', '.join(names())}")
+        raise _RefusedError(RefusalReason.NOT_FOUND, f"installed engines: {', '.join(names())}")
     try:
         loaded: Callable[[], OffloadEngine] = installed[0].load()
     except Exception as error:  # whatever importing a plug-in raises
@@ -186,13 +165,12 @@ def _capabilities(engine: OffloadEngine, required: Collection[Algorithm]) -> Cap
         raise _RefusedError(RefusalReason.NOT_AN_ENGINE, _told(error)) from error
     if not isinstance(capabilities, Capabilities):
         raise _RefusedError(
-            RefusalReason.NOT_AN_ENGINE, f"its capabilities are {shown(capabilities)}"
+            RefusalReason.NOT_AN_ENGINE, f"invalid capabilities: {shown(capabilities)}"
         )
     if capabilities.interface_version != INTERFACE_VERSION:
         raise _RefusedError(
             RefusalReason.INTERFACE_VERSION,
-            f"it was written for version {capabilities.interface_version}, "
-            f"this is {INTERFACE_VERSION}",
+            f"expected interface version {INTERFACE_VERSION}, got {capabilities.interface_version}",
         )
     missing = set(required) - capabilities.algorithms
     if missing:
@@ -213,7 +191,7 @@ def _test(engine: OffloadEngine, capabilities: Capabilities) -> None:
 def _close(name: str, engine: OffloadEngine) -> None:
     try:
         engine.close()
-    except Exception:  # noqa: BLE001  # it is let go of anyway
+    except Exception:  # noqa: BLE001  # the engine is discarded anyway
         _LOG.warning("offload engine did not close: engine=%s", name, exc_info=True)
 
 

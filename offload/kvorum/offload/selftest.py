@@ -1,4 +1,4 @@
-"""The self-test: what an engine must get right before it is asked for anything, in milliseconds."""
+"""A quick correctness test that an engine must pass before it is used."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CRC32C_VECTORS: Final = (
 
 
 def sample(size: int, seed: int = 0) -> bytes:
-    """Return `size` bytes that compress a little, the same ones each time."""
+    """Return `size` deterministic, slightly compressible bytes."""
     noise = hashlib.shake_128(seed.to_bytes(8, "little")).digest(max(size // 2, 1))
     return (noise.hex().encode() + bytes(size))[:size]
 
@@ -30,11 +30,11 @@ _SAMPLES: Final = tuple(sample(size, size) for size in (0, 1, 63, 4_097, 65_536)
 
 
 def check(engine: OffloadEngine, capabilities: Capabilities, software: SoftwareEngine) -> None:
-    """Ask for everything that is announced, and compare the answers with software's.
+    """Compare each declared algorithm with software.
 
     Raises:
-        UnavailableError: an answer is wrong; the message says which.
-        Exception: whatever else the engine raises.
+        UnavailableError: a result is wrong.
+        Exception: any other error from the engine.
     """
     if Algorithm.CRC32C in capabilities.algorithms:
         _check_crc32c(engine)
@@ -47,20 +47,20 @@ def check(engine: OffloadEngine, capabilities: Capabilities, software: SoftwareE
 def _check_crc32c(engine: OffloadEngine) -> None:
     found = [engine.crc32c([data])[0] for data, _ in CRC32C_VECTORS]
     if found != [value for _, value in CRC32C_VECTORS]:
-        raise UnavailableError(f"its CRC-32C of known data is {found}")
+        raise UnavailableError(f"wrong CRC-32C of the test vectors: {found}")
 
 
 def _check_round_trip(
     engine: OffloadEngine, algorithm: Algorithm, software: SoftwareEngine
 ) -> None:
-    """What it compresses, software reads; and the other way round."""
+    """Check that the engine and software read each other's output."""
     for writer, reader in ((engine, software), (software, engine)):
         packed = [writer.compress(algorithm, [data])[0] for data in _SAMPLES]
         for data, stored in zip(_SAMPLES, packed, strict=True):
             target = memoryview(bytearray(len(data)))
             reader.decompress(algorithm, [stored], [target])
             if target != data:
-                raise UnavailableError(f"{len(data)} bytes through {algorithm} came back as others")
+                raise UnavailableError(f"{len(data)} bytes changed in a {algorithm} round trip")
 
 
 def _check_refusal(engine: OffloadEngine, algorithm: Algorithm, software: SoftwareEngine) -> None:
@@ -70,4 +70,4 @@ def _check_refusal(engine: OffloadEngine, algorithm: Algorithm, software: Softwa
         engine.decompress(algorithm, [stored[: len(stored) // 2]], [target])
     except ChecksumError:
         return
-    raise UnavailableError(f"it took half of a {algorithm} item for a whole one")
+    raise UnavailableError(f"a truncated {algorithm} item was accepted")

@@ -1,4 +1,4 @@
-"""OffloadSettings: which engine, and how far it is trusted; frozen and checked."""
+"""Settings that select an offload engine and control its fallback."""
 
 from __future__ import annotations
 
@@ -22,25 +22,24 @@ _SECONDS: Final = ("start_s", "deadline_s", "deadline_s_per_mib", "open_s", "ope
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OffloadSettings:
-    """Which engine does the work, and when software takes over.
+    """Which engine runs, and when software takes over.
 
     Attributes:
         engine: `software`, `isal`, or the name of a plug-in.
-        strict: whether a plug-in that is refused is an error, rather than software with a warning.
-        workers: threads of software; 0 for one a core, 4 at most.
-        pending_items_max: items that may wait or run at once.
-        start_s: seconds that a plug-in may take to load and to pass its self-test.
-        deadline_s: seconds that a plug-in may take for one call, whatever its size, ...
-        deadline_s_per_mib: ... and for each MiB besides; then software does what is left.
-        verify_every: every so many items of a plug-in, software checks its answer: it unpacks what
-            was compressed, or does the same again. 1 checks all, 0 none.
-        failures_max: calls in a row that fail or come late before a plug-in is left alone.
-        open_s: seconds before it is tried again, by its self-test; twice as many after each
-            failure, ...
-        open_s_max: ... up to so many.
+        strict: raise an error if the plug-in is rejected, instead of logging a warning and using
+            software.
+        workers: software threads; 0 for one per core, at most 4.
+        pending_items_max: items that may be queued or running.
+        start_s: time for a plug-in to load and pass its self-test.
+        deadline_s: base deadline of one plug-in call; software does the unfinished items.
+        deadline_s_per_mib: additional deadline per MiB.
+        verify_every: verify every Nth plug-in result in software; 1 verifies all, 0 none.
+        failures_max: consecutive failures or timeouts that open the plug-in's circuit breaker.
+        open_s: wait before the next self-test; doubles after each failure.
+        open_s_max: the longest such wait.
 
     Raises:
-        InvalidArgumentError: a value is out of its range, or two contradict each other.
+        InvalidArgumentError: a value is out of range, or two values conflict.
     """
 
     engine: str = SOFTWARE

@@ -1,4 +1,4 @@
-"""SoftwareEngine: every algorithm on the CPU. It is the default, and what others fall back to."""
+"""The default and fallback engine, which runs every algorithm on the CPU."""
 
 from __future__ import annotations
 
@@ -29,15 +29,12 @@ _CAPABILITIES: Final = Capabilities(
 
 
 class SoftwareEngine(ItemEngine):
-    """fastcrc, Zstandard and zlib, all of which let other Python threads run meanwhile.
+    """An `ItemEngine` on fastcrc, Zstandard and zlib, all of which release the GIL.
 
-    Args:
-        workers: see `ItemEngine`.
-        pending_items_max: see `ItemEngine`.
-        zstd_level: how hard Zstandard tries; level 1 beats 3 on the byte planes of KV tensors.
+    `zstd_level` defaults to 1, which compresses KV byte planes better than 3.
 
     Raises:
-        InvalidArgumentError: an argument is out of its range.
+        InvalidArgumentError: an argument is out of range.
     """
 
     def __init__(
@@ -61,7 +58,7 @@ class SoftwareEngine(ItemEngine):
 
     @property
     def capabilities(self) -> Capabilities:
-        """Everything."""
+        """All algorithms."""
         return self._capabilities
 
     def crc32c_one(self, data: memoryview) -> int:
@@ -87,7 +84,7 @@ class SoftwareEngine(ItemEngine):
             fill(into, inflate(data, into.nbytes))
 
     def _unzstd(self, data: memoryview, into: memoryview) -> None:
-        # The frame's own word on its size comes first: it decides what is allocated.
+        # Check the declared size first, because it determines the allocation.
         try:
             parameters = zstandard.get_frame_parameters(data)
             if parameters.content_size != into.nbytes:
@@ -116,10 +113,10 @@ class SoftwareEngine(ItemEngine):
 
 
 def inflate(data: memoryview, size: int) -> bytes:
-    """Return what a raw DEFLATE stream holds, `size` bytes and one at most.
+    """Decompress a raw DEFLATE stream to at most `size + 1` bytes.
 
     Raises:
-        ChecksumError: the stream is malformed, cut short, or something follows it.
+        ChecksumError: the stream is malformed, truncated, or has trailing data.
     """
     stream = zlib.decompressobj(_DEFLATE_WINDOW)
     try:
@@ -127,12 +124,12 @@ def inflate(data: memoryview, size: int) -> bytes:
     except zlib.error as error:
         raise malformed(Algorithm.DEFLATE, error) from error
     if len(raw) == size and (not stream.eof or stream.unused_data):
-        raise malformed(Algorithm.DEFLATE, "it does not end where it should")
+        raise malformed(Algorithm.DEFLATE, "the stream is truncated or has trailing data")
     return raw
 
 
 def fill(into: memoryview, raw: bytes | bytearray) -> None:
-    """Copy `raw` into a target of the same length, without holding the interpreter.
+    """Copy `raw` into a target of the same length without holding the GIL.
 
     Raises:
         ChecksumError: the lengths differ.
@@ -144,12 +141,12 @@ def fill(into: memoryview, raw: bytes | bytearray) -> None:
 
 
 def malformed(algorithm: Algorithm, why: object) -> ChecksumError:
-    """Return the error for data that is no `algorithm` at all."""
-    return ChecksumError(f"the data is no intact {algorithm}: {why}", field="data")
+    """Return the error for malformed compressed data."""
+    return ChecksumError(f"malformed {algorithm} data: {why}", field="data")
 
 
 def length_error(found: int, wanted: int) -> ChecksumError:
-    """Return the error for data that holds another number of bytes than its target."""
+    """Return the error for data that does not fill its target exactly."""
     return ChecksumError(
-        f"the data holds {found} bytes", field="data", limit=f"{wanted} bytes, as its target"
+        f"the data holds {found} bytes", field="data", limit=f"exactly {wanted} bytes"
     )

@@ -1,4 +1,4 @@
-"""Where blocks live: slots, members, the cluster file, and plans to move slots. Pure."""
+"""Block placement: slots, members, the cluster file and migration plans. Does no I/O."""
 
 from kvorum.core.keys import SECRET_BYTES
 from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile

@@ -1,4 +1,4 @@
-"""Canonical bytes: how placement writes values down so that equal values hash equally."""
+"""Canonical byte encoding of the values that go into placement digests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import struct
 
 
 def text(value: str) -> bytes:
-    """Return UTF-8 behind its length in bytes as little-endian uint32."""
+    """Return UTF-8 prefixed with its length as little-endian uint32."""
     data = value.encode()
     return struct.pack("<I", len(data)) + data
 

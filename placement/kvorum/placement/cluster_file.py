@@ -1,8 +1,7 @@
-"""ClusterFile: everything that all members of a cluster must agree on, as one TOML text.
+"""The cluster file: the TOML configuration that all members must share.
 
-It stays as it is while the cluster runs. Members compare its digest and refuse to talk across
-different files. It holds secrets (`key_secret` and the two tokens): they appear in no error
-message and in no `repr`.
+It does not change while the cluster runs, and members reject peers with another digest. Its secrets
+(`key_secret` and the two tokens) appear in no error message or `repr`.
 """
 
 from __future__ import annotations
@@ -37,19 +36,18 @@ _HEX_SECRET: Final = re.compile(r"[0-9a-fA-F]{64}", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class ClusterFile:
-    """One cluster's members, secrets, tenants and first namespaces.
+    """One cluster's members, secrets, tenants and initial namespaces.
 
     Attributes:
         map: members and slots.
         key_secret: 32 random bytes from which every tenant's key salt is derived.
-        peer_token: what members show one another: 16 to 512 visible ASCII characters.
-        admin_token: what an operator shows to drain a node; another one.
-        tenants: who may use the cluster; empty for one open tenant "default", whom nobody need
-            prove to be.
-        namespaces: what exists from the start.
+        peer_token: authenticates members to each other; 16 to 512 visible ASCII characters.
+        admin_token: authenticates operators; must differ from the other tokens.
+        tenants: if empty, every caller is the tenant "default" and needs no token.
+        namespaces: created at bootstrap.
 
     Raises:
-        InvalidArgumentError: a field is malformed, or two fields contradict one another.
+        InvalidArgumentError: a field is malformed, or two fields conflict.
         TooLargeError: too many tenants or namespaces.
     """
 
@@ -63,7 +61,7 @@ class ClusterFile:
     def __post_init__(self) -> None:
         if not isinstance(self.key_secret, bytes) or len(self.key_secret) != SECRET_BYTES:
             raise InvalidArgumentError(
-                "key_secret has another length",
+                "key_secret has the wrong type or length",
                 field="secrets.key_secret",
                 limit=f"{SECRET_BYTES} bytes",
             )
@@ -83,23 +81,17 @@ class ClusterFile:
         peer_token: str,
         admin_token: str,
     ) -> Self:
-        """Describe a cluster on this machine, open to everyone on it.
+        """Describe a loopback cluster without tenants, in zones "a", "b" and so on.
 
-        Args:
-            zones: zones "a", "b" and so on, 1 to 16.
-            shards: shards, and so members in each zone.
-            ports: `zones` * `shards` ports, zone by zone: a-0, a-1, ..., b-0, and so on.
-            key_secret: 32 random bytes.
-            peer_token: what members show one another.
-            admin_token: what an operator shows.
+        `ports` has `zones * shards` entries, zone by zone: a-0, a-1, ..., b-0, and so on.
 
         Raises:
-            InvalidArgumentError: a number is out of range, or the ports are too few or too many.
+            InvalidArgumentError: a count is out of range, or the number of ports is wrong.
         """
         slots = SlotMap.even(shards)
         if not 1 <= zones <= limits.ZONES_MAX:
             raise InvalidArgumentError(
-                f"{zones} zones", field="zones", limit=f"1 to {limits.ZONES_MAX}"
+                f"invalid zone count {zones}", field="zones", limit=f"1 to {limits.ZONES_MAX}"
             )
         if len(ports) != zones * shards:
             raise InvalidArgumentError(
@@ -130,14 +122,15 @@ class ClusterFile:
                 raise InvalidArgumentError(
                     f"{member.name} listens on {member.address} without TLS",
                     field="members.address",
-                    limit="a loopback address, or TLS",
+                    limit="loopback addresses only",
+                    hint="configure TLS to listen on other addresses",
                 )
 
     def digest(self) -> bytes:
-        """Return SHA3-256 over all that members must agree on, 32 bytes.
+        """Return the 32-byte SHA3-256 of everything that members must agree on.
 
-        The key secret goes in as its own SHA3-256. The order of members, tenants and namespaces
-        does not change it, nor do the two tokens: whoever lacks them is refused anyway.
+        It includes a hash of the key secret. It excludes the two tokens, which are checked
+        separately, and the order of members, tenants and namespaces.
         """
         tenants = sorted(self.tenants, key=lambda tenant: tenant.name)
         namespaces = sorted(self.namespaces, key=lambda spec: (spec.tenant, spec.name))
@@ -150,12 +143,12 @@ class ClusterFile:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read a cluster file.
+        """Parse a cluster file.
 
         Raises:
-            InvalidArgumentError: not TOML, a key is unknown, missing or of another type, or the
-                values do not fit together; `field` names the key.
-            TooLargeError: too long, or too many of something.
+            InvalidArgumentError: invalid TOML, an unknown, missing or mistyped key, or conflicting
+                values; `field` names the key.
+            TooLargeError: the text or a list is too long.
         """
         document = parse_document(text)
         cluster_map, secrets = _read_map(document), document.secrets
@@ -175,7 +168,7 @@ class ClusterFile:
         )
 
     def render(self) -> str:
-        """Return the file's text; `parse` gives back an equal value."""
+        """Return the file's text, which `parse` reads back to an equal value."""
         secrets = {
             "key_secret": self.key_secret.hex(),
             "peer_token": self.peer_token,
@@ -238,7 +231,7 @@ def _check_token(name: str, token: object) -> None:
 
 
 def _check_tokens_differ(file: ClusterFile) -> None:
-    """A token must stand for one party: the node asks which one a token's digest belongs to."""
+    """Tokens must be distinct, because a node identifies the caller by the token's digest."""
     digests = [
         hashlib.sha256(file.peer_token.encode()).hexdigest(),
         hashlib.sha256(file.admin_token.encode()).hexdigest(),
@@ -246,9 +239,9 @@ def _check_tokens_differ(file: ClusterFile) -> None:
     ]
     if len(set(digests)) != len(digests):
         raise InvalidArgumentError(
-            "two parties have the same token",
+            "duplicate token: the peer, admin and tenant tokens must all differ",
             field="secrets.admin_token" if digests[0] == digests[1] else "tenants.token_sha256",
-            limit="a token of its own for the peers, the operator and each tenant",
+            limit="unique",
         )
 
 
@@ -279,7 +272,7 @@ def _check_namespaces(file: ClusterFile) -> None:
             )
         if spec.replicas > zones:
             raise InvalidArgumentError(
-                f"namespace {spec.name} wants {spec.replicas} replicas in {zones} zones",
+                f"namespace {spec.name} has {spec.replicas} replicas in {zones} zones",
                 field=f"namespaces[{index}].replicas",
                 limit=f"{zones}, one for each zone",
             )

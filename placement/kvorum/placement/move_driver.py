@@ -1,9 +1,8 @@
-"""Driver: turns what the control group says of moves into what is to be done next. Pure.
+"""Schedules the actions and commits of slot migrations. Does no I/O.
 
-Whoever holds the lease for moves asks a driver for orders, carries them out, and reports. An order
-is an action at the members of two shards, or a step that is to be committed. A driver that is new
-needs nothing but the batches as the control group has them (behind a read barrier, after it has got
-the lease), so there is no state to lose.
+The node that holds the migration lease takes orders from a `MoveDriver`, executes them and reports
+the results. An order is an action on two shards or a step to commit. A new driver needs only the
+control group's batches, read behind a barrier after acquiring the lease, so a crash loses no state.
 """
 
 from __future__ import annotations
@@ -25,21 +24,18 @@ from kvorum.placement.moves import (
 )
 
 HURRY_MS: Final = 150
-"""Milliseconds in which a batch must have come from FREEZE to its switch, or writes go on again."""
+"""Time from FREEZE to the switch, after which writes resume and the attempt fails."""
 HURRY_MS_MAX: Final = 2_400
-"""The same after some attempts in vain: each has four times as long as the one before.
-
-A cluster that is too busy for the first would never be rid of its slots.
-"""
+"""The limit grows fourfold per failed attempt up to this, so that a busy cluster can finish."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 5_000
-"""Milliseconds after which what failed is tried again; they double with each failure."""
+"""Retry delays double with each failure, between these bounds."""
 
 _URGENT: Final = frozenset({Action.RESUME, Action.LEAVE, Action.OPEN, Action.WITHDRAW})
-"""Actions that writes may be waiting for: tried again after the least pause, as commits are."""
+"""Actions that writes may be blocked on; like commits, they are retried after the minimum delay."""
 _BULKY: Final = frozenset({Action.CARRY, Action.IMPORT, Action.COMPARE, Action.DROP})
 _MOVED: Final = frozenset({MoveStep.CLEAN, MoveStep.DONE})
-"""Steps at which next to nothing is left to copy."""
+"""Steps with almost nothing left to copy."""
 _RANKS: Final[Mapping[MoveStep, int]] = {
     step: rank
     for rank, step in enumerate(
@@ -55,44 +51,44 @@ _RANKS: Final[Mapping[MoveStep, int]] = {
         )
     )
 }
-"""Each step comes after those that can lead to it."""
+"""A topological order of the steps."""
 
 
 class Entry(Protocol):
-    """A batch as the control group has it."""
+    """A batch as recorded by the control group."""
 
     @property
     def number(self) -> int:
-        """Its name."""
+        """The batch's id."""
         ...
 
     @property
     def batch(self) -> Batch:
-        """Which slots go from where to where."""
+        """The slots, their source and their target."""
         ...
 
     @property
     def step(self) -> MoveStep:
-        """What it is at."""
+        """The current step."""
         ...
 
     @property
     def changed_ms(self) -> int:
-        """The log's clock when it came to that step."""
+        """The log clock when the batch reached its step."""
         ...
 
 
 class Order(NamedTuple):
-    """Something to do now.
+    """Work to start now.
 
     Attributes:
-        number: of the batch.
-        batch: which slots go from where to where.
-        step: what the batch is at.
-        todo: an action, or the step that is to be committed after `step`.
-        fence: goes with every message of an action; its token with a commit.
-        bytes_per_s: how fast payload may be copied; 0 for an action that copies none.
-        deadline_ms: when it must be done, or it counts as failed; None if it may take its time.
+        number: the batch's id.
+        batch: the slots, their source and their target.
+        step: the batch's current step.
+        todo: an action, or the next step to commit.
+        fence: sent with every message of an action; commits carry its token.
+        bytes_per_s: the copy rate limit; 0 for actions that copy no payload.
+        deadline_ms: later completion counts as a failure; None for no deadline.
     """
 
     number: int
@@ -106,7 +102,7 @@ class Order(NamedTuple):
 
 @dataclass(slots=True)
 class _Task:
-    """A batch, and how far its step is."""
+    """A batch and its progress within the current step."""
 
     batch: Batch
     step: MoveStep
@@ -123,19 +119,19 @@ class _Task:
         self.failures = self.rest_until_ms = self.thaws = 0
 
     def take(self, todo: Action | MoveStep, now_ms: int, *, is_done: bool) -> None:
-        """Remember what became of an order, and when the next one may follow."""
+        """Record an order's result and schedule the next one."""
         self.order = None
         self.failures = 0 if is_done else self.failures + 1
         pause_ms = 0 if is_done else _pause_ms(self.failures)
         if isinstance(todo, MoveStep):
-            # SWITCH may still come through: writes must not go on before that is known.
+            # SWITCH may still commit, and writes stay frozen until that is known.
             pause_ms = min(pause_ms, RETRY_MS_MIN)
         else:
             self.last, self.is_done = todo, is_done
         if todo in _URGENT:
             pause_ms = min(pause_ms, RETRY_MS_MIN)
         if todo in HURRIED and not is_done:
-            pause_ms = 0  # writes go on at once, and rest from it for a while after that
+            pause_ms = 0  # resume writes at once; back off after that
             self.thaws += 1
         elif todo is Action.RESUME and is_done and self.thaws:
             pause_ms = _pause_ms(self.thaws)
@@ -144,11 +140,11 @@ class _Task:
 
 @dataclass(slots=True)
 class Driver:
-    """Drives all batches of a plan, a few at a time.
+    """Drives the batches of a plan, a few at a time.
 
     Args:
-        token: of the lease that it acts under.
-        bytes_per_s: what all copies together may take.
+        token: the fencing token of the migration lease.
+        bytes_per_s: the rate limit of all copies together.
     """
 
     token: int
@@ -157,7 +153,7 @@ class Driver:
     _serial: int = 0
 
     def see(self, entries: Iterable[Entry]) -> None:
-        """Take in all batches that the control group has; what they were before changes nothing."""
+        """Update from all of the control group's batches; stale steps are ignored."""
         known = list(entries)
         for number in self._tasks.keys() - {entry.number for entry in known}:
             del self._tasks[number]
@@ -169,11 +165,7 @@ class Driver:
                 task.come_to(entry.step)
 
     def orders(self, now_ms: int) -> list[Order]:
-        """Return what is to be begun now. Each order is given once, until it is reported.
-
-        Args:
-            now_ms: of a clock that only goes forward.
-        """
+        """Return the orders to start at monotonic time `now_ms`; none repeats until reported."""
         active = [task.batch for task in self._tasks.values() if _is_active(task)]
         found = []
         for number, task in sorted(self._tasks.items()):
@@ -191,18 +183,15 @@ class Driver:
         return found
 
     def is_wanted(self, order: Order) -> bool:
-        """Whether an order still stands; one that doesn't may be broken off at any point."""
+        """Whether an order is still current; an obsolete one may be cancelled at any point."""
         task = self._tasks.get(order.number)
         return task is not None and task.order == order
 
     def report(self, order: Order, now_ms: int, *, is_done: bool) -> None:
-        """Say what became of an order.
+        """Report an order's result.
 
-        Args:
-            order: as it was given.
-            now_ms: see `orders`.
-            is_done: whether it is sure to be done, completely. A commit that had been made before
-                is done; one whose outcome isn't known is not, and is ordered again.
+        Set `is_done` only if it certainly completed. A step that was already committed is done; a
+        commit with an unknown outcome is not, and is ordered again.
         """
         if not self.is_wanted(order):
             return
@@ -215,7 +204,7 @@ class Driver:
             task.take(order.todo, now_ms, is_done=is_done)
 
     def wake_ms(self) -> int | None:
-        """Return when to ask for orders again though nothing was reported; None for never."""
+        """Return when to call `orders` again if nothing is reported, or None."""
         return min(
             (task.rest_until_ms for task in self._tasks.values() if _is_resting(task)), default=None
         )
@@ -238,20 +227,19 @@ class Driver:
         )
 
     def _share(self) -> int:
-        """Return how fast one batch may copy: each source has one at a time that does."""
+        """Return one batch's share of the rate; each source copies one batch at a time."""
         sources = {task.batch.source for task in self._tasks.values() if task.step not in _MOVED}
         return max(1, self.bytes_per_s // max(1, min(len(sources), ACTIVE_MAX)))
 
 
 class Progress(NamedTuple):
-    """How far a plan is.
+    """The progress of a plan.
 
     Attributes:
-        slots: of the plan.
+        slots: all slots in the plan.
         moved: those that have their new owner.
-        cancelled: those that stay where they were.
-        eta_s: seconds until the last slot has its new owner, if it goes on as it did; None if
-            nothing can be said yet.
+        cancelled: those that keep their old owner.
+        eta_s: remaining time at the rate so far; None if it cannot be estimated yet.
     """
 
     slots: int
@@ -261,13 +249,7 @@ class Progress(NamedTuple):
 
 
 def progress(entries: Iterable[Entry], owners: tuple[int, ...], clock_ms: int) -> Progress:
-    """Return how far a plan is, from the control group's state alone.
-
-    Args:
-        entries: all batches of the plan.
-        owners: the owner of each slot.
-        clock_ms: the log's clock.
-    """
+    """Compute a plan's progress from its batches, the slot owners and the log clock."""
     known = list(entries)
     begun_ms = min((entry.changed_ms for entry in known), default=clock_ms)
     slots = moved = cancelled = lately = 0

@@ -1,14 +1,13 @@
-"""Moves: how slots go from one shard to another while the cluster serves. Pure.
+"""The state machine of a live slot migration between two shards.
 
     PLANNED ─▶ PREPARE ─▶ COPY ─▶ VERIFY ─▶ SWITCH ─▶ CLEAN ─▶ DONE
        │          └─────────┴────────┴─▶ CANCEL ──────────────▲
        └──────────────────────────────────────────────────────┘
 
-A *batch* is slots that go together. The control group keeps the step that each batch is at; a
-driver carries out the actions of that step, in order, and has the next step committed. Every action
-may be repeated, by anybody: a driver that died leaves nothing behind but the step, and the next one
-begins with that step's first action. The slots change their owner with the commit of SWITCH and not
-before, so a batch can be cancelled until then, and only goes on from there.
+Slots move in *batches*. The control group records each batch's step; a driver runs that step's
+actions in order and then commits the next step. Actions are idempotent, so after a crash the next
+driver restarts the current step. Ownership changes when SWITCH commits, and a batch can be
+cancelled until then.
 """
 
 from __future__ import annotations
@@ -22,34 +21,34 @@ from kvorum.placement.plan import Move
 from kvorum.placement.slots import SlotMap
 
 BATCH_SLOTS_MAX: Final = 1_024
-"""Slots that go together: writes to so many wait at once while the strong tier switches.
+"""Slots per batch; strong writes to all of them block together during the switch.
 
-However little is in it, a batch costs some twenty commits, comparisons between all members of two
-shards, and a new map for every node and client.
+Even an empty batch costs about twenty commits, comparisons between all members of two shards, and a
+new map for every node and client.
 """
 ACTIVE_MAX: Final = 8
-"""Batches that are between PREPARE and SWITCH at one time."""
+"""Most batches between PREPARE and SWITCH at one time."""
 
 
 class MoveStep(enum.IntEnum):
-    """What a batch is at. Numbers are part of the control group's log."""
+    """A batch's migration step. The numbers are stored in the control group's log."""
 
     PLANNED = 1
-    """It waits for its turn."""
+    """Queued."""
     PREPARE = 2
-    """Every node learns of it, and carries new stores and deletes to the new owner, too."""
+    """Nodes start forwarding new stores and deletes to the target."""
     COPY = 3
-    """The new owner is brought what was there before."""
+    """Existing data is copied to the target."""
     VERIFY = 4
-    """What it lacks is looked for and brought; then writes to the strong tier wait."""
+    """Missing data is found and copied; then strong writes are frozen."""
     SWITCH = 5
-    """The new owner owns the slots; the old one gives up what it had of the strong tier."""
+    """The target owns the slots; the source releases its strong-tier entries."""
     CLEAN = 6
-    """The old owner serves those who have not heard, then lets its copies go."""
+    """The source serves clients with an old map, then drops its copies."""
     DONE = 7
-    """It is over. The slots are the target's, or the source's if it was cancelled."""
+    """Finished. The target owns the slots, or the source if the batch was cancelled."""
     CANCEL = 8
-    """The target gives up what it was brought."""
+    """The target drops the copied data."""
 
 
 NEXT: Final[Mapping[MoveStep, frozenset[MoveStep]]] = {
@@ -62,64 +61,64 @@ NEXT: Final[Mapping[MoveStep, frozenset[MoveStep]]] = {
     MoveStep.DONE: frozenset(),
     MoveStep.CANCEL: frozenset({MoveStep.DONE}),
 }
-"""The steps that may follow each."""
+"""The valid successors of each step."""
 
 COPYING: Final = frozenset({MoveStep.PREPARE, MoveStep.COPY, MoveStep.VERIFY})
-"""Steps at which source and target both take what is stored, and the source owns the slots."""
+"""Steps in which the source owns the slots and both shards receive stores."""
 SWITCHED: Final = frozenset({MoveStep.SWITCH, MoveStep.CLEAN})
 """Steps at which the target owns the slots, and the source still serves them."""
 
 
 class Action(enum.Enum):
-    """What a driver does. Each may be repeated at any time while the batch is at its step."""
+    """A driver's action. Each is idempotent while the batch stays at its step."""
 
     SETTLE = enum.auto()
-    """Wait until all members of both shards that are up act by the batch's step."""
+    """Wait until all live members of both shards have applied the batch's step."""
     CARRY = enum.auto()
-    """Have the source's members offer their blocks and deletes to the target's."""
+    """Copy eventual-tier blocks and deletes from the source's members to the target's."""
     IMPORT = enum.auto()
-    """Bring the target's group the strong tier's entries."""
+    """Copy strong-tier entries to the target's group."""
     RESUME = enum.auto()
-    """Let writes to the source's strong tier go on."""
+    """Unfreeze strong writes at the source."""
     COMPARE = enum.auto()
-    """Look for what the target lacks, and bring it, until next to nothing is missing."""
+    """Find and copy what the target lacks, until almost nothing is missing."""
     FREEZE = enum.auto()
-    """Let writes to the source's strong tier wait."""
+    """Freeze strong writes at the source."""
     COMPLETE = enum.auto()
-    """Bring the target's group the last entries; from then on it could answer as the source's."""
+    """Copy the last strong-tier entries, making the target's group complete."""
     LEAVE = enum.auto()
-    """Have the target's group answer reads, then the source's give up the slots."""
+    """Enable reads at the target's group, then release the slots at the source's."""
     OPEN = enum.auto()
-    """Let writes to the target's strong tier begin."""
+    """Enable strong writes at the target."""
     REST = enum.auto()
-    """Wait until nobody comes with an older map, and the target holds every payload."""
+    """Wait until requests with an old map have stopped and the target holds every payload."""
     DROP = enum.auto()
-    """Have members that do not own the slots hand on what they hold of them, and drop it."""
+    """Make members that do not own the slots hand off their remaining blocks and drop them."""
     FORGET = enum.auto()
-    """Have the source's group forget its entries."""
+    """Delete the entries from the source's group."""
     WITHDRAW = enum.auto()
-    """Have the target's group forget what it was brought."""
+    """Delete the imported entries from the target's group."""
 
 
 ACTIONS: Final[Mapping[MoveStep, tuple[Action, ...]]] = {
     MoveStep.PLANNED: (),
     MoveStep.PREPARE: (Action.SETTLE,),
     MoveStep.COPY: (Action.CARRY, Action.IMPORT),
-    # It begins with RESUME because whoever drove it before may have died with writes waiting.
+    # Starts with RESUME because a previous driver may have crashed with writes frozen.
     MoveStep.VERIFY: (Action.RESUME, Action.COMPARE, Action.FREEZE, Action.COMPLETE),
     MoveStep.SWITCH: (Action.LEAVE, Action.OPEN),
     MoveStep.CLEAN: (Action.REST, Action.DROP, Action.FORGET),
     MoveStep.DONE: (),
     MoveStep.CANCEL: (Action.WITHDRAW, Action.RESUME, Action.SETTLE, Action.DROP),
 }
-"""What is done at each step, in order."""
+"""The actions of each step, in order."""
 
 HURRIED: Final = frozenset({Action.FREEZE, Action.COMPLETE})
-"""Actions while writes wait: if one fails, its step begins anew, and so with letting them go on."""
+"""Actions that run while writes are frozen. A failure restarts the step, which unfreezes them."""
 
 
 class Batch(NamedTuple):
-    """Slots that go from one shard to another together, in ascending order."""
+    """Slots that migrate together, in ascending order."""
 
     source: int
     target: int
@@ -127,14 +126,13 @@ class Batch(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """Travels with all that an action sends; who has seen a greater one for a batch refuses it.
+    """A fencing token sent with each action; a node rejects one below the highest that it has seen.
 
-    So nothing takes effect after what was ordered later: neither a message that was given up and is
-    still on its way, nor one of a driver that was overtaken.
+    This stops delayed messages of abandoned attempts and of replaced drivers.
 
     Attributes:
-        token: of the lease that the driver acts under.
-        serial: counts what the driver tried under it.
+        token: the token of the driver's lease.
+        serial: the attempt number under that lease.
     """
 
     token: int
@@ -142,7 +140,7 @@ class Fence(NamedTuple):
 
 
 class Moving(NamedTuple):
-    """What is going on with one slot."""
+    """The migration state of one slot."""
 
     source: int
     target: int
@@ -150,10 +148,10 @@ class Moving(NamedTuple):
 
 
 def served(slots: SlotMap, shard: int, moving: Iterable[tuple[Batch, MoveStep]]) -> SlotMap:
-    """Return the owners of the slots as the members of a shard go by them.
+    """Return the slot map as a shard's members apply it.
 
-    What is on its way from or to the shard counts as its own: not everybody hears at once whom to
-    ask, so both serve it until the source lets its copies go.
+    Slots migrating from or to the shard count as its own. Map changes reach clients with a delay,
+    so both shards serve them until the source drops its copies.
     """
     ours = (one.slots for one, step in moving if step in COPYING | SWITCHED and shard in one[:2])
     return slots.given(chain.from_iterable(ours), shard)
@@ -162,16 +160,10 @@ def served(slots: SlotMap, shard: int, moving: Iterable[tuple[Batch, MoveStep]])
 def next_action(
     step: MoveStep, last: Action | None = None, *, is_done: bool = True
 ) -> Action | MoveStep | None:
-    """Return what a driver does next with a batch.
+    """Return a batch's next action or step to commit, or None if it is finished.
 
-    Args:
-        step: that the control group says the batch is at.
-        last: the action of that step that was tried last; None if there was none.
-        is_done: whether it is done; a driver that doesn't know says no.
-
-    Returns:
-        An action, or the step that is to be committed; None if the batch is over. A batch that is
-        PLANNED begins at once: whoever drives it sees to `may_begin`.
+    `last` is the step's most recent action, and `is_done` says whether it certainly completed. For
+    a PLANNED batch the caller must check `may_begin`.
     """
     actions = ACTIONS[step]
     position = 0 if last is None else actions.index(last) + 1
@@ -194,17 +186,14 @@ _AFTER: Final[Mapping[MoveStep, MoveStep]] = {
 
 
 def cancelled(step: MoveStep) -> MoveStep | None:
-    """Return the step of a batch that is cancelled; None if it is too late for that."""
+    """Return the step that cancelling leads to, or None if it is too late to cancel."""
     if step is MoveStep.PLANNED:
         return MoveStep.DONE
     return MoveStep.CANCEL if step in COPYING else None
 
 
 def batches(moves: Iterable[Move]) -> tuple[Batch, ...]:
-    """Cut a plan into batches, so ordered that those next to one another differ in their source.
-
-    Equal plans give equal batches.
-    """
+    """Split a plan into batches deterministically, alternating between sources."""
     slots: dict[tuple[int, int], list[int]] = {}
     for move in moves:
         slots.setdefault((move.source, move.target), []).append(move.slot)
@@ -217,9 +206,6 @@ def batches(moves: Iterable[Move]) -> tuple[Batch, ...]:
 
 
 def may_begin(batch: Batch, active: Iterable[Batch]) -> bool:
-    """Whether a planned batch may begin beside those that are between PREPARE and SWITCH.
-
-    A source reads and sends for one batch at a time.
-    """
+    """Whether a planned batch may start beside the active ones; a source sends one at a time."""
     others = list(active)
     return len(others) < ACTIVE_MAX and all(batch.source != one.source for one in others)

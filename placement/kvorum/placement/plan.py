@@ -1,4 +1,4 @@
-"""plan(): the fewest slot moves that restore balance after shards came, went or changed weight."""
+"""Plans the fewest slot moves that rebalance a cluster after shards or weights change."""
 
 from __future__ import annotations
 
@@ -22,16 +22,15 @@ class Move:
 def plan(
     slots: SlotMap, shards: Collection[int], weights: Mapping[int, int] | None = None
 ) -> tuple[Move, ...]:
-    """Return the fewest moves after which the slots are balanced over `shards`.
+    """Return the fewest moves that balance the slots over `shards`. Deterministic.
 
-    Balanced means: each shard owns its exact share by weight, rounded down or up. Where rounding
-    leaves a choice, the shards that already own the slot in question keep it. Equal arguments give
-    equal plans. A shard gives away its last slots, and a target takes them in runs.
+    Each shard ends with its weighted share, rounded in the direction that avoids a move. A source
+    gives up its last slots, and a target receives them in runs.
 
     Args:
-        slots: the map as it is.
-        shards: the shards that shall own slots; all others lose theirs.
-        weights: share of each shard, 0 or a positive integer; 1 where absent.
+        slots: the current map.
+        shards: the shards that should own slots; all others lose theirs.
+        weights: a non-negative integer per shard; the default is 1.
 
     Raises:
         InvalidArgumentError: no shard, an invalid shard or weight, or all weights are 0.
@@ -65,7 +64,7 @@ def apply(slots: SlotMap, moves: Iterable[Move]) -> SlotMap:
             raise InvalidArgumentError(
                 f"slot {move.slot} does not belong to shard {move.source}",
                 field=f"moves[{index}].source",
-                limit="the present owner of the slot",
+                limit="the slot's current owner",
             )
         owners[move.slot] = move.target
     return SlotMap(tuple(owners))
@@ -79,24 +78,26 @@ def _weights(shards: Collection[int], weights: Mapping[int, int]) -> dict[int, i
     for shard, weight in weights.items():
         if shard not in shards:
             raise InvalidArgumentError(
-                f"shard {shard} has a weight and is not planned for",
+                f"shard {shard} has a weight but is not in the plan",
                 field="weights",
                 limit="shards of the plan",
             )
         if not is_integer(weight) or weight < 0:
             raise InvalidArgumentError(
-                f"shard {shard} has the weight {shown(weight)}",
+                f"invalid weight {shown(weight)} for shard {shard}",
                 field="weights",
                 limit="0 or a positive integer",
             )
     full = {shard: weights.get(shard, 1) for shard in sorted(shards)}
     if not any(full.values()):
-        raise InvalidArgumentError("all weights are 0", field="weights", limit="one above 0")
+        raise InvalidArgumentError(
+            "all weights are 0", field="weights", limit="at least one weight above 0"
+        )
     return full
 
 
 def _targets(counts: Mapping[int, int], weights: Mapping[int, int]) -> dict[int, int]:
-    """Return how many slots each shard shall own: its share, rounded so that least must move."""
+    """Return each shard's target slot count, rounded to minimize moves."""
     total = sum(weights.values())
     floors = {shard: limits.SLOTS * weight // total for shard, weight in weights.items()}
     remainders = {shard: limits.SLOTS * weight % total for shard, weight in weights.items()}

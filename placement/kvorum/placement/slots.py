@@ -1,7 +1,4 @@
-"""SlotMap: which shard owns each of the 16,384 slots.
-
-The map is explicit: where a slot lives is read, never computed, so it can move on its own.
-"""
+"""The slot map: an explicit owner for each of the 16,384 slots, so that each can move alone."""
 
 from __future__ import annotations
 
@@ -44,7 +41,7 @@ class SlotMap:
                 field="slots",
                 limit=f"exactly {limits.SLOTS} slots",
             )
-        kinds = set(map(type, self.owners))  # a set of values would take 0.0 and False for 0
+        kinds = set(map(type, self.owners))  # a set of values would treat 0.0 and False as 0
         for shard in self.owners if kinds != {int} else set(self.owners):
             check_shard(shard, "slots.shard")
 
@@ -57,7 +54,9 @@ class SlotMap:
         """
         if not is_integer(shards) or not 1 <= shards <= limits.SHARDS_MAX:
             raise InvalidArgumentError(
-                f"{shown(shards)} shards", field="shards", limit=f"1 to {limits.SHARDS_MAX}"
+                f"invalid shard count {shown(shards)}",
+                field="shards",
+                limit=f"1 to {limits.SHARDS_MAX}",
             )
         return cls(tuple(slot * shards // limits.SLOTS for slot in range(limits.SLOTS)))
 
@@ -83,19 +82,19 @@ class SlotMap:
             before = fewest.pop().count if fewest and fewest[-1].shard == run.shard else 0
             fewest.append(SlotRun(before + run.count, run.shard))
         if len(owners) < limits.SLOTS:
-            return cls(tuple(owners))  # which refuses them
+            return cls(tuple(owners))  # raises the error
         return cls._checked(owners, fewest)
 
     @classmethod
     def _checked(cls, owners: Iterable[int], runs: Iterable[SlotRun] = ()) -> Self:
-        """Build a map without a look at each slot: all nodes do so while strong writes wait."""
+        """Build a map without validating each slot; this runs while strong writes are frozen."""
         made = object.__new__(cls)
         object.__setattr__(made, "owners", tuple(owners))
         object.__setattr__(made, "_runs", tuple(runs))
         return made
 
     def given(self, slots: Iterable[int], shard: int) -> Self:
-        """Return the map with some slots at `shard`.
+        """Return a copy with `slots` assigned to `shard`.
 
         Raises:
             InvalidArgumentError: the shard number is out of range.
@@ -107,7 +106,7 @@ class SlotMap:
         return self._checked(owners)
 
     def runs(self) -> tuple[SlotRun, ...]:
-        """Return the map as runs, as few as there can be."""
+        """Return the map as maximal runs."""
         if not self._runs:
             runs = (SlotRun(len(list(same)), shard) for shard, same in groupby(self.owners))
             object.__setattr__(self, "_runs", tuple(runs))
@@ -128,7 +127,7 @@ class SlotMap:
         """
         if not 0 <= slot < limits.SLOTS:
             raise InvalidArgumentError(
-                f"there is no slot {shown(slot)}", field="slot", limit=f"0 to {limits.SLOTS - 1}"
+                f"invalid slot {shown(slot)}", field="slot", limit=f"0 to {limits.SLOTS - 1}"
             )
         return self.owners[slot]
 
@@ -146,5 +145,7 @@ def check_shard(shard: object, field: str) -> None:
     """
     if isinstance(shard, bool) or not isinstance(shard, int) or not 0 <= shard < limits.SHARDS_MAX:
         raise InvalidArgumentError(
-            f"{shown(shard)} is no shard number", field=field, limit=f"0 to {limits.SHARDS_MAX - 1}"
+            f"invalid shard number {shown(shard)}",
+            field=field,
+            limit=f"0 to {limits.SHARDS_MAX - 1}",
         )

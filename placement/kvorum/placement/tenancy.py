@@ -1,4 +1,4 @@
-"""Tenants and the namespaces that a cluster is born with, as values that check themselves."""
+"""Tenants and bootstrap namespaces, as declared in the cluster file."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _POLICY_MAX: Final = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """Someone whose blocks nobody else can name.
+    """An isolated user of the cluster.
 
     Attributes:
         name: unique in the cluster.
-        token_sha256: SHA-256 of the tenant's bearer token, 64 lower-case hex digits.
+        token_sha256: SHA-256 of the tenant's bearer token, as 64 lower-case hex digits.
 
     Raises:
         InvalidArgumentError: a field is malformed.
@@ -37,7 +37,7 @@ class Tenant:
         check_name(self.name, "tenant.name")
         if not isinstance(self.token_sha256, str) or not _SHA256_HEX.fullmatch(self.token_sha256):
             raise InvalidArgumentError(
-                f"token_sha256 of tenant {self.name} is no SHA-256",
+                f"invalid token_sha256 for tenant {self.name}",
                 field="tenant.token_sha256",
                 limit="64 lower-case hex digits",
             )
@@ -55,26 +55,24 @@ _RANGES: Final = {"replicas": (1, limits.REPLICAS_MAX), "tier": (EVENTUAL, STRON
 
 @dataclass(frozen=True, slots=True)
 class NamespaceSpec:
-    """A namespace that exists from the start.
+    """A namespace that is created at bootstrap.
 
     Attributes:
-        tenant: the tenant that owns it.
+        tenant: the owning tenant.
         name: unique within the tenant.
-        fingerprint: what made its blocks.
+        fingerprint: the model that produces its blocks.
         replicas: zones that hold each block, 1 to 3.
-        ttl_ms: milliseconds after a block's store at which it expires; 0 for never.
-        idle_ttl_ms: milliseconds after a block's last use at which it expires; 0 for never.
-        quota_bytes: bytes that it may hold on one node; 0 for the node's whole arena.
-        adaptive_ttl: whether nodes choose how long an unused block stays, between the two times.
-        tier: 1 for the eventual tier, 2 for the strong one.
-        at_writer: whether the only copy of a block lies in its writer's zone.
-        codec: how clients are asked to encode its blocks: "raw", "lossless", "auto", "int8",
-            "mixed" or "fp8".
+        ttl_ms: a block's lifetime after its store; 0 for no limit.
+        idle_ttl_ms: a block's lifetime after its last use; 0 for no limit.
+        quota_bytes: most bytes on one node; 0 for the whole arena.
+        adaptive_ttl: let nodes choose an unused block's lifetime between the two TTLs.
+        tier: 1 for the eventual tier, 2 for the strong tier.
+        at_writer: keep a block's only copy in its writer's zone.
+        codec: "raw", "lossless", "auto", "int8", "mixed" or "fp8".
 
     Raises:
-        InvalidArgumentError: a field is malformed or out of range, or lifetimes are adaptive
-            without both times.
-        FingerprintError: the codec is lossy, and the fingerprint does not name it.
+        InvalidArgumentError: a field is invalid, or `adaptive_ttl` lacks one of the TTLs.
+        FingerprintError: the codec is lossy and the fingerprint does not declare it.
     """
 
     tenant: str
@@ -119,7 +117,7 @@ class NamespaceSpec:
                 )
         if self.tier == STRONG and self.idle_ttl_ms:
             raise InvalidArgumentError(
-                f"namespace {self.name} has an idle time on the strong tier, which counts no uses",
+                f"namespace {self.name} sets an idle TTL, which the strong tier does not support",
                 field="namespace.idle_ttl_ms",
                 limit="0",
             )
@@ -152,7 +150,7 @@ class NamespaceSpec:
         )
 
     def _hashed(self) -> list[int]:
-        """Return the numbers of the policy; files that name no tier keep their digest."""
+        """Return the policy's numbers, omitting defaults added later so that digests stay stable."""
         policy = self.policy()
         if not self.at_writer:
             del policy["at_writer"]

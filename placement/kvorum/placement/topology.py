@@ -1,6 +1,6 @@
-"""ClusterMap: the members, and which of them hold a slot. The replica set is a pure function of it.
+"""The cluster map: members, and the replicas of each slot.
 
-Member i of every zone serves shard i, so the replicas of a slot always lie in distinct zones.
+Member i of every zone serves shard i, so a slot's replicas are always in distinct zones.
 """
 
 from __future__ import annotations
@@ -63,16 +63,16 @@ class Member:
 
 @dataclass(frozen=True)
 class ClusterMap:
-    """The members and the owners of the slots at one epoch.
+    """The members and slot owners at one epoch.
 
     Attributes:
-        cluster: name of the cluster.
-        epoch: version of the map, from 1.
-        members: all members; their order carries no meaning.
+        cluster: the cluster's name.
+        epoch: the map's version, from 1.
+        members: all members, in any order.
         slots: the owner of every slot.
 
     Raises:
-        InvalidArgumentError: members contradict one another, or a slot has no member.
+        InvalidArgumentError: members conflict, or a slot's shard has no member.
         TooLargeError: too many members or zones.
     """
 
@@ -95,7 +95,7 @@ class ClusterMap:
                 raise InvalidArgumentError(
                     f"shard {shard} owns slots and has no member",
                     field="slots",
-                    limit="every owner has a member",
+                    limit="shards that have a member",
                 )
 
     @cached_property
@@ -129,7 +129,7 @@ class ClusterMap:
         found = self._by_name.get(name)
         if found is None:
             raise InvalidArgumentError(
-                f"{shown(name)} is no member of {self.cluster}",
+                f"{shown(name)} is not a member of {self.cluster}",
                 field="name",
                 limit="one of " + ", ".join(sorted(self._by_name)[:16]),
             )
@@ -163,13 +163,15 @@ class ClusterMap:
     ) -> tuple[Member, ...]:
         """Return the members of `shard` that would hold `slot` if that shard owned it.
 
-        In the place of members that are `away`, those stand in that come next in home order.
+        Members in `away` are replaced by the next ones in home order.
 
         Raises:
             InvalidArgumentError: `count` is below 1, or the shard has no member.
         """
         if count < 1:
-            raise InvalidArgumentError(f"{count} replicas", field="replicas", limit="at least 1")
+            raise InvalidArgumentError(
+                f"invalid replica count {count}", field="replicas", limit="at least 1"
+            )
         members = self.shard_members(shard)
         if not members:
             raise InvalidArgumentError(f"shard {shard} has no member", field="shard")
@@ -178,7 +180,7 @@ class ClusterMap:
         return tuple(member for member in order if member.name not in away)[:count]
 
     def nearest(self, members: Iterable[Member], zone: str | None) -> tuple[Member, ...]:
-        """Return `members` with those of `zone` first; the order stays otherwise."""
+        """Return `members` stably sorted with those of `zone` first."""
         return tuple(sorted(members, key=lambda member: member.zone != zone))
 
     def canonical(self) -> bytes:
@@ -204,17 +206,17 @@ class ClusterMap:
 
 
 def split_address(address: object) -> tuple[str, int]:
-    """Return (host, port); an IPv6 host comes without its brackets.
+    """Return (host, port), without the brackets of an IPv6 host.
 
     Raises:
-        InvalidArgumentError: not of the form host:port.
+        InvalidArgumentError: the address is not of the form host:port.
     """
     match = None
     if isinstance(address, str) and len(address) <= limits.ADDRESS_CHARS_MAX:
         match = _ADDRESS.fullmatch(address)
     if match is None or not 1 <= int(match[3]) <= 65_535 or (match[1] and not _is_ipv6(match[1])):
         raise InvalidArgumentError(
-            f"{shown(address)} is no address", field="member.address", limit=_ADDRESS_RULE
+            f"invalid address {shown(address)}", field="member.address", limit=_ADDRESS_RULE
         )
     return match[1] or match[2], int(match[3])
 
@@ -228,7 +230,7 @@ def _is_ipv6(host: str) -> bool:
 
 
 def _check_members(members: Sequence[Member]) -> None:
-    """Check what one member alone cannot know."""
+    """Check limits and uniqueness across members."""
     if not members:
         raise InvalidArgumentError("there are no members", field="members", limit="at least 1")
     if len(members) > limits.MEMBERS_MAX:
@@ -258,5 +260,5 @@ def _check_members(members: Sequence[Member]) -> None:
                 f"{other.name} and {member.name} of shard {member.shard} are both in zone "
                 f"{member.zone}",
                 field=f"members[{index}].zone",
-                limit="one member of a shard in each zone",
+                limit="one member per shard and zone",
             )

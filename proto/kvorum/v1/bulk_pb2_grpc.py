@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BulkServiceStub(object):
-    """Opens the bulk plane to a caller, and hands out what saves calls.
+    """Bulk-plane sessions and Bloom filters.
     """
 
     def __init__(self, channel):
@@ -48,18 +48,19 @@ class BulkServiceStub(object):
 
 
 class BulkServiceServicer(object):
-    """Opens the bulk plane to a caller, and hands out what saves calls.
+    """Bulk-plane sessions and Bloom filters.
     """
 
     def Hello(self, request, context):
-        """Opens, or renews, a session on the bulk plane, and says where that plane can be reached.
+        """Opens or renews a bulk-plane session and returns the node's bulk endpoints.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Filter(self, request, context):
-        """Hands out the shard's filter of present blocks, for answers of "surely not here" without a call.
+        """Returns a Bloom filter of the node's blocks, with which a client can skip lookups that would
+        miss.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +88,7 @@ def add_BulkServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BulkService(object):
-    """Opens the bulk plane to a caller, and hands out what saves calls.
+    """Bulk-plane sessions and Bloom filters.
     """
 
     @staticmethod

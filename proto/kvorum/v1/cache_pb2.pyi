@@ -63,26 +63,26 @@ class _PutConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PutCondi
     PUT_CONDITION_UNSPECIFIED: _PutCondition.ValueType  # 0
     """The same as IF_ABSENT."""
     PUT_CONDITION_IF_ABSENT: _PutCondition.ValueType  # 1
-    """A block that is present stays, and the item is answered ALREADY_STORED."""
+    """Keep an existing block and return ALREADY_STORED."""
     PUT_CONDITION_OVERWRITE: _PutCondition.ValueType  # 2
     """A block that is present is replaced when the new group is complete."""
     PUT_CONDITION_IF_GROUP: _PutCondition.ValueType  # 3
-    """As OVERWRITE, but only while the present group is `PutItem.if_group`; on the strong tier, where
-    groups are versions, while that is the version.
+    """Like OVERWRITE, but only if the present group (on the strong tier, the version) is
+    `PutItem.if_group`.
     """
 
 class PutCondition(_PutCondition, metaclass=_PutConditionEnumTypeWrapper):
-    """When a block is stored."""
+    """The condition for storing a block."""
 
 PUT_CONDITION_UNSPECIFIED: PutCondition.ValueType  # 0
 """The same as IF_ABSENT."""
 PUT_CONDITION_IF_ABSENT: PutCondition.ValueType  # 1
-"""A block that is present stays, and the item is answered ALREADY_STORED."""
+"""Keep an existing block and return ALREADY_STORED."""
 PUT_CONDITION_OVERWRITE: PutCondition.ValueType  # 2
 """A block that is present is replaced when the new group is complete."""
 PUT_CONDITION_IF_GROUP: PutCondition.ValueType  # 3
-"""As OVERWRITE, but only while the present group is `PutItem.if_group`; on the strong tier, where
-groups are versions, while that is the version.
+"""Like OVERWRITE, but only if the present group (on the strong tier, the version) is
+`PutItem.if_group`.
 """
 Global___PutCondition: _TypeAlias = PutCondition  # noqa: Y015
 
@@ -93,25 +93,25 @@ class _PutOutcome:
 class _PutOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PutOutcome.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     PUT_OUTCOME_UNSPECIFIED: _PutOutcome.ValueType  # 0
-    """Not said."""
+    """Unspecified."""
     PUT_OUTCOME_STORED: _PutOutcome.ValueType  # 1
     """Stored; the block is visible."""
     PUT_OUTCOME_ALREADY_STORED: _PutOutcome.ValueType  # 2
-    """A group was there already and stays; a success."""
+    """The existing group was kept; this is a success."""
     PUT_OUTCOME_STAGED: _PutOutcome.ValueType  # 3
     """The part is held until the other parts of its group arrive, for at most 30 s."""
     PUT_OUTCOME_REFUSED: _PutOutcome.ValueType  # 4
     """Not stored; `PutResult.error` says why."""
 
 class PutOutcome(_PutOutcome, metaclass=_PutOutcomeEnumTypeWrapper):
-    """What became of an item."""
+    """The outcome for one item."""
 
 PUT_OUTCOME_UNSPECIFIED: PutOutcome.ValueType  # 0
-"""Not said."""
+"""Unspecified."""
 PUT_OUTCOME_STORED: PutOutcome.ValueType  # 1
 """Stored; the block is visible."""
 PUT_OUTCOME_ALREADY_STORED: PutOutcome.ValueType  # 2
-"""A group was there already and stays; a success."""
+"""The existing group was kept; this is a success."""
 PUT_OUTCOME_STAGED: PutOutcome.ValueType  # 3
 """The part is held until the other parts of its group arrive, for at most 30 s."""
 PUT_OUTCOME_REFUSED: PutOutcome.ValueType  # 4
@@ -120,7 +120,7 @@ Global___PutOutcome: _TypeAlias = PutOutcome  # noqa: Y015
 
 @_typing.final
 class LookupRequest(_message.Message):
-    """Asks for the longest prefix of one prompt."""
+    """Requests the longest prefix of one prompt."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -137,20 +137,18 @@ class LookupRequest(_message.Message):
     lease_ms: _builtins.int
     """How long to lease the blocks that are present, in milliseconds; at most 60,000; 0 for none."""
     describe: _builtins.bool
-    """Size, checksums and location of every block in the answer. Without it `blocks` stays empty and
-    only `present_blocks` counts.
-    """
+    """Return every block's state in `blocks`. Otherwise only `present_blocks` is set."""
     consistency: _common_pb2.ReadConsistency.ValueType
-    """How fresh the answer must be; of the strong tier only."""
+    """The read consistency; strong tier only."""
     mode: Global___LookupMode.ValueType
     """Side effects of the lookup; the strong tier has none."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where to look."""
+        """The namespace."""
 
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -285,17 +283,17 @@ class LookupResponse(_message.Message):
     """H0, the `PutItem.parent` of the first block. Set for `token_ids` with `describe`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockState]:
-        """One entry for each block of the request, in order. Blocks behind the first miss of their
-        segment are not listed as present: they are unreachable.
+        """One entry per requested block, in order. Blocks after the first miss in their segment are
+        unreachable and are reported as misses.
         """
 
     @_builtins.property
     def lease(self) -> _common_pb2.Lease:
-        """The promise for all blocks that are present; absent if none was asked for or granted."""
+        """The lease on all present blocks; absent if none was requested or granted."""
 
     def __init__(
         self,
@@ -330,7 +328,7 @@ class BlockState(_message.Message):
     ZONES_FIELD_NUMBER: _builtins.int
     BLOCK_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
-    """Why not; MISS_REASON_UNSPECIFIED if it is present."""
+    """The miss reason; MISS_REASON_UNSPECIFIED if the block is present."""
     shard: _builtins.int
     """Shard that owns the block's slot."""
     size_bytes: _builtins.int
@@ -338,14 +336,14 @@ class BlockState(_message.Message):
     parts: _builtins.int
     """Parts of the block."""
     group: _builtins.int
-    """Which of the groups of parts that writers offered is stored; equal on replicas that agree. On
-    the strong tier it is the version.
+    """Identifies the stored set of parts among those that different writers offered; equal on
+    converged replicas. On the strong tier it is the version.
     """
     version: _builtins.int
     """Version of the block on the strong tier; 0 on the eventual one."""
     @_builtins.property
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Zones that hold the payload as far as the shard's log says; of the strong tier only."""
+        """Zones that hold the payload according to the shard's log; strong tier only."""
 
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
@@ -375,7 +373,7 @@ Global___BlockState: _TypeAlias = BlockState  # noqa: Y015
 
 @_typing.final
 class GetRequest(_message.Message):
-    """Asks for parts of blocks."""
+    """Requests parts of blocks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -385,14 +383,14 @@ class GetRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.ReadConsistency.ValueType
-    """How fresh the answer must be; of the strong tier only."""
+    """The read consistency; strong tier only."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where to read."""
+        """The namespace."""
 
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetItem]:
@@ -431,7 +429,7 @@ class GetItem(_message.Message):
     FRAME_END_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     part: _builtins.int
-    """Which part, from 0."""
+    """The part number, from 0."""
     frame_begin: _builtins.int
     """First layer frame to read."""
     frame_end: _builtins.int
@@ -440,7 +438,7 @@ class GetItem(_message.Message):
     """Group that must be read, so that parts of different groups never mix; 0 for any."""
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
-        """Which block."""
+        """The block."""
 
     def __init__(
         self,
@@ -461,8 +459,8 @@ Global___GetItem: _TypeAlias = GetItem  # noqa: Y015
 
 @_typing.final
 class GetResponse(_message.Message):
-    """One frame of the answer. On the wire `payload` is the last field, so that a writer can put
-    header and payload together with one copy and a reader can take a view of the payload.
+    """One message of the response. `payload` is the last field on the wire, so that it can be written
+    with one copy and read with none.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -509,10 +507,10 @@ class GetChunk(_message.Message):
     length: _builtins.int
     """Bytes of this run."""
     aborted: _common_pb2.MissReason.ValueType
-    """Set in a chunk without bytes when an item fails after it began: what came of it is void."""
+    """Set in a chunk without bytes if the item fails after it began; discard its earlier bytes."""
     @_builtins.property
     def header(self) -> Global___ItemHeader:
-        """About the item; only in its first chunk, which has no bytes if the item is a miss."""
+        """Set only in an item's first chunk, which has no bytes if the item is a miss."""
 
     def __init__(
         self,
@@ -533,7 +531,7 @@ Global___GetChunk: _TypeAlias = GetChunk  # noqa: Y015
 
 @_typing.final
 class ItemHeader(_message.Message):
-    """What an item is."""
+    """Metadata of one item."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -545,7 +543,7 @@ class ItemHeader(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     STALENESS_MS_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
-    """Why the item has no bytes; MISS_REASON_UNSPECIFIED if it has."""
+    """The miss reason; MISS_REASON_UNSPECIFIED if the item is present."""
     group: _builtins.int
     """Group that the part belongs to."""
     codec: _builtins.int
@@ -553,9 +551,7 @@ class ItemHeader(_message.Message):
     version: _builtins.int
     """Version of the block on the strong tier; 0 on the eventual one."""
     staleness_ms: _builtins.int
-    """Of a read of the strong tier with the consistency REPLICA: milliseconds since this replica of
-    the shard's group applied its last entry.
-    """
+    """For a strong-tier REPLICA read: milliseconds since this replica applied its last log entry."""
     @_builtins.property
     def frame_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Bytes of each layer frame that follows."""
@@ -596,7 +592,7 @@ class PutRequest(_message.Message):
     """The bytes of all chunks; at most 1 MiB."""
     @_builtins.property
     def open(self) -> Global___PutOpen:
-        """What is stored; in the first message and only there, which has no payload."""
+        """Set only in the first message, which has no payload."""
 
     @_builtins.property
     def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutChunk]:
@@ -629,18 +625,18 @@ class PutOpen(_message.Message):
     CONDITION_FIELD_NUMBER: _builtins.int
     WRITER_FIELD_NUMBER: _builtins.int
     condition: Global___PutCondition.ValueType
-    """When to store."""
+    """The write condition."""
     writer: _builtins.str
-    """Name of the group of workers whose parts belong together: all ranks of one engine say the
-    same, different engines say different names; 1 to 128 characters.
+    """Identifies the ranks whose parts form one group: equal for all ranks of an engine and different
+    between engines; 1 to 128 characters.
     """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where to store."""
+        """The namespace."""
 
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutItem]:
@@ -683,16 +679,16 @@ class PutItem(_message.Message):
     index: _builtins.int
     """Position of the block in its chain, from 0."""
     part: _builtins.int
-    """Which part, from 0."""
+    """The part number, from 0."""
     parts: _builtins.int
-    """Parts of the block; the namespace's fingerprint says how many."""
+    """Parts in the block, as determined by the namespace's fingerprint."""
     if_group: _builtins.int
     """For IF_GROUP: the group that must be present; on the strong tier the version."""
     codec: _builtins.int
     """Codec of the frames, a number of `kvorum.core.codecs.Codec`; 0 for raw."""
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
-        """Which block."""
+        """The block."""
 
     @_builtins.property
     def frame_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -763,7 +759,7 @@ class PutResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutResult]:
@@ -797,20 +793,18 @@ class PutResult(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     outcome: Global___PutOutcome.ValueType
-    """What became of it."""
+    """The outcome."""
     tier: _common_pb2.Tier.ValueType
-    """How much this acknowledgement promises."""
+    """The tier whose guarantees apply to this acknowledgement."""
     group: _builtins.int
     """Group that is stored now."""
     replicas: _builtins.int
-    """Zones that are to hold it."""
+    """The target number of zones."""
     version: _builtins.int
-    """Version that was written or, if the item was not stored, is there instead; of the strong tier
-    only.
-    """
+    """The written version, or the existing one if the item was not stored; strong tier only."""
     @_builtins.property
     def error(self) -> _common_pb2.ErrorDetail:
-        """Why, if it was refused."""
+        """The reason, if the item was refused."""
 
     @_builtins.property
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -846,15 +840,15 @@ class DeleteRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where."""
+        """The namespace."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
-        """Which blocks, at most 1,024."""
+        """The blocks, at most 1,024."""
 
     def __init__(
         self,
@@ -881,11 +875,11 @@ class DeleteResponse(_message.Message):
     DELETED_BLOCKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def deleted_blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """One for each block of the request: blocks that went, descendants included; 0 if it was absent."""
+        """For each requested block, the number of deleted blocks including descendants; 0 if absent."""
 
     def __init__(
         self,
@@ -915,15 +909,15 @@ class TouchRequest(_message.Message):
     """How long to lease them, in milliseconds; at most 60,000; 0 for none."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where."""
+        """The namespace."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
-        """Which blocks, at most 1,024."""
+        """The blocks, at most 1,024."""
 
     def __init__(
         self,
@@ -952,15 +946,15 @@ class TouchResponse(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def misses(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.MissReason.ValueType]:
-        """One for each block of the request: why it is absent, or MISS_REASON_UNSPECIFIED."""
+        """One for each block of the request: its miss reason, or MISS_REASON_UNSPECIFIED."""
 
     @_builtins.property
     def lease(self) -> _common_pb2.Lease:
-        """The promise for the blocks that are present; absent if none was asked for or granted."""
+        """The lease on the present blocks; absent if none was requested or granted."""
 
     def __init__(
         self,
@@ -988,15 +982,15 @@ class PinRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where."""
+        """The namespace."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
-        """Which blocks, at most 1,024."""
+        """The blocks, at most 1,024."""
 
     def __init__(
         self,
@@ -1023,11 +1017,11 @@ class PinResponse(_message.Message):
     MISSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def misses(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.MissReason.ValueType]:
-        """One for each block of the request: why it is absent, or MISS_REASON_UNSPECIFIED."""
+        """One for each block of the request: its miss reason, or MISS_REASON_UNSPECIFIED."""
 
     def __init__(
         self,
@@ -1054,15 +1048,15 @@ class UnpinRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where."""
+        """The namespace."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
-        """Which blocks, at most 1,024."""
+        """The blocks, at most 1,024."""
 
     def __init__(
         self,
@@ -1089,11 +1083,11 @@ class UnpinResponse(_message.Message):
     MISSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def misses(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.MissReason.ValueType]:
-        """One for each block of the request: why it is absent, or MISS_REASON_UNSPECIFIED."""
+        """One for each block of the request: its miss reason, or MISS_REASON_UNSPECIFIED."""
 
     def __init__(
         self,
@@ -1120,18 +1114,18 @@ class StatRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.ReadConsistency.ValueType
-    """How fresh the answer must be; of the strong tier only."""
+    """The read consistency; strong tier only."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def namespace(self) -> _common_pb2.NamespaceRef:
-        """Where."""
+        """The namespace."""
 
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
-        """Which blocks, at most 1,024."""
+        """The blocks, at most 1,024."""
 
     def __init__(
         self,
@@ -1151,7 +1145,7 @@ Global___StatRequest: _TypeAlias = StatRequest  # noqa: Y015
 
 @_typing.final
 class StatResponse(_message.Message):
-    """What the blocks are."""
+    """Block metadata."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1159,7 +1153,7 @@ class StatResponse(_message.Message):
     STATS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def stats(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockStat]:
@@ -1181,7 +1175,7 @@ Global___StatResponse: _TypeAlias = StatResponse  # noqa: Y015
 
 @_typing.final
 class BlockStat(_message.Message):
-    """What one block is."""
+    """Metadata of one block."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1197,7 +1191,7 @@ class BlockStat(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     ZONES_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
-    """Why it is absent; MISS_REASON_UNSPECIFIED if it is present."""
+    """The miss reason; MISS_REASON_UNSPECIFIED if it is present."""
     size_bytes: _builtins.int
     """Bytes of all parts together."""
     parts: _builtins.int
@@ -1211,14 +1205,14 @@ class BlockStat(_message.Message):
     lease_ms: _builtins.int
     """Milliseconds for which a lease holds it; 0 if none does."""
     pinned: _builtins.bool
-    """Whether it is pinned, or continued by a block that is."""
+    """Whether it or a descendant is pinned."""
     digest: _builtins.int
     """CRC-32C over all frame checksums of all parts, in order, each as 4 little-endian bytes."""
     version: _builtins.int
     """Version on the strong tier; 0 on the eventual one."""
     @_builtins.property
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Zones that hold the payload as far as the shard's log says; of the strong tier only."""
+        """Zones that hold the payload according to the shard's log; strong tier only."""
 
     def __init__(
         self,

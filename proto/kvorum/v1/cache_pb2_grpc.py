@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class CacheServiceStub(object):
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     def __init__(self, channel):
@@ -79,20 +79,20 @@ class CacheServiceStub(object):
 
 
 class CacheServiceServicer(object):
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     def Lookup(self, request, context):
-        """Finds the longest prefix that is present, and promises to keep it for a while.
+        """Finds the longest prefix that is present and optionally leases it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Reads parts of blocks. The answer is a stream of frames of at most 1 MiB of payload; a slow
-        reader slows the stream and costs the node about a frame of memory.
+        """Reads parts of blocks, as a stream of messages with at most 1 MiB of payload. A slow reader
+        slows the stream and costs the node about one message of memory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -107,7 +107,7 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes blocks, with every block of the same segment that continues them.
+        """Deletes blocks and their descendants in the same segment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,15 +121,15 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Pin(self, request, context):
-        """Keeps blocks, and the blocks of the same segment that they continue, from eviction until they
-        are unpinned, deleted or expired.
+        """Protects blocks and their ancestors in the same segment from eviction until they are unpinned,
+        deleted or expired.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Unpin(self, request, context):
-        """Ends a pin.
+        """Removes pins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -194,8 +194,8 @@ def add_CacheServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CacheService(object):
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     @staticmethod

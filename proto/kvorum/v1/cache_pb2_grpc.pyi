@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CacheServiceStub:
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     @_typing.overload
@@ -36,61 +36,61 @@ class CacheServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CacheServiceAsyncStub: ...
     Lookup: _grpc.UnaryUnaryMultiCallable[_cache_pb2.LookupRequest, _cache_pb2.LookupResponse]
-    """Finds the longest prefix that is present, and promises to keep it for a while."""
+    """Finds the longest prefix that is present and optionally leases it."""
     Get: _grpc.UnaryStreamMultiCallable[_cache_pb2.GetRequest, _cache_pb2.GetResponse]
-    """Reads parts of blocks. The answer is a stream of frames of at most 1 MiB of payload; a slow
-    reader slows the stream and costs the node about a frame of memory.
+    """Reads parts of blocks, as a stream of messages with at most 1 MiB of payload. A slow reader
+    slows the stream and costs the node about one message of memory.
     """
     Put: _grpc.StreamUnaryMultiCallable[_cache_pb2.PutRequest, _cache_pb2.PutResponse]
     """Stores parts of blocks. The first message opens the batch, the others carry payload. A block
     becomes visible when all its parts have arrived and verified, never before.
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]
-    """Deletes blocks, with every block of the same segment that continues them."""
+    """Deletes blocks and their descendants in the same segment."""
     Touch: _grpc.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]
     """Marks blocks as used and renews their lease."""
     Pin: _grpc.UnaryUnaryMultiCallable[_cache_pb2.PinRequest, _cache_pb2.PinResponse]
-    """Keeps blocks, and the blocks of the same segment that they continue, from eviction until they
-    are unpinned, deleted or expired.
+    """Protects blocks and their ancestors in the same segment from eviction until they are unpinned,
+    deleted or expired.
     """
     Unpin: _grpc.UnaryUnaryMultiCallable[_cache_pb2.UnpinRequest, _cache_pb2.UnpinResponse]
-    """Ends a pin."""
+    """Removes pins."""
     Stat: _grpc.UnaryUnaryMultiCallable[_cache_pb2.StatRequest, _cache_pb2.StatResponse]
     """Describes blocks without reading or touching them."""
 
 @_typing.type_check_only
 class CacheServiceAsyncStub(CacheServiceStub):
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Lookup: _aio.UnaryUnaryMultiCallable[_cache_pb2.LookupRequest, _cache_pb2.LookupResponse]  # type: ignore[assignment]
-    """Finds the longest prefix that is present, and promises to keep it for a while."""
+    """Finds the longest prefix that is present and optionally leases it."""
     Get: _aio.UnaryStreamMultiCallable[_cache_pb2.GetRequest, _cache_pb2.GetResponse]  # type: ignore[assignment]
-    """Reads parts of blocks. The answer is a stream of frames of at most 1 MiB of payload; a slow
-    reader slows the stream and costs the node about a frame of memory.
+    """Reads parts of blocks, as a stream of messages with at most 1 MiB of payload. A slow reader
+    slows the stream and costs the node about one message of memory.
     """
     Put: _aio.StreamUnaryMultiCallable[_cache_pb2.PutRequest, _cache_pb2.PutResponse]  # type: ignore[assignment]
     """Stores parts of blocks. The first message opens the batch, the others carry payload. A block
     becomes visible when all its parts have arrived and verified, never before.
     """
     Delete: _aio.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]  # type: ignore[assignment]
-    """Deletes blocks, with every block of the same segment that continues them."""
+    """Deletes blocks and their descendants in the same segment."""
     Touch: _aio.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]  # type: ignore[assignment]
     """Marks blocks as used and renews their lease."""
     Pin: _aio.UnaryUnaryMultiCallable[_cache_pb2.PinRequest, _cache_pb2.PinResponse]  # type: ignore[assignment]
-    """Keeps blocks, and the blocks of the same segment that they continue, from eviction until they
-    are unpinned, deleted or expired.
+    """Protects blocks and their ancestors in the same segment from eviction until they are unpinned,
+    deleted or expired.
     """
     Unpin: _aio.UnaryUnaryMultiCallable[_cache_pb2.UnpinRequest, _cache_pb2.UnpinResponse]  # type: ignore[assignment]
-    """Ends a pin."""
+    """Removes pins."""
     Stat: _aio.UnaryUnaryMultiCallable[_cache_pb2.StatRequest, _cache_pb2.StatResponse]  # type: ignore[assignment]
     """Describes blocks without reading or touching them."""
 
 class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Immutable KV blocks. Batch is the normal form, and every item has a status of its own. A call
-    without a gRPC deadline is given one of 60 s.
+    """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
+    deadline gets one of 60 s.
     """
 
     @_abc_1.abstractmethod
@@ -99,7 +99,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.LookupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.LookupResponse, _abc.Awaitable[_cache_pb2.LookupResponse]]:
-        """Finds the longest prefix that is present, and promises to keep it for a while."""
+        """Finds the longest prefix that is present and optionally leases it."""
 
     @_abc_1.abstractmethod
     def Get(
@@ -107,8 +107,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cache_pb2.GetResponse], _abc.AsyncIterator[_cache_pb2.GetResponse]]:
-        """Reads parts of blocks. The answer is a stream of frames of at most 1 MiB of payload; a slow
-        reader slows the stream and costs the node about a frame of memory.
+        """Reads parts of blocks, as a stream of messages with at most 1 MiB of payload. A slow reader
+        slows the stream and costs the node about one message of memory.
         """
 
     @_abc_1.abstractmethod
@@ -127,7 +127,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.DeleteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.DeleteResponse, _abc.Awaitable[_cache_pb2.DeleteResponse]]:
-        """Deletes blocks, with every block of the same segment that continues them."""
+        """Deletes blocks and their descendants in the same segment."""
 
     @_abc_1.abstractmethod
     def Touch(
@@ -143,8 +143,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.PinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.PinResponse, _abc.Awaitable[_cache_pb2.PinResponse]]:
-        """Keeps blocks, and the blocks of the same segment that they continue, from eviction until they
-        are unpinned, deleted or expired.
+        """Protects blocks and their ancestors in the same segment from eviction until they are unpinned,
+        deleted or expired.
         """
 
     @_abc_1.abstractmethod
@@ -153,7 +153,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.UnpinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.UnpinResponse, _abc.Awaitable[_cache_pb2.UnpinResponse]]:
-        """Ends a pin."""
+        """Removes pins."""
 
     @_abc_1.abstractmethod
     def Stat(

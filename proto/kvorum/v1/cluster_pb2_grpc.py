@@ -67,16 +67,16 @@ class ClusterServiceServicer(object):
     """
 
     def GetTopology(self, request, context):
-        """Returns the cluster map, and what this node thinks of every member. Needs no map and no tenant:
-        it is how a client finds the cluster.
+        """Returns the cluster map and this node's view of each member's health. Clients use it to
+        bootstrap, so it needs no map digest and no tenant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchTopology(self, request, context):
-        """Tells of every newer cluster map until the node goes, which ends it with UNAVAILABLE. A node
-        has 1,024 watchers at most, and refuses more with OVERLOADED: whoever cannot watch asks.
+        """Streams each new cluster map until the node stops (UNAVAILABLE). A node accepts 1,024 watchers
+        and rejects more with OVERLOADED; those clients poll instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,16 +90,15 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Makes this node refuse new work and pass on what its peers lack. Needs the admin token.
+        """Makes this node reject new work and flush its replication queues. Needs the admin token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadmitVoter(self, request, context):
-        """Lets the replica of a node that lost its disk take part in a group again, as a new incarnation.
-        The leader of the group must be asked. Needs the admin token; docs/consensus.md has the
-        procedure.
+        """Readmits a node that lost its disk to a group, as a new incarnation. Must be sent to the
+        group's leader. Needs the admin token; see docs/guides/operations.md.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -26,11 +26,9 @@ class _MissReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MissReason
     MISS_REASON_UNSPECIFIED: _MissReason.ValueType  # 0
     """Not a miss."""
     MISS_REASON_NEVER_STORED: _MissReason.ValueType  # 1
-    """No store of this block was ever seen here, or it was so long ago that its end is forgotten:
-    a node remembers the last 65,536 blocks that it dropped.
-    """
+    """The node has no record of the block. It remembers the last 65,536 blocks that it dropped."""
     MISS_REASON_EVICTED: _MissReason.ValueType  # 2
-    """The block made room for others."""
+    """The block was evicted."""
     MISS_REASON_EXPIRED: _MissReason.ValueType  # 3
     """The block outlived its namespace's TTL."""
     MISS_REASON_INVALIDATED: _MissReason.ValueType  # 4
@@ -40,7 +38,7 @@ class _MissReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MissReason
     MISS_REASON_CHECKSUM: _MissReason.ValueType  # 6
     """The stored bytes failed their checksum; the block was dropped."""
     MISS_REASON_FINGERPRINT: _MissReason.ValueType  # 7
-    """The block exists under another fingerprint, or lacks the part that was asked for."""
+    """The block exists under another fingerprint, or lacks the requested part."""
     MISS_REASON_STALE_EPOCH: _MissReason.ValueType  # 8
     """The slot moved to another shard, or the lease came from an earlier incarnation of the node."""
     MISS_REASON_TIMEOUT: _MissReason.ValueType  # 9
@@ -48,19 +46,17 @@ class _MissReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MissReason
     MISS_REASON_DENIED: _MissReason.ValueType  # 10
     """The namespace belongs to another tenant."""
     MISS_REASON_OFFLOADED: _MissReason.ValueType  # 11
-    """The block lives on an edge node."""
+    """The block is on an edge node."""
 
 class MissReason(_MissReason, metaclass=_MissReasonEnumTypeWrapper):
-    """Why a block that was asked for is not in the answer. Exactly one reason holds for a miss."""
+    """Why a requested block is unavailable. A miss has exactly one reason."""
 
 MISS_REASON_UNSPECIFIED: MissReason.ValueType  # 0
 """Not a miss."""
 MISS_REASON_NEVER_STORED: MissReason.ValueType  # 1
-"""No store of this block was ever seen here, or it was so long ago that its end is forgotten:
-a node remembers the last 65,536 blocks that it dropped.
-"""
+"""The node has no record of the block. It remembers the last 65,536 blocks that it dropped."""
 MISS_REASON_EVICTED: MissReason.ValueType  # 2
-"""The block made room for others."""
+"""The block was evicted."""
 MISS_REASON_EXPIRED: MissReason.ValueType  # 3
 """The block outlived its namespace's TTL."""
 MISS_REASON_INVALIDATED: MissReason.ValueType  # 4
@@ -70,7 +66,7 @@ MISS_REASON_NODE_DOWN: MissReason.ValueType  # 5
 MISS_REASON_CHECKSUM: MissReason.ValueType  # 6
 """The stored bytes failed their checksum; the block was dropped."""
 MISS_REASON_FINGERPRINT: MissReason.ValueType  # 7
-"""The block exists under another fingerprint, or lacks the part that was asked for."""
+"""The block exists under another fingerprint, or lacks the requested part."""
 MISS_REASON_STALE_EPOCH: MissReason.ValueType  # 8
 """The slot moved to another shard, or the lease came from an earlier incarnation of the node."""
 MISS_REASON_TIMEOUT: MissReason.ValueType  # 9
@@ -78,7 +74,7 @@ MISS_REASON_TIMEOUT: MissReason.ValueType  # 9
 MISS_REASON_DENIED: MissReason.ValueType  # 10
 """The namespace belongs to another tenant."""
 MISS_REASON_OFFLOADED: MissReason.ValueType  # 11
-"""The block lives on an edge node."""
+"""The block is on an edge node."""
 Global___MissReason: _TypeAlias = MissReason  # noqa: Y015
 
 class _ErrorCode:
@@ -90,15 +86,15 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     ERROR_CODE_UNSPECIFIED: _ErrorCode.ValueType  # 0
     """No error."""
     ERROR_CODE_INTERNAL: _ErrorCode.ValueType  # 1
-    """A defect in Kvorum."""
+    """A bug in Kvorum."""
     ERROR_CODE_INVALID_ARGUMENT: _ErrorCode.ValueType  # 2
-    """The request can never succeed as it is; `field` and `limit` say why."""
+    """The request is invalid; `field` and `limit` give details."""
     ERROR_CODE_TOO_LARGE: _ErrorCode.ValueType  # 3
     """A size or a count is over its limit."""
     ERROR_CODE_FINGERPRINT: _ErrorCode.ValueType  # 4
     """A fingerprint field is missing, or differs from the namespace's."""
     ERROR_CODE_CHECKSUM: _ErrorCode.ValueType  # 5
-    """The bytes that arrived are not the bytes that were announced."""
+    """The received bytes do not match their checksum or declared format."""
     ERROR_CODE_UNAUTHENTICATED: _ErrorCode.ValueType  # 6
     """No valid credentials."""
     ERROR_CODE_PERMISSION_DENIED: _ErrorCode.ValueType  # 7
@@ -108,23 +104,23 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     ERROR_CODE_NAMESPACE_CONFLICT: _ErrorCode.ValueType  # 9
     """The namespace exists with another definition."""
     ERROR_CODE_PROTOCOL_VERSION: _ErrorCode.ValueType  # 10
-    """Caller and server speak different protocol versions."""
+    """Client and server use different protocol versions."""
     ERROR_CODE_MAP_MISMATCH: _ErrorCode.ValueType  # 11
-    """Caller and server hold different cluster maps."""
+    """Client and server have different cluster maps."""
     ERROR_CODE_NOT_OWNER: _ErrorCode.ValueType  # 12
-    """The shard that was asked does not own the block's slot."""
+    """The shard does not own the block's slot."""
     ERROR_CODE_INCARNATION: _ErrorCode.ValueType  # 13
-    """The node was born again since the caller last spoke with it."""
+    """The node restarted since the caller last contacted it."""
     ERROR_CODE_OVERLOADED: _ErrorCode.ValueType  # 14
     """A bounded queue is full; try another replica, or later."""
     ERROR_CODE_ARENA_FULL: _ErrorCode.ValueType  # 15
-    """Evicting all that is not pinned, leased or in use would not make room."""
+    """Evicting every block that is not pinned, leased or in use would not free enough memory."""
     ERROR_CODE_QUOTA: _ErrorCode.ValueType  # 16
-    """The namespace or its tenant is at its quota, and nothing of theirs can be evicted."""
+    """The namespace or its tenant is at its quota and has no evictable blocks."""
     ERROR_CODE_DRAINING: _ErrorCode.ValueType  # 17
-    """The node takes no new work; another replica does."""
+    """The node is draining; try another replica."""
     ERROR_CODE_DEADLINE: _ErrorCode.ValueType  # 18
-    """The deadline passed before the answer was complete."""
+    """The deadline expired before the response was complete."""
     ERROR_CODE_UNAVAILABLE: _ErrorCode.ValueType  # 19
     """No connection to a node that was needed."""
     ERROR_CODE_LEASE_EXPIRED: _ErrorCode.ValueType  # 20
@@ -132,9 +128,9 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     ERROR_CODE_OUTCOME_UNKNOWN: _ErrorCode.ValueType  # 21
     """A write may have been applied, may still be, or may never be."""
     ERROR_CODE_NOT_LEADER: _ErrorCode.ValueType  # 22
-    """This replica doesn't lead its group; nothing was proposed."""
+    """This replica is not its group's leader; nothing was proposed."""
     ERROR_CODE_REPLICA_STOPPED: _ErrorCode.ValueType  # 23
-    """This replica was closed or stopped itself; nothing was proposed."""
+    """This replica is closed or has failed; nothing was proposed."""
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """What went wrong, for a whole call or for one item. Numbers equal `kvorum.core.errors.ErrorCode`."""
@@ -142,15 +138,15 @@ class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
 ERROR_CODE_UNSPECIFIED: ErrorCode.ValueType  # 0
 """No error."""
 ERROR_CODE_INTERNAL: ErrorCode.ValueType  # 1
-"""A defect in Kvorum."""
+"""A bug in Kvorum."""
 ERROR_CODE_INVALID_ARGUMENT: ErrorCode.ValueType  # 2
-"""The request can never succeed as it is; `field` and `limit` say why."""
+"""The request is invalid; `field` and `limit` give details."""
 ERROR_CODE_TOO_LARGE: ErrorCode.ValueType  # 3
 """A size or a count is over its limit."""
 ERROR_CODE_FINGERPRINT: ErrorCode.ValueType  # 4
 """A fingerprint field is missing, or differs from the namespace's."""
 ERROR_CODE_CHECKSUM: ErrorCode.ValueType  # 5
-"""The bytes that arrived are not the bytes that were announced."""
+"""The received bytes do not match their checksum or declared format."""
 ERROR_CODE_UNAUTHENTICATED: ErrorCode.ValueType  # 6
 """No valid credentials."""
 ERROR_CODE_PERMISSION_DENIED: ErrorCode.ValueType  # 7
@@ -160,23 +156,23 @@ ERROR_CODE_NAMESPACE_NOT_FOUND: ErrorCode.ValueType  # 8
 ERROR_CODE_NAMESPACE_CONFLICT: ErrorCode.ValueType  # 9
 """The namespace exists with another definition."""
 ERROR_CODE_PROTOCOL_VERSION: ErrorCode.ValueType  # 10
-"""Caller and server speak different protocol versions."""
+"""Client and server use different protocol versions."""
 ERROR_CODE_MAP_MISMATCH: ErrorCode.ValueType  # 11
-"""Caller and server hold different cluster maps."""
+"""Client and server have different cluster maps."""
 ERROR_CODE_NOT_OWNER: ErrorCode.ValueType  # 12
-"""The shard that was asked does not own the block's slot."""
+"""The shard does not own the block's slot."""
 ERROR_CODE_INCARNATION: ErrorCode.ValueType  # 13
-"""The node was born again since the caller last spoke with it."""
+"""The node restarted since the caller last contacted it."""
 ERROR_CODE_OVERLOADED: ErrorCode.ValueType  # 14
 """A bounded queue is full; try another replica, or later."""
 ERROR_CODE_ARENA_FULL: ErrorCode.ValueType  # 15
-"""Evicting all that is not pinned, leased or in use would not make room."""
+"""Evicting every block that is not pinned, leased or in use would not free enough memory."""
 ERROR_CODE_QUOTA: ErrorCode.ValueType  # 16
-"""The namespace or its tenant is at its quota, and nothing of theirs can be evicted."""
+"""The namespace or its tenant is at its quota and has no evictable blocks."""
 ERROR_CODE_DRAINING: ErrorCode.ValueType  # 17
-"""The node takes no new work; another replica does."""
+"""The node is draining; try another replica."""
 ERROR_CODE_DEADLINE: ErrorCode.ValueType  # 18
-"""The deadline passed before the answer was complete."""
+"""The deadline expired before the response was complete."""
 ERROR_CODE_UNAVAILABLE: ErrorCode.ValueType  # 19
 """No connection to a node that was needed."""
 ERROR_CODE_LEASE_EXPIRED: ErrorCode.ValueType  # 20
@@ -184,9 +180,9 @@ ERROR_CODE_LEASE_EXPIRED: ErrorCode.ValueType  # 20
 ERROR_CODE_OUTCOME_UNKNOWN: ErrorCode.ValueType  # 21
 """A write may have been applied, may still be, or may never be."""
 ERROR_CODE_NOT_LEADER: ErrorCode.ValueType  # 22
-"""This replica doesn't lead its group; nothing was proposed."""
+"""This replica is not its group's leader; nothing was proposed."""
 ERROR_CODE_REPLICA_STOPPED: ErrorCode.ValueType  # 23
-"""This replica was closed or stopped itself; nothing was proposed."""
+"""This replica is closed or has failed; nothing was proposed."""
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Tier:
@@ -196,19 +192,19 @@ class _Tier:
 class _TierEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Tier.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     TIER_UNSPECIFIED: _Tier.ValueType  # 0
-    """Not said."""
+    """Unspecified."""
     TIER_EVENTUAL: _Tier.ValueType  # 1
-    """Acknowledged by one replica and carried to the others asynchronously."""
+    """Acknowledged by one replica and replicated asynchronously."""
     TIER_STRONG: _Tier.ValueType  # 2
     """Acknowledged once it is durable in at least two zones and its manifest is in the shard's log."""
 
 class Tier(_Tier, metaclass=_TierEnumTypeWrapper):
-    """How much a write promises."""
+    """The durability and consistency of a write."""
 
 TIER_UNSPECIFIED: Tier.ValueType  # 0
-"""Not said."""
+"""Unspecified."""
 TIER_EVENTUAL: Tier.ValueType  # 1
-"""Acknowledged by one replica and carried to the others asynchronously."""
+"""Acknowledged by one replica and replicated asynchronously."""
 TIER_STRONG: Tier.ValueType  # 2
 """Acknowledged once it is durable in at least two zones and its manifest is in the shard's log."""
 Global___Tier: _TypeAlias = Tier  # noqa: Y015
@@ -224,23 +220,23 @@ class _ReadConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadC
     READ_CONSISTENCY_LINEARIZABLE: _ReadConsistency.ValueType  # 1
     """Sees every write that was acknowledged before the read began."""
     READ_CONSISTENCY_REPLICA: _ReadConsistency.ValueType  # 2
-    """Sees what the node that answers has applied; the answer says how old that may be."""
+    """Sees what the responding node has applied; the response states its possible staleness."""
 
 class ReadConsistency(_ReadConsistency, metaclass=_ReadConsistencyEnumTypeWrapper):
-    """How fresh a read of the strong tier is. Reads of the eventual tier don't have the choice."""
+    """The freshness of a strong-tier read. The eventual tier ignores it."""
 
 READ_CONSISTENCY_UNSPECIFIED: ReadConsistency.ValueType  # 0
 """The same as LINEARIZABLE."""
 READ_CONSISTENCY_LINEARIZABLE: ReadConsistency.ValueType  # 1
 """Sees every write that was acknowledged before the read began."""
 READ_CONSISTENCY_REPLICA: ReadConsistency.ValueType  # 2
-"""Sees what the node that answers has applied; the answer says how old that may be."""
+"""Sees what the responding node has applied; the response states its possible staleness."""
 Global___ReadConsistency: _TypeAlias = ReadConsistency  # noqa: Y015
 
 @_typing.final
 class ErrorDetail(_message.Message):
-    """One error, typed. For a failed call it travels as the only detail of the `google.rpc.Status` in
-    the trailing metadata `grpc-status-details-bin`; for one item of a batch, in that item's result.
+    """A typed error. For a failed call it is the only detail of the `google.rpc.Status` in the trailing
+    metadata `grpc-status-details-bin`; for one item of a batch it is in that item's result.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -255,7 +251,7 @@ class ErrorDetail(_message.Message):
     code: Global___ErrorCode.ValueType
     """What kind of error."""
     message: _builtins.str
-    """For people; its wording may change."""
+    """Human-readable; the wording may change."""
     field: _builtins.str
     """The request field or setting at fault, in dotted form; empty if none."""
     limit: _builtins.str
@@ -287,7 +283,7 @@ Global___ErrorDetail: _TypeAlias = ErrorDetail  # noqa: Y015
 
 @_typing.final
 class RequestContext(_message.Message):
-    """What every request says about its caller. Credentials are not here: mTLS identity, or the
+    """Caller metadata in every request. Credentials are sent separately, as the mTLS identity or the
     metadata `authorization: Bearer <token>`.
     """
 
@@ -303,7 +299,7 @@ class RequestContext(_message.Message):
     A different digest is refused with MAP_MISMATCH.
     """
     incarnation: _builtins.int
-    """Incarnation of the node that the caller means; 0 for any. Another one is refused with
+    """The node incarnation that the caller expects; 0 for any. A mismatch is rejected with
     INCARNATION.
     """
     def __init__(
@@ -377,8 +373,8 @@ Global___BlockRef: _TypeAlias = BlockRef  # noqa: Y015
 
 @_typing.final
 class Lease(_message.Message):
-    """A promise that blocks stay readable. A node that is born again breaks it, and says so:
-    reads under the lease then answer STALE_EPOCH.
+    """A guarantee that blocks stay readable. A node restart voids it, and reads under the lease then
+    miss with STALE_EPOCH.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -387,9 +383,9 @@ class Lease(_message.Message):
     DURATION_MS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     expires_unix_ms: _builtins.int
-    """Milliseconds since the Unix epoch, by the node's clock, when the promise ends."""
+    """The expiry time by the node's clock, in Unix milliseconds."""
     duration_ms: _builtins.int
-    """Milliseconds for which it was granted, counted from the answer; at most 60,000."""
+    """The duration from the response on, in milliseconds; at most 60,000."""
     incarnation: _builtins.int
     """Incarnation of the node that granted it."""
     def __init__(
@@ -409,7 +405,7 @@ Global___Lease: _TypeAlias = Lease  # noqa: Y015
 
 @_typing.final
 class Answerer(_message.Message):
-    """The node that answers, and how fresh its answer is."""
+    """The responding node and the freshness of its response."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -422,7 +418,7 @@ class Answerer(_message.Message):
     zone: _builtins.str
     """Zone of the node."""
     incarnation: _builtins.int
-    """Incarnation of the node: its birth number. A greater one means that it forgot what it held."""
+    """The node's incarnation, which increases when it restarts and loses its arena."""
     staleness_ms: _builtins.int
     """Milliseconds by which this replica may lag behind others: age of the oldest entry that a peer
     announced and this node has not stored yet. For reads of the strong tier with the consistency

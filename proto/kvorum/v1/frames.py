@@ -1,10 +1,8 @@
-"""Raw frames: messages with bulk payload, read and written without protobuf's copies.
+"""Serializes gRPC messages with bulk payload without protobuf's extra copies.
 
-A message that carries tensor bytes (`GetResponse`, `PutRequest`, `ReplicateRequest`) has the
-payload as its last field. What travels is an ordinary protobuf message, so that every language
-can speak it with generated code; this module writes it with one copy (header and payload joined)
-and reads it with none (the payload is a view of what gRPC received). Through protobuf itself the
-same transfer measured 0.2-0.7 GB/s against 1.1-1.4.
+The payload is the last field of these messages. On the wire they are ordinary protobuf, so
+generated clients in any language work. Here, writing takes one copy and reading none, which is two
+to five times as fast as protobuf's own serialization.
 """
 
 from __future__ import annotations
@@ -30,11 +28,12 @@ _EMPTY: Final = memoryview(b"")
 
 @dataclass(frozen=True, slots=True)
 class Frame(Generic[Head]):
-    """One message, with its payload apart.
+    """A message with its payload held separately.
 
     Attributes:
         head: the message without its payload.
-        payload: the payload as a view (received), or as the pieces to be joined (sent).
+        payload: a view of the payload.
+        pieces: when sending, buffers to join instead of `payload`.
     """
 
     head: Head
@@ -43,10 +42,7 @@ class Frame(Generic[Head]):
 
 
 def encode(frame: Frame[Head]) -> bytes:
-    """Return the wire bytes of `frame`; one copy of the payload.
-
-    Used as a gRPC serializer.
-    """
+    """Serialize `frame` for gRPC, with one copy of the payload."""
     pieces = frame.pieces or ((frame.payload,) if frame.payload.nbytes else ())
     length = sum(piece.nbytes for piece in pieces)
     head = frame.head.SerializeToString()
@@ -59,10 +55,10 @@ def decoder(message: type[Head]) -> Callable[[bytes], Frame[Head]]:
     """Return a gRPC deserializer for frames whose head is `message`."""
 
     def decode(data: bytes) -> Frame[Head]:
-        """Take `data` apart; the payload is a view of it.
+        """Parse `data`; the payload is a view of it.
 
         Raises:
-            DecodeError: the bytes are not such a message.
+            DecodeError: the message is malformed.
         """
         start, begin, end = _find_payload(data)
         if start < 0:
@@ -90,7 +86,7 @@ def _varint(value: int) -> bytes:
 
 
 def _read_varint(data: bytes, at: int, bytes_max: int) -> tuple[int, int]:
-    """Return (value, position behind it)."""
+    """Return the value and the offset after it."""
     value = 0
     for count in range(bytes_max):
         if at >= len(data):
@@ -100,14 +96,13 @@ def _read_varint(data: bytes, at: int, bytes_max: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * count
         if byte < 0x80:
             return value, at
-    raise DecodeError("a varint is cut short or too long")
+    raise DecodeError("truncated or overlong varint")
 
 
 def _find_payload(data: bytes) -> tuple[int, int, int]:
-    """Return (start of the payload field, start of its bytes, end), or start -1 if there is none.
+    """Return the offsets of the payload's tag, first byte and end; the first is -1 if absent.
 
-    Only top-level fields are walked, so the cost does not grow with the payload. protobuf would let
-    the last of several payloads win; no honest writer sends two, so they are refused.
+    Walks top-level fields only. A repeated payload, which protobuf would accept, is rejected.
     """
     found = (-1, 0, 0)
     at = 0
@@ -124,7 +119,7 @@ def _find_payload(data: bytes) -> tuple[int, int, int]:
 
 
 def _skip(data: bytes, tag: int, at: int) -> int:
-    """Return the position behind the field whose value begins at `at`."""
+    """Return the offset after the field whose value starts at `at`."""
     match tag & 7:
         case 0:
             _, at = _read_varint(data, at, _VARINT_BYTES_MAX)
@@ -142,8 +137,8 @@ def _skip(data: bytes, tag: int, at: int) -> int:
     return at
 
 
-# Get and Replicate write to the call's context, so that they end with the call, whoever ends it: a
-# generator would wait for the garbage collector when its client vanishes.
+# Get and Replicate write to the call's context, so that they end with the call. A generator would
+# stay alive until garbage collection after its client disconnects.
 GetHandler: TypeAlias = "Callable[[cache_pb2.GetRequest, Any], Awaitable[None]]"
 PutHandler: TypeAlias = (
     "Callable[[AsyncIterator[Frame[cache_pb2.PutRequest]], Any], Awaitable[cache_pb2.PutResponse]]"
@@ -158,21 +153,21 @@ StrongFetchHandler: TypeAlias = "Callable[[strong_pb2.FetchRequest, Any], Awaita
 
 
 class _GenericOnly:
-    """A server that takes generic handlers alone; see `generic_only`."""
+    """A server proxy that accepts only generic handlers; see `generic_only`."""
 
     def __init__(self, server: grpc.aio.Server) -> None:
         self.add_generic_rpc_handlers = server.add_generic_rpc_handlers
 
     def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
-        """Let go of them: each is a generic handler, too."""
+        """Ignore the handlers; each is also added as a generic handler."""
 
 
 def generic_only(server: grpc.aio.Server) -> grpc.aio.Server:
-    """Return `server` such that generated `add_..._to_server` functions add generic handlers only.
+    """Wrap `server` so that generated `add_..._to_server` functions add only generic handlers.
 
-    They register each method a second time, and gRPC prefers that one; of generic handlers the
-    first wins, so that the functions below can go before the generated ones. A call also costs
-    less: for each one, gRPC waits on every registered method.
+    They also register each method, and gRPC prefers registered methods. Among generic handlers the
+    first wins, which lets the functions below override generated ones. It also makes calls cheaper,
+    because gRPC waits on every registered method for each call.
     """
     return cast("grpc.aio.Server", _GenericOnly(server))
 
@@ -258,9 +253,9 @@ def replicate_frames(channel: grpc.aio.Channel) -> grpc.aio.StreamStreamMultiCal
 
 
 def stage_frames(channel: grpc.aio.Channel) -> grpc.aio.StreamStreamMultiCallable[Any, Any]:
-    """Return the stub of `StrongService.Stage`: what `encode` returns in, StageResponse out.
+    """Return the stub of `StrongService.Stage`, which takes the output of `encode`.
 
-    The same bytes go to several members.
+    The caller serializes once and sends the same bytes to several members.
     """
     return channel.stream_stream(
         "/kvorum.v1.StrongService/Stage",

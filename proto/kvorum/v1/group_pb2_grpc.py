@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class GroupServiceStub(object):
-    """Carries commands and read barriers of one consensus group to whoever leads it.
+    """Forwards a consensus group's commands and read barriers to its leader.
     """
 
     def __init__(self, channel):
@@ -63,40 +63,39 @@ class GroupServiceStub(object):
 
 
 class GroupServiceServicer(object):
-    """Carries commands and read barriers of one consensus group to whoever leads it.
+    """Forwards a consensus group's commands and read barriers to its leader.
     """
 
     def Propose(self, request, context):
-        """Proposes a command at this member, which must lead. It is stamped with the log's clock here.
+        """Proposes a command at this member, which must be the leader and adds the log clock.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Barrier(self, request, context):
-        """Confirms that this member leads, and says what a linearizable read has to see.
+        """Confirms this member's leadership and returns the index for a linearizable read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Submit(self, request, context):
-        """Has a member of the group carry a command out, wherever the leader is: for callers that are no
-        members themselves.
+        """Executes a command for a caller outside the group, forwarding it to the leader if needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Follow(self, request, context):
-        """Tells of the control group's state and of every change of it, for as long as the caller reads.
+        """Streams the control group's state and its changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Settle(self, request, context):
-        """Returns once this node obeys the control group's state as of a revision.
+        """Returns once this node has applied the control group's state up to a revision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,7 +138,7 @@ def add_GroupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class GroupService(object):
-    """Carries commands and read barriers of one consensus group to whoever leads it.
+    """Forwards a consensus group's commands and read barriers to its leader.
     """
 
     @staticmethod

@@ -1,8 +1,8 @@
-"""glibc's allocator thresholds: the biggest single knob of a large transfer.
+"""Tunes glibc's allocator for large transfers.
 
-By default glibc takes blocks over 128 KiB from the kernel one by one and gives them back at once,
-so that every megabyte received is paged in anew: large transfers run at half speed. The thresholds
-hold for the whole process; `KVORUM_MALLOC_TUNING=0` in its environment leaves them as they are.
+By default glibc maps and unmaps each allocation over 128 KiB, so every received megabyte
+page-faults and transfers run at half speed. The thresholds are process-wide;
+`KVORUM_MALLOC_TUNING=0` leaves them unchanged.
 """
 
 from __future__ import annotations
@@ -24,24 +24,15 @@ TRIM_BYTES: Final = 128 << 20
 
 
 def tune() -> bool:
-    """Make glibc keep freed blocks of up to 32 MiB, and 128 MiB in all, for the next transfer.
-
-    Returns:
-        Whether it had an effect; see `set_option`.
-    """
-    # Both are needed: the first says where blocks come from, the second when free memory at the
-    # end of the heap goes back.
+    """Make glibc keep freed blocks of up to 32 MiB, 128 MiB in total; return whether it worked."""
+    # The first option selects heap or mmap; the second controls when the heap shrinks.
     done = set_option(_M_MMAP_THRESHOLD, MMAP_BYTES) and set_option(_M_TRIM_THRESHOLD, TRIM_BYTES)
     _LOG.debug("malloc tuned: ok=%s", done)
     return done
 
 
 def set_option(option: int, value: int) -> bool:
-    """Set an option of glibc's allocator, by its number in `malloc.h`.
-
-    Returns:
-        Whether it was set; never where the C library is another one, or the environment says no.
-    """
+    """Set a `mallopt` option; return False without glibc or if tuning is disabled."""
     if os.environ.get(SWITCH) == "0" or not sys.platform.startswith("linux"):
         return False
     try:

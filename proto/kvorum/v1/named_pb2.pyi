@@ -27,26 +27,26 @@ class _NamedCondition:
 class _NamedConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NamedCondition.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     NAMED_CONDITION_UNSPECIFIED: _NamedCondition.ValueType  # 0
-    """Whatever is there."""
+    """Unconditional."""
     NAMED_CONDITION_IF_ABSENT: _NamedCondition.ValueType  # 1
-    """If nothing is there."""
+    """The value must not exist."""
     NAMED_CONDITION_IF_VERSION: _NamedCondition.ValueType  # 2
-    """If the version is there that `if_version` names."""
+    """The current version must equal `if_version`."""
 
 class NamedCondition(_NamedCondition, metaclass=_NamedConditionEnumTypeWrapper):
-    """When a write takes effect."""
+    """The condition for a write."""
 
 NAMED_CONDITION_UNSPECIFIED: NamedCondition.ValueType  # 0
-"""Whatever is there."""
+"""Unconditional."""
 NAMED_CONDITION_IF_ABSENT: NamedCondition.ValueType  # 1
-"""If nothing is there."""
+"""The value must not exist."""
 NAMED_CONDITION_IF_VERSION: NamedCondition.ValueType  # 2
-"""If the version is there that `if_version` names."""
+"""The current version must equal `if_version`."""
 Global___NamedCondition: _TypeAlias = NamedCondition  # noqa: Y015
 
 @_typing.final
 class NamedRef(_message.Message):
-    """Which value."""
+    """The namespace and name."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -116,18 +116,18 @@ class PutNamedOpen(_message.Message):
     crc32c: _builtins.int
     """CRC-32C of the value."""
     condition: Global___NamedCondition.ValueType
-    """When it takes effect."""
+    """The write condition."""
     if_version: _builtins.int
-    """The version that must be there."""
+    """The required current version."""
     ttl_ms: _builtins.int
-    """Milliseconds of the log's clock after which the value ends; 0 for never."""
+    """The value's lifetime by the log clock, in milliseconds; 0 for no limit."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def ref(self) -> Global___NamedRef:
-        """Which value."""
+        """The namespace and name."""
 
     def __init__(
         self,
@@ -150,7 +150,7 @@ Global___PutNamedOpen: _TypeAlias = PutNamedOpen  # noqa: Y015
 
 @_typing.final
 class PutNamedResponse(_message.Message):
-    """What became of a write."""
+    """The result of a write."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -160,10 +160,10 @@ class PutNamedResponse(_message.Message):
     applied: _builtins.bool
     """Whether it took effect; if not, the condition did not hold."""
     version: _builtins.int
-    """The version that was written; or else the one that is there, 0 for none."""
+    """The written version, or else the current one; 0 if there is none."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     def __init__(
         self,
@@ -182,7 +182,7 @@ Global___PutNamedResponse: _TypeAlias = PutNamedResponse  # noqa: Y015
 
 @_typing.final
 class GetNamedRequest(_message.Message):
-    """Asks for a value."""
+    """Requests a value."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -190,14 +190,14 @@ class GetNamedRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.ReadConsistency.ValueType
-    """How fresh the answer must be."""
+    """The read consistency."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def ref(self) -> Global___NamedRef:
-        """Which value."""
+        """The namespace and name."""
 
     def __init__(
         self,
@@ -235,7 +235,7 @@ class GetNamedResponse(_message.Message):
     """The next bytes of the value; at most 1 MiB."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers, and how old the answer may be; in the first message."""
+        """In the first message: the responding node and its staleness."""
 
     def __init__(
         self,
@@ -264,14 +264,14 @@ class DeleteNamedRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
-    """The version that must be there; 0 for any."""
+    """The required current version; 0 for any."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     @_builtins.property
     def ref(self) -> Global___NamedRef:
-        """Which value."""
+        """The namespace and name."""
 
     def __init__(
         self,
@@ -290,7 +290,7 @@ Global___DeleteNamedRequest: _TypeAlias = DeleteNamedRequest  # noqa: Y015
 
 @_typing.final
 class DeleteNamedResponse(_message.Message):
-    """What became of a deletion."""
+    """The result of a delete."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -298,12 +298,12 @@ class DeleteNamedResponse(_message.Message):
     APPLIED_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     applied: _builtins.bool
-    """Whether it took effect; if not, nothing was there, or another version."""
+    """False if the value was absent or had another version."""
     version: _builtins.int
-    """The version that is there, if it took no effect; 0 for none."""
+    """The current version if the delete was not applied; 0 if there is none."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     def __init__(
         self,
@@ -322,7 +322,7 @@ Global___DeleteNamedResponse: _TypeAlias = DeleteNamedResponse  # noqa: Y015
 
 @_typing.final
 class ListNamedRequest(_message.Message):
-    """Asks for values by prefix."""
+    """Lists values by prefix."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -339,12 +339,12 @@ class ListNamedRequest(_message.Message):
     after: _builtins.str
     """The last name of the page before; empty for the first page."""
     count: _builtins.int
-    """Values of one page, 1 to 1,000; 0 for 1,000."""
+    """The page size, 1 to 1,000; 0 for 1,000."""
     consistency: _common_pb2.ReadConsistency.ValueType
-    """How fresh the answer must be."""
+    """The read consistency."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     def __init__(
         self,
@@ -377,7 +377,7 @@ class ListNamedResponse(_message.Message):
     """Revision of the shard's state: a watch from here misses nothing."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedEntry]:
@@ -400,7 +400,7 @@ Global___ListNamedResponse: _TypeAlias = ListNamedResponse  # noqa: Y015
 
 @_typing.final
 class NamedEntry(_message.Message):
-    """A value without its bytes."""
+    """A value's metadata."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -412,7 +412,7 @@ class NamedEntry(_message.Message):
     version: _builtins.int
     """Its version."""
     size_bytes: _builtins.int
-    """Its bytes."""
+    """Its size."""
     def __init__(
         self,
         *,
@@ -446,7 +446,7 @@ class WatchNamedRequest(_message.Message):
     """The last revision that the caller knows; 0 for what happens from now on."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
-        """About the caller."""
+        """Caller metadata."""
 
     def __init__(
         self,
@@ -466,7 +466,7 @@ Global___WatchNamedRequest: _TypeAlias = WatchNamedRequest  # noqa: Y015
 
 @_typing.final
 class WatchNamedResponse(_message.Message):
-    """What happened."""
+    """A batch of changes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -475,16 +475,16 @@ class WatchNamedResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
-    """Up to which revision the caller knows everything now."""
+    """All changes up to this revision have been sent."""
     missed: _builtins.bool
-    """Changes were missed: more happened than is remembered. The caller lists, and goes on from here."""
+    """The requested changes are no longer retained. List the values and continue from `revision`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
-        """Who answers; in the first message."""
+        """In the first message: the responding node."""
 
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedChange]:
-        """Changes in their order; none if the message only says that the watch lives."""
+        """The changes in order; empty in a keepalive."""
 
     def __init__(
         self,
@@ -515,9 +515,9 @@ class NamedChange(_message.Message):
     name: _builtins.str
     """Its name."""
     version: _builtins.int
-    """The version that was written; 0 if the value is gone."""
+    """The written version; 0 if the value was deleted."""
     size_bytes: _builtins.int
-    """Its bytes."""
+    """Its size."""
     revision: _builtins.int
     """Revision of the change."""
     def __init__(

@@ -27,10 +27,10 @@ if _version_not_supported:
 
 class NamedServiceStub(object):
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     def __init__(self, channel):
@@ -68,21 +68,21 @@ class NamedServiceStub(object):
 
 class NamedServiceServicer(object):
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     def PutNamed(self, request_iterator, context):
-        """Writes a value, if its condition holds. The first message opens; all have pieces of the value.
+        """Writes a value if its condition holds. The first message has `open`; any may carry data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetNamed(self, request, context):
-        """Reads a value. The first message describes it; all have pieces of it.
+        """Reads a value. The first message has its metadata; any may carry data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -103,7 +103,7 @@ class NamedServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WatchNamed(self, request, context):
-        """Tells of every change of the values of this node's shard, for as long as the caller reads.
+        """Streams the changes to the values on this node's shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -147,10 +147,10 @@ def add_NamedServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class NamedService(object):
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     @staticmethod

@@ -28,10 +28,10 @@ GRPC_VERSION: str
 
 class NamedServiceStub:
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     @_typing.overload
@@ -39,43 +39,43 @@ class NamedServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> NamedServiceAsyncStub: ...
     PutNamed: _grpc.StreamUnaryMultiCallable[_named_pb2.PutNamedRequest, _named_pb2.PutNamedResponse]
-    """Writes a value, if its condition holds. The first message opens; all have pieces of the value."""
+    """Writes a value if its condition holds. The first message has `open`; any may carry data."""
     GetNamed: _grpc.UnaryStreamMultiCallable[_named_pb2.GetNamedRequest, _named_pb2.GetNamedResponse]
-    """Reads a value. The first message describes it; all have pieces of it."""
+    """Reads a value. The first message has its metadata; any may carry data."""
     DeleteNamed: _grpc.UnaryUnaryMultiCallable[_named_pb2.DeleteNamedRequest, _named_pb2.DeleteNamedResponse]
     """Deletes a value, if its condition holds."""
     ListNamed: _grpc.UnaryUnaryMultiCallable[_named_pb2.ListNamedRequest, _named_pb2.ListNamedResponse]
     """Returns the values of this node's shard in the order of their names, a page at a time."""
     WatchNamed: _grpc.UnaryStreamMultiCallable[_named_pb2.WatchNamedRequest, _named_pb2.WatchNamedResponse]
-    """Tells of every change of the values of this node's shard, for as long as the caller reads."""
+    """Streams the changes to the values on this node's shard."""
 
 @_typing.type_check_only
 class NamedServiceAsyncStub(NamedServiceStub):
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     PutNamed: _aio.StreamUnaryMultiCallable[_named_pb2.PutNamedRequest, _named_pb2.PutNamedResponse]  # type: ignore[assignment]
-    """Writes a value, if its condition holds. The first message opens; all have pieces of the value."""
+    """Writes a value if its condition holds. The first message has `open`; any may carry data."""
     GetNamed: _aio.UnaryStreamMultiCallable[_named_pb2.GetNamedRequest, _named_pb2.GetNamedResponse]  # type: ignore[assignment]
-    """Reads a value. The first message describes it; all have pieces of it."""
+    """Reads a value. The first message has its metadata; any may carry data."""
     DeleteNamed: _aio.UnaryUnaryMultiCallable[_named_pb2.DeleteNamedRequest, _named_pb2.DeleteNamedResponse]  # type: ignore[assignment]
     """Deletes a value, if its condition holds."""
     ListNamed: _aio.UnaryUnaryMultiCallable[_named_pb2.ListNamedRequest, _named_pb2.ListNamedResponse]  # type: ignore[assignment]
     """Returns the values of this node's shard in the order of their names, a page at a time."""
     WatchNamed: _aio.UnaryStreamMultiCallable[_named_pb2.WatchNamedRequest, _named_pb2.WatchNamedResponse]  # type: ignore[assignment]
-    """Tells of every change of the values of this node's shard, for as long as the caller reads."""
+    """Streams the changes to the values on this node's shard."""
 
 class NamedServiceServicer(metaclass=_abc_1.ABCMeta):
     """Named values of a namespace, 0 bytes to 64 MiB each. On the strong tier they are versioned and
-    linearizable. On the eventual tier the latest write wins, a value may be evicted, and only
-    PutNamed without a condition, GetNamed and DeleteNamed are there.
-    A name lives on the shard that owns its slot: the first 14 bits of SHA3-512 over the namespace's
-    name, a zero byte and the value's name, in UTF-8. Another shard answers NOT_OWNER.
+    linearizable. On the eventual tier the last writer wins, values may be evicted, and only
+    unconditional PutNamed, GetNamed and DeleteNamed are supported.
+    A value's slot is the first 14 bits of SHA3-512 over the namespace's name, a zero byte and the
+    value's name, in UTF-8. Shards that do not own the slot return NOT_OWNER.
     """
 
     @_abc_1.abstractmethod
@@ -84,7 +84,7 @@ class NamedServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_named_pb2.PutNamedRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_named_pb2.PutNamedResponse, _abc.Awaitable[_named_pb2.PutNamedResponse]]:
-        """Writes a value, if its condition holds. The first message opens; all have pieces of the value."""
+        """Writes a value if its condition holds. The first message has `open`; any may carry data."""
 
     @_abc_1.abstractmethod
     def GetNamed(
@@ -92,7 +92,7 @@ class NamedServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _named_pb2.GetNamedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_named_pb2.GetNamedResponse], _abc.AsyncIterator[_named_pb2.GetNamedResponse]]:
-        """Reads a value. The first message describes it; all have pieces of it."""
+        """Reads a value. The first message has its metadata; any may carry data."""
 
     @_abc_1.abstractmethod
     def DeleteNamed(
@@ -116,6 +116,6 @@ class NamedServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _named_pb2.WatchNamedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_named_pb2.WatchNamedResponse], _abc.AsyncIterator[_named_pb2.WatchNamedResponse]]:
-        """Tells of every change of the values of this node's shard, for as long as the caller reads."""
+        """Streams the changes to the values on this node's shard."""
 
 def add_NamedServiceServicer_to_server(servicer: NamedServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

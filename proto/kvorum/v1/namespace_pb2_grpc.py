@@ -26,8 +26,9 @@ if _version_not_supported:
 
 
 class NamespaceServiceStub(object):
-    """Namespaces of the caller's tenant, and the quotas of all. The control group decides on every change; it is answered when
-    the node that was asked obeys it, and every other one that could be reached within a second.
+    """Namespaces of the caller's tenant, and tenant quotas. The control group commits every change. A
+    call returns once the called node, and every other node reachable within a second, has applied
+    it.
     """
 
     def __init__(self, channel):
@@ -79,12 +80,13 @@ class NamespaceServiceStub(object):
 
 
 class NamespaceServiceServicer(object):
-    """Namespaces of the caller's tenant, and the quotas of all. The control group decides on every change; it is answered when
-    the node that was asked obeys it, and every other one that could be reached within a second.
+    """Namespaces of the caller's tenant, and tenant quotas. The control group commits every change. A
+    call returns once the called node, and every other node reachable within a second, has applied
+    it.
     """
 
     def CreateNamespace(self, request, context):
-        """Makes a namespace. Making an equal one again succeeds and says so.
+        """Creates a namespace. Creating an identical one again succeeds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -127,7 +129,7 @@ class NamespaceServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetQuota(self, request, context):
-        """Bounds what all namespaces of a tenant may hold together. Needs the admin token.
+        """Limits the total size of a tenant's namespaces. Needs the admin token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,8 +194,9 @@ def add_NamespaceServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NamespaceService(object):
-    """Namespaces of the caller's tenant, and the quotas of all. The control group decides on every change; it is answered when
-    the node that was asked obeys it, and every other one that could be reached within a second.
+    """Namespaces of the caller's tenant, and tenant quotas. The control group commits every change. A
+    call returns once the called node, and every other node reachable within a second, has applied
+    it.
     """
 
     @staticmethod

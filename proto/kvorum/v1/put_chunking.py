@@ -1,4 +1,4 @@
-"""Packing: blocks as messages of a `Put`, each with up to 1 MiB of payload; no byte is copied."""
+"""Splits blocks into gRPC `Put` messages of up to 1 MiB of payload, without copying."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class _Message:
         self._chunk: cache_pb2.PutChunk | None = None
 
     def end_item(self) -> None:
-        """What is added next belongs to another item."""
+        """Start a new chunk at the next `add`."""
         self._chunk = None
 
     def add(self, item: int, offset: int, piece: memoryview) -> None:
@@ -36,11 +36,7 @@ class _Message:
 
 
 def pack(items: Iterable[Sequence[memoryview]]) -> Iterator[Frame[cache_pb2.PutRequest]]:
-    """Yield the messages that carry items, one after the other; small ones share a message.
-
-    Args:
-        items: the bytes of each item, as contiguous runs.
-    """
+    """Yield the messages for `items`, each a list of buffers; small items share a message."""
     message = _Message()
     for index, runs in enumerate(items):
         offset = 0

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RaftServiceStub(object):
-    """What replicas of one consensus group say to one another; docs/consensus.md has the frames.
+    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
     """
 
     def __init__(self, channel):
@@ -43,13 +43,13 @@ class RaftServiceStub(object):
 
 
 class RaftServiceServicer(object):
-    """What replicas of one consensus group say to one another; docs/consensus.md has the frames.
+    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
     """
 
     def Connect(self, request_iterator, context):
-        """One stream for each pair of replicas of a group, opened by the one whose name sorts first. The
-        metadata `kvorum-group` and `kvorum-node` say for which group, and who calls. A new stream of
-        a caller takes the place of its older one.
+        """One stream per pair of replicas, opened by the one whose name sorts first. The metadata
+        `kvorum-group` and `kvorum-node` identify the group and the caller. A new stream replaces the
+        caller's previous one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,7 +72,7 @@ def add_RaftServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RaftService(object):
-    """What replicas of one consensus group say to one another; docs/consensus.md has the frames.
+    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
     """
 
     @staticmethod

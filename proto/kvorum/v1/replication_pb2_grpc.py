@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ReplicationServiceStub(object):
-    """What members of a cluster say to one another.
+    """Heartbeats, replication streams and anti-entropy.
     """
 
     def __init__(self, channel):
@@ -73,12 +73,11 @@ class ReplicationServiceStub(object):
 
 
 class ReplicationServiceServicer(object):
-    """What members of a cluster say to one another.
+    """Heartbeats, replication streams and anti-entropy.
     """
 
     def Hello(self, request, context):
-        """Opens a link: both sides prove that they hold the same map. Sent again every second, it is also
-        the heartbeat.
+        """Checks that both nodes have the same cluster map. Repeated every second as the heartbeat.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -92,32 +91,30 @@ class ReplicationServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Digest(self, request, context):
-        """Says what the answering node holds of a namespace, summed up. A member compares it with what it
-        holds itself, and brings what is missing over its pipe.
+        """Returns per-bucket digests of a namespace's blocks, which the caller compares with its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Outline(self, request, context):
-        """Sketches the blocks of a namespace in some buckets of slots, so that the caller can tell which of
-        its own are missing.
+        """Returns a set sketch of some buckets, from which the caller computes the blocks to send.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Audit(self, request, context):
-        """Holds blocks of the caller against the blocks and deletes of the answering node. That it merely
-        lacks one is not told: it may have evicted it.
+        """Checks the caller's blocks for newer writes and deletes on this node. A block that is merely
+        absent is not reported, because it may have been evicted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resend(self, request, context):
-        """Asks for blocks that the caller lost to damage, or wants a copy of because they are read much
-        there: the node asked puts those that it has into its pipe to the caller.
+        """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
+        hot slot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -178,7 +175,7 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReplicationService(object):
-    """What members of a cluster say to one another.
+    """Heartbeats, replication streams and anti-entropy.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ShardServiceStub(object):
-    """For operators. The members of shard 0 answer; every call needs the admin token.
+    """For operators. Served by the members of shard 0; every call needs the admin token.
     """
 
     def __init__(self, channel):
@@ -58,32 +58,32 @@ class ShardServiceStub(object):
 
 
 class ShardServiceServicer(object):
-    """For operators. The members of shard 0 answer; every call needs the admin token.
+    """For operators. Served by the members of shard 0; every call needs the admin token.
     """
 
     def Rebalance(self, request, context):
-        """Plans the fewest moves after which the slots are balanced, and has them begin.
+        """Plans and starts the fewest moves that balance the slots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMoves(self, request, context):
-        """Says how far the latest plan is.
+        """Returns the progress of the latest plan.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ThrottleMoves(self, request, context):
-        """Says how fast moves may copy, from now on.
+        """Changes the copy rate limit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelMoves(self, request, context):
-        """Sends slots back that have not changed their owner yet.
+        """Cancels batches whose owner has not changed yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +121,7 @@ def add_ShardServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ShardService(object):
-    """For operators. The members of shard 0 answer; every call needs the admin token.
+    """For operators. Served by the members of shard 0; every call needs the admin token.
     """
 
     @staticmethod
@@ -234,8 +234,8 @@ class ShardService(object):
 
 
 class MoveServiceStub(object):
-    """Member to member: what whoever drives moves asks of the nodes of two shards. Peers prove
-    themselves by mTLS and the cluster's peer token.
+    """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
+    cluster's peer token.
     """
 
     def __init__(self, channel):
@@ -257,19 +257,19 @@ class MoveServiceStub(object):
 
 
 class MoveServiceServicer(object):
-    """Member to member: what whoever drives moves asks of the nodes of two shards. Peers prove
-    themselves by mTLS and the cluster's peer token.
+    """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
+    cluster's peer token.
     """
 
     def Bring(self, request, context):
-        """Brings the other shard blocks and deletes that it lacks, for some seconds.
+        """Copies missing blocks and deletes to the other shard, for up to a few seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Lets go of slots that another shard has, once that has all there is of them.
+        """Drops the slots of another shard once that shard has all their data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -297,8 +297,8 @@ def add_MoveServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MoveService(object):
-    """Member to member: what whoever drives moves asks of the nodes of two shards. Peers prove
-    themselves by mTLS and the cluster's peer token.
+    """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
+    cluster's peer token.
     """
 
     @staticmethod

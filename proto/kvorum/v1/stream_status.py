@@ -1,8 +1,7 @@
-"""Verdict: what a server said of a call whose requests stream, even if it said so in mid-write.
+"""Preserves the server's status when a client-streaming call ends during a write.
 
-A server may end such a call before it has read all. If a message is being sent just then, gRPC for
-asyncio puts an internal error of its own in the place of the status that has come, and the caller
-never learns why (https://github.com/grpc/grpc/issues/36066). So the status is noted as it comes.
+In that case grpc.aio replaces the status with an internal error of its own
+(https://github.com/grpc/grpc/issues/36066), so the status is recorded as it arrives.
 """
 
 from __future__ import annotations
@@ -19,11 +18,7 @@ T = TypeVar("T")
 
 @contextmanager
 def verdict(call: grpc.aio.Call) -> Iterator[None]:
-    """Have a failed call raise what its server said.
-
-    Raises:
-        AioRpcError: as the call does, with the server's status where that was lost.
-    """
+    """Make a failed call raise an `AioRpcError` with the server's original status."""
     told: list[grpc.aio.AioRpcError] = []
 
     def note(_: object) -> None:
@@ -44,7 +39,7 @@ def verdict(call: grpc.aio.Call) -> Iterator[None]:
 
 
 def _ready(coroutine: Coroutine[Any, Any, T]) -> T | None:
-    """Return what a coroutine comes to that need not wait: a callback cannot, and it is over."""
+    """Return the result of a coroutine that does not suspend, for use in a callback."""
     try:
         coroutine.send(None)
     except StopIteration as end:

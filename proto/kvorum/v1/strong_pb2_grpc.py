@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class StrongServiceStub(object):
-    """Carries payloads between the members of a shard, before and after a manifest names them.
+    """Transfers payloads between the members of a shard, before and after their manifest commits.
     """
 
     def __init__(self, channel):
@@ -48,13 +48,13 @@ class StrongServiceStub(object):
 
 
 class StrongServiceServicer(object):
-    """Carries payloads between the members of a shard, before and after a manifest names them.
+    """Transfers payloads between the members of a shard, before and after their manifest commits.
     """
 
     def Stage(self, request_iterator, context):
-        """Stages payloads, and answers when the last one has ended. What is answered as durable survives
-        a loss of power, and is kept until its deadline has passed by the log's clock and nothing names
-        it. Once all of it is durable, the next staging may begin in the same call.
+        """Stages payloads and responds after the last one. A durable payload survives power loss and is
+        kept until its deadline has passed on the log clock and no manifest refers to it. Once all are
+        durable, the next batch may start in the same call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -89,7 +89,7 @@ def add_StrongServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StrongService(object):
-    """Carries payloads between the members of a shard, before and after a manifest names them.
+    """Transfers payloads between the members of a shard, before and after their manifest commits.
     """
 
     @staticmethod
@@ -148,7 +148,7 @@ class StrongService(object):
 
 
 class PassageServiceStub(object):
-    """Carries what a shard's group knows of slots that go to another shard.
+    """Transfers strong-tier entries during a slot migration.
     """
 
     def __init__(self, channel):
@@ -170,18 +170,18 @@ class PassageServiceStub(object):
 
 
 class PassageServiceServicer(object):
-    """Carries what a shard's group knows of slots that go to another shard.
+    """Transfers strong-tier entries during a slot migration.
     """
 
     def ExportSlots(self, request, context):
-        """Sends the entries of some slots as pages for `IMPORT` commands (docs/consistency.md).
+        """Streams the entries of some slots as pages for `IMPORT` commands (docs/reference/formats.md).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchSlots(self, request, context):
-        """Has this member fetch the payloads that it lacks of some slots, for as long as the call lasts.
+        """Makes this member fetch its missing payloads of some slots while the call lasts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -209,7 +209,7 @@ def add_PassageServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PassageService(object):
-    """Carries what a shard's group knows of slots that go to another shard.
+    """Transfers strong-tier entries during a slot migration.
     """
 
     @staticmethod

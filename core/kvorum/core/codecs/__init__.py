@@ -1,6 +1,6 @@
-"""Codecs: pure functions between the raw bytes of a layer frame and fewer bytes.
+"""Compression and quantization of layer frames; see docs/design/codecs.md.
 
-`docs/codecs.md` specifies the formats byte for byte and says which codec suits what.
+docs/reference/formats.md specifies the encoded bytes.
 """
 
 from kvorum.core.codecs.calibration import Calibration

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 Wide = npt.NDArray[np.uint64]
 
-_RUN_MULTIPLE: Final = 8  # so that shifts, slow on bytes, can be done on eight at once
+_RUN_MULTIPLE: Final = 8  # byte shifts are slow, so eight are done at once
 _LOW_BITS: Final = np.uint64(0x3F3F3F3F3F3F3F3F)
 _PAIR: Final = np.uint64(0x0303030303030303)
 _TOP_BITS: Final = np.uint64(0xC0C0C0C0C0C0C0C0)
@@ -24,12 +24,12 @@ _SIX: Final = np.uint64(6)
 
 
 def run_length(count: int) -> int:
-    """Return the length of a run that has room for a quarter of `count` numbers."""
+    """Return the length of a run that holds a quarter of `count` numbers."""
     return -(-count // (4 * _RUN_MULTIPLE)) * _RUN_MULTIPLE
 
 
 def packed_bytes(count: int) -> int:
-    """Return the bytes that `count` numbers take."""
+    """Return the packed size of `count` numbers."""
     return 3 * run_length(count)
 
 
@@ -42,7 +42,7 @@ def pack(numbers: Wide, spare: Wide) -> Wide:
     last = numbers[3 * step :]
     for index in range(3):
         part = numbers[index * step : (index + 1) * step]
-        # What a shift carries into the next byte is masked away.
+        # Mask the bits that the shift carries into the next byte.
         np.left_shift(last, np.uint64(6 - 2 * index), out=spare)
         np.bitwise_and(spare, _TOP_BITS, out=spare)
         np.bitwise_or(part, spare, out=part)

@@ -1,15 +1,14 @@
-"""Lossless coding of 16-bit words of sign and magnitude: bf16, fp16, the upper half of fp32.
+"""Lossless byte-plane coding of 16-bit words: bf16, fp16 and the upper half of fp32.
 
-After the channel offsets were subtracted, a word's upper part (sign, exponent, and the first bits
-of the mantissa as far as they fit into a byte) is a symbol for the entropy coder; keys and values
-have a table each. The lower bits are noise and stay as they are.
+After subtracting the channel offsets, the upper part of a word (sign, exponent and leading mantissa
+bits) is entropy-coded, with separate tables for keys and values. The lower bits are noise and are
+stored raw.
 
-Two cuts are possible. *Narrow*, for bf16: the distance from the channel's offset is below 2**13,
-so the symbol is the sign and seven bits, and six bits remain; words that are further off are
-listed apart. *Wide*: the symbol is the upper byte, whatever it is.
+The *narrow* form, for bf16, assumes a distance from the channel offset below 2**13: the symbol is
+the sign and seven bits, six bits stay raw, and outliers are listed separately. In the *wide* form
+the symbol is the upper byte.
 
-Sections: low bits; origins of the offsets; key symbols behind the codes of the channel offsets;
-value symbols; far words.
+Sections: low bits; offset origins; channel offset codes and key symbols; value symbols; outliers.
 """
 
 from __future__ import annotations
@@ -37,11 +36,7 @@ _SIGN_AND_SEVEN: Final = np.uint16(0x9FC0)
 
 
 class Arrays:
-    """Working memory for a group of frames, with the views of it that both directions need.
-
-    Attributes:
-        group: frames that are decoded in common.
-    """
+    """Scratch arrays for `group` frames that are decoded together."""
 
     def __init__(self, shape: FrameShape) -> None:
         count, half = shape.elements, shape.elements // 2
@@ -62,7 +57,7 @@ class Arrays:
         self.small = np.zeros((self.group, 3 * run // 8), dtype=np.uint64)
         self.codes = np.zeros((self.group, channels), dtype=np.uint8)
         self.origins = np.zeros((self.group, 2), dtype=np.uint16)
-        # The rest is for one frame.
+        # Single-frame arrays.
         self.words = self.group_words[0]
         self.frame = self.frames[0]
         self.runs, self.low = self.group_runs[0], self.group_low[0]
@@ -72,9 +67,9 @@ class Arrays:
 
 
 def encode_narrow(words: Words, step_bits: int, arrays: Arrays) -> list[Piece] | None:
-    """Return the sections of a frame [2, heads, tokens, dim]; None if too many words are far off.
+    """Return the sections of a frame [2, heads, tokens, dim], or None if it has too many outliers.
 
-    Views in the result live as long as the arrays.
+    The result refers to `arrays`.
     """
     chosen = _subtract(words, step_bits, _NARROW_CENTRE, arrays)
     moved, spare = arrays.words, arrays.spare
@@ -102,20 +97,19 @@ def encode_narrow(words: Words, step_bits: int, arrays: Arrays) -> list[Piece] |
 
 
 def decode_narrow(bodies: list[Sections], step_bits: int, out: Words, arrays: Arrays) -> None:
-    """Fill `out`, [frames, 2, heads, tokens, dim], from the sections of a group of frames.
+    """Decode a group of narrow frames into `out`, [frames, 2, heads, tokens, dim].
 
     Raises:
-        ChecksumError: they are none that an encoder writes.
+        ChecksumError: a section is malformed.
     """
     frames = len(bodies)
     for index, sections in enumerate(bodies):
         if sections[0].nbytes != arrays.small[0].nbytes:
-            raise malformed(f"the low bits have {sections[0].nbytes} bytes")
+            raise malformed(f"invalid size of the low bits: {sections[0].nbytes} bytes")
         arrays.packed[index] = np.frombuffer(sections[0], dtype="<u8")
         _widen_symbols(sections, index, arrays.signed_halves[index], np.int16(64), arrays)
     moved = arrays.group_words[:frames]
-    # Widened with its sign, a symbol has its top bit at the top of the word; the copies of it that
-    # the multiplication left between the two are masked away.
+    # Sign extension puts a symbol's top bit at the top of the word; mask its other copies.
     np.bitwise_and(moved, _SIGN_AND_SEVEN, out=moved)
     bit_packing.unpack(arrays.packed[:frames], arrays.group_runs[:frames], arrays.small[:frames])
     np.bitwise_or(moved, arrays.group_low[:frames], out=moved)
@@ -124,7 +118,7 @@ def decode_narrow(bodies: list[Sections], step_bits: int, out: Words, arrays: Ar
 
 
 def encode_wide(words: Words, step_bits: int, arrays: Arrays) -> list[Piece]:
-    """Return the sections of a frame, cut between its bytes; see `encode_narrow`."""
+    """Return the sections of a frame in the wide form; see `encode_narrow`."""
     chosen = _subtract(words, step_bits, _WIDE_CENTRE, arrays)
     moved = arrays.words
     np.copyto(arrays.low, moved, casting="unsafe")
@@ -135,14 +129,16 @@ def encode_wide(words: Words, step_bits: int, arrays: Arrays) -> list[Piece]:
 
 
 def decode_wide(bodies: list[Sections], step_bits: int, out: Words, arrays: Arrays) -> None:
-    """Fill `out` from the sections of a group of frames that were cut between their bytes.
+    """Decode a group of wide frames into `out`.
 
     Raises:
-        ChecksumError: they are none that an encoder writes.
+        ChecksumError: a section is malformed.
     """
     for index, sections in enumerate(bodies):
         if sections[0].nbytes != arrays.count or sections[4].nbytes:
-            raise malformed(f"the low bytes are {sections[0].nbytes}")
+            raise malformed(
+                f"invalid size of the low bytes: {sections[0].nbytes}", f"{arrays.count}"
+            )
         _widen_symbols(sections, index, arrays.halves[index], np.uint16(256), arrays)
         moved = arrays.group_words[index]
         np.bitwise_or(moved, np.frombuffer(sections[0], dtype=np.uint8), out=moved)
@@ -175,9 +171,9 @@ def _widen_symbols(
     factor: _Word,
     arrays: Arrays,
 ) -> None:
-    """Fill both halves of a frame with the symbols of keys and values, times `factor`.
+    """Fill both halves of a frame with the key and value symbols, times `factor`.
 
-    Symbols are signed bytes if the halves are signed. The offsets of the channels are noted.
+    Symbols are signed if the halves are. Also stores the channel offsets in `arrays`.
     """
     origins, coded = channel_offsets.read_origins(sections[1])
     half = arrays.count // 2
@@ -192,7 +188,7 @@ def _widen_symbols(
 
 
 def _add_offsets(step_bits: int, out: Words, arrays: Arrays) -> None:
-    """Put the words of the group, with the offsets of their channels, into `out`."""
+    """Add the channel offsets to the group's words and write the result to `out`."""
     frames, _, heads, _, dim = out.shape
     channels = channel_offsets.expand(arrays.codes[:frames], arrays.origins[:frames], step_bits)
     offset = channels.reshape(frames, 2, heads, 1, dim)

@@ -1,11 +1,11 @@
-"""Calibration: which heads of a model keep 16 bits in the codec `mixed`.
+"""Selects the KV heads that keep 16 bits in the `mixed` codec.
 
-It is made once for a model from the attention of a sample, and kept as a JSON file:
+A calibration is computed once per model from attention on sample text and stored as JSON:
 
     {"version": 1, "model": "name", "layers": 30, "kv_heads": 3, "precise": [[0, 2], [], ...]}
 
-`precise` has one list of KV heads for each layer. Frames carry which of their heads are precise, so
-that readers need no calibration.
+`precise` lists the heads of each layer. Encoded frames record their precise heads, so readers need
+no calibration.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _KEYS: Final = ("version", "model", "layers", "kv_heads", "precise")
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """Which heads are precise.
+    """The precise heads of one model.
 
     Attributes:
-        model: name of the model, as in its fingerprint.
-        kv_heads: KV heads of a layer.
+        model: the model's name in its fingerprint.
+        kv_heads: KV heads per layer.
         precise_heads: for each layer, the heads that keep 16 bits, ascending.
     """
 
@@ -42,22 +42,19 @@ class Calibration:
     def choose(
         cls, model: str, mass: Sequence[Sequence[float]], share: float = SHARE_DEFAULT
     ) -> Self:
-        """Choose the heads with the most attention mass, over all layers.
-
-        Args:
-            model: name of the model.
-            mass: attention mass of each KV head of each layer.
-            share: share of all heads that is to be precise, rounded down.
+        """Choose the `share` of all heads (rounded down) with the largest `mass[layer][head]`.
 
         Raises:
-            InvalidArgumentError: `share` is no share, or layers differ in heads.
+            InvalidArgumentError: `share` is out of range, or layers have different head counts.
         """
         if not 0 <= share <= 1:
             raise InvalidArgumentError(f"share is {share}", field="share", limit="0 to 1")
         kv_heads = len(mass[0]) if mass else 0
         if not kv_heads or any(len(heads) != kv_heads for heads in mass):
             raise InvalidArgumentError(
-                "layers differ in heads", field="mass", limit="one number for each head of a layer"
+                "layers have different head counts",
+                field="mass",
+                limit="one number for each head of a layer",
             )
         ranked = sorted(
             (
@@ -79,11 +76,11 @@ class Calibration:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Return the calibration of a file's text.
+        """Parse a calibration file.
 
         Raises:
-            TooLargeError: the text is over `limits.CALIBRATION_CHARS_MAX`.
-            InvalidArgumentError: it is no calibration; the error names the field.
+            TooLargeError: the text exceeds `limits.CALIBRATION_CHARS_MAX`.
+            InvalidArgumentError: a field is invalid.
         """
         if len(text) > limits.CALIBRATION_CHARS_MAX:
             raise TooLargeError(
@@ -94,9 +91,9 @@ class Calibration:
         try:
             told = json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise _broken("calibration", f"it is no JSON: {error}", "a JSON object") from error
+            raise _broken("calibration", f"not JSON: {error}", "a JSON object") from error
         if not isinstance(told, dict) or sorted(told) != sorted(_KEYS):
-            raise _broken("calibration", "it has other keys", ", ".join(_KEYS))
+            raise _broken("calibration", "missing or unknown keys", ", ".join(_KEYS))
         if told["version"] != VERSION:
             raise _broken("calibration.version", shown(told["version"]), str(VERSION))
         if not isinstance(told["model"], str) or not told["model"]:
@@ -117,10 +114,10 @@ class Calibration:
         return json.dumps(told, indent=1) + "\n"
 
     def check(self, fingerprint: Fingerprint) -> None:
-        """Check that this is the calibration of a fingerprint's model.
+        """Check that the calibration belongs to the fingerprint's model.
 
         Raises:
-            FingerprintError: it is another's; the error names the field.
+            FingerprintError: the name, layer count or head count differs.
         """
         told = {
             "model": (self.model, fingerprint.model),
@@ -130,9 +127,8 @@ class Calibration:
         for name, (own, wanted) in told.items():
             if own != wanted:
                 raise FingerprintError(
-                    f"the calibration is for {name} {own!r}",
+                    f"calibration {name} mismatch: expected {shown(wanted)}, got {own!r}",
                     field=f"fingerprint.{name}",
-                    limit=shown(wanted),
                 )
 
 
@@ -155,4 +151,4 @@ def _heads(told: object, layers: int, kv_heads: int) -> tuple[tuple[int, ...], .
 
 
 def _broken(field: str, what: str, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{field} is wrong: {what}", field=field, limit=limit)
+    return InvalidArgumentError(f"invalid {field}: {what}", field=field, limit=limit)

@@ -1,13 +1,13 @@
-"""Channel offsets: what is subtracted from every channel so that all have the same statistics.
+"""Per-channel offsets that give all channels the same distribution before entropy coding.
 
-A channel is one element of one head's keys, or values, over all tokens. Keys have channels that are
-large and of one sign throughout, and others that are small: a shared entropy code for all of them
-pays for the mixture. Subtracting the channel's usual magnitude and sign, as integers and modulo
-2**16, moves the channels on top of each other. It is exact whatever is subtracted.
+A channel is one element of one head's keys or values across all tokens. Some key channels are
+consistently large and of one sign, so one entropy code for all channels is inefficient. Subtracting
+each channel's typical magnitude and sign, as integers modulo 2**16, aligns them and is exact for
+any offset.
 
-Stored are an origin for the keys and one for the values, and a byte for each channel: 64 minus its
-sign in the top bit and, in the others, how many steps its offset lies above the origin. So these
-bytes have about the statistics of the symbols, whose entropy code they share.
+The format stores one origin for keys, one for values, and one code byte per channel: 64 minus a
+byte with the sign in the top bit and the steps above the origin in the others. The codes are then
+distributed like the symbols, whose entropy code they share.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _MAGNITUDE: Final = np.uint16(0x7FFF)
 
 
 class Offsets(NamedTuple):
-    """Offsets of all channels, as they are stored.
+    """The stored form of all channel offsets.
 
     Attributes:
-        origins: offset of the lowest channel of the keys, and of the values.
-        codes: a byte for each channel, [2 * heads * dim]; None if each has its origin.
+        origins: offset of the lowest key channel and of the lowest value channel.
+        codes: one byte per channel, [2 * heads * dim]; None if every offset equals its origin.
     """
 
     origins: tuple[int, int]
@@ -45,43 +45,40 @@ class Offsets(NamedTuple):
 
 
 def pack_origins(chosen: Offsets) -> bytes:
-    """Return the origins as they are stored, with a byte that says whether there are codes."""
+    """Pack the origins and a flag that says whether codes follow."""
     return _ORIGINS.pack(*chosen.origins, chosen.codes is not None)
 
 
 def read_origins(section: memoryview) -> tuple[tuple[int, int], bool]:
-    """Return the origins, and whether there are codes.
+    """Return the origins and whether codes follow.
 
     Raises:
-        ChecksumError: the section holds something else.
+        ChecksumError: the section is malformed.
     """
     if section.nbytes != _ORIGINS.size:
-        raise malformed(f"the origins have {section.nbytes} bytes", f"{_ORIGINS.size}")
+        raise malformed(f"invalid size of the origins: {section.nbytes} bytes", f"{_ORIGINS.size}")
     keys, values, coded = _ORIGINS.unpack(section)
     if coded > 1:
-        raise malformed(f"the origins end with {coded}", "0 or 1")
+        raise malformed(f"invalid origins flag {coded}", "0 or 1")
     return (keys, values), coded == 1
 
 
 def choose(words: Words, step_bits: int, centre: int) -> Offsets:
-    """Choose offsets for 16-bit words [2, heads, tokens, dim] of sign and magnitude.
+    """Choose offsets for sign-magnitude words [2, heads, tokens, dim].
 
-    Args:
-        words: the frame.
-        step_bits: offsets of one origin are multiples of 2**step_bits apart.
-        centre: the value that a channel's usual magnitude is moved to.
+    Offsets are multiples of 2**step_bits apart and move a channel's mean magnitude to `centre`.
     """
     tokens = words.shape[2]
     if tokens < _SAMPLE_TOKENS_MIN or not words.size:
-        # For so few tokens, offsets of their own would cost more than they save.
+        # With so few tokens, per-channel codes cost more than they save.
         means = (words & _MAGNITUDE).mean(axis=(1, 2, 3)) if words.size else np.zeros(2)
         return Offsets(_origins(means, centre), None)
     count = _SAMPLE_TOKENS_MIN if tokens < _SAMPLE_TOKENS else _SAMPLE_TOKENS
     sample = words[:, :, :: tokens // count][:, :, :count]
-    # NumPy adds 16-bit numbers fastest, and so many sums of so short magnitudes fit.
+    # NumPy sums uint16 fastest; the shift keeps the sums from overflowing.
     cut = np.uint16(count.bit_length() - 2)
     sums = np.add.reduce((sample & _MAGNITUDE) >> cut, axis=2, dtype=np.uint16)
-    shift = step_bits + 1  # sums are means, times `count`, shifted by `cut`: twice the means
+    shift = step_bits + 1  # the sums equal twice the means
     steps = sums >> np.uint16(shift)
     least = steps.min(axis=(1, 2))
     steps -= least[:, None, None]
@@ -98,7 +95,7 @@ def _origins(lows: npt.NDArray[np.generic], centre: int) -> tuple[int, int]:
 
 @functools.cache
 def _table(step_bits: int) -> Words:
-    """Return the offset above the origin by the byte that stands for it."""
+    """Return the offset above the origin for each code byte."""
     steps = (ZERO_STEPS - np.arange(256, dtype=np.uint16)) & 0xFF
     table = ((steps & _STEPS_MAX) << step_bits) + ((steps >> 7) << 15)
     table.flags.writeable = False
@@ -106,16 +103,7 @@ def _table(step_bits: int) -> Words:
 
 
 def expand(codes: Octets, origins: Words, step_bits: int) -> Words:
-    """Return what is subtracted from each channel of a group of frames.
-
-    Args:
-        codes: [frames, channels of keys and values].
-        origins: [frames, 2].
-        step_bits: as they were chosen with.
-
-    Returns:
-        [frames, 2, channels].
-    """
+    """Return the offsets [frames, 2, channels] for a group's codes and origins [frames, 2]."""
     words = _table(step_bits).take(codes).reshape(len(codes), 2, -1)
     words += origins[:, :, None]
     return words

@@ -1,4 +1,4 @@
-"""Encoding and decoding frames by the number of their codec."""
+"""Dispatches frame encoding and decoding by codec number."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.core.codecs.zstd import Compressor, compressing
 from kvorum.core.errors import InvalidArgumentError, shown
 
 
-def encode_frame(  # noqa: PLR0913  # each codec has at most one of those given by name
+def encode_frame(  # noqa: PLR0913  # keyword arguments of single codecs
     codec: Codec,
     raw: memoryview,
     shape: FrameShape,
@@ -20,20 +20,20 @@ def encode_frame(  # noqa: PLR0913  # each codec has at most one of those given 
     base: memoryview | None = None,
     compressor: Compressor | None = None,
 ) -> bytes:
-    """Return the encoded form of one raw frame; it decodes alone.
+    """Encode one raw frame.
 
     Args:
-        codec: how to encode.
+        codec: the codec to use.
         raw: the frame, contiguous, `shape.raw_bytes` bytes.
         shape: its shape.
-        dense: for `Codec.LOSSLESS`, whether fewer bytes matter more than the time to decode them.
+        dense: for `Codec.LOSSLESS`, prefer a smaller result over faster decoding.
         precise_heads: for `Codec.MIXED`, the heads that keep 16 bits.
-        base: for `Codec.DELTA`, the raw frame of the same shape that the delta is against.
-        compressor: what makes the zstd frames within; None for the codecs' own.
+        base: for `Codec.DELTA`, the raw base frame, of the same shape.
+        compressor: replaces the built-in zstd compressor.
 
     Raises:
-        InvalidArgumentError: `raw` or `base` has another size, the codec cannot take the element
-            type, or a precise head is not there.
+        InvalidArgumentError: `raw` or `base` has the wrong size, the codec does not support the
+            element type, or a precise head is out of range.
     """
     if compressor is not None:
         with compressing(compressor):
@@ -70,20 +70,19 @@ def decode_frames(
     *,
     base: memoryview | None = None,
 ) -> None:
-    """Decode frames of one shape. After an error, the content of `into` means nothing.
+    """Decode frames of one shape. After an error, the content of `into` is unspecified.
 
     Args:
-        codec: how they were encoded.
+        codec: the codec that encoded them.
         frames: the encoded frames.
-        into: takes the raw frames one after the other: writable and contiguous,
-            `shape.raw_bytes` bytes for each.
+        into: writable contiguous memory for the consecutive raw frames.
         shape: shape of a raw frame.
-        base: for `Codec.DELTA`, the raw frames that the deltas are against, like `into`.
+        base: for `Codec.DELTA`, the raw base frames, laid out like `into`.
 
     Raises:
-        ChecksumError: a frame is not what `encode_frame` returned for such a frame. Whatever it
-            says, no more memory is taken than a few times `shape.raw_bytes`.
-        InvalidArgumentError: `into` or `base` has another size, or the codec cannot make the
+        ChecksumError: a frame is corrupt. Whatever it declares, decoding allocates at most a few
+            times `shape.raw_bytes`.
+        InvalidArgumentError: `into` or `base` has the wrong size, or the codec does not support the
             element type.
     """
     into = _octets(into, len(frames) * shape.raw_bytes, "into")
@@ -105,16 +104,16 @@ def decode_frames(
 
 
 def codec_of(number: int) -> Codec:
-    """Return the codec of a number that came from outside.
+    """Return the codec for an untrusted number.
 
     Raises:
-        ChecksumError: this release knows no such codec.
+        ChecksumError: the number is unknown.
     """
     try:
         return Codec(number)
     except ValueError:
         limit = f"0 to {max(Codec).value}"
-        raise malformed(f"the codec {shown(number)} is unknown", limit) from None
+        raise malformed(f"unknown codec {shown(number)}", limit) from None
 
 
 def _cut(view: memoryview, count: int) -> Iterator[memoryview]:
@@ -124,7 +123,9 @@ def _cut(view: memoryview, count: int) -> Iterator[memoryview]:
 
 def _base(base: memoryview | None, size: int) -> memoryview:
     if base is None:
-        raise InvalidArgumentError("a delta needs its base", field="base", limit=f"{size} bytes")
+        raise InvalidArgumentError(
+            "the delta codec requires a base frame", field="base", limit=f"{size} bytes"
+        )
     return _octets(base, size, "base")
 
 

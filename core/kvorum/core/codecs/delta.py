@@ -1,10 +1,10 @@
-"""The delta codec: a frame as its difference from a base frame; exact, and small if they are near.
+"""The delta codec: stores a frame exactly, as its difference from a similar base frame.
 
-Elements are subtracted as integers of their size, and the bytes of the differences are split into
-planes. For frames that are equal in most places, the planes are zeros in most. The frame carries
-the CRC-32C of its base: against another base it is refused.
+Elements are subtracted as integers and the differences are split into byte planes, which are mostly
+zero for similar frames. The frame records its base's CRC-32C, so decoding against another base
+fails.
 
-Sections: CRC-32C of the base, 4 bytes; a plane for each byte of an element, lowest first.
+Sections: CRC-32C of the base, 4 bytes; one plane per element byte, lowest first.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ def encode(raw: memoryview, base: memoryview, shape: FrameShape) -> bytes:
 
 
 def decode(data: memoryview, base: memoryview, into: memoryview, shape: FrameShape) -> None:
-    """Fill `into` with the raw frame.
+    """Decode a frame into `into`.
 
     Raises:
-        ChecksumError: `data` is not what `encode` returned for such a frame against `base`.
+        ChecksumError: `data` is corrupt or was encoded against another base.
     """
     head, body = read_head(Codec.DELTA, data, shape)
     if head.form == _FORM_RAW:
@@ -56,7 +56,7 @@ def decode(data: memoryview, base: memoryview, into: memoryview, shape: FrameSha
     elif head.form == _FORM_PLANES:
         sections = cut(body, 1 + shape.item_bytes)
         if bytes(sections[0]) != crc32c(base).to_bytes(_CRC_BYTES, "little"):
-            raise malformed("the delta is against another base")
+            raise malformed("delta base checksum mismatch")
         kind = f"<u{shape.item_bytes}"
         elements = np.frombuffer(into, dtype=kind)
         planes = elements.view(np.uint8).reshape(-1, shape.item_bytes)
@@ -65,5 +65,5 @@ def decode(data: memoryview, base: memoryview, into: memoryview, shape: FrameSha
             planes[:, index] = np.frombuffer(plane, dtype=np.uint8)
         np.add(elements, np.frombuffer(base, dtype=kind), out=elements)
     else:
-        raise malformed(f"form {head.form}")
+        raise malformed(f"unknown frame form {head.form}")
     check_decoded(head, into)

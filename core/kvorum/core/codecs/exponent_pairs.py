@@ -1,14 +1,11 @@
-"""Lossless coding of bfloat16 words, and of the upper half of fp32, by pairs of exponents.
+"""Lossless coding of bf16 words, and of the upper half of fp32, by pairs of exponents.
 
-A word is a sign, eight bits of exponent and seven of mantissa. Sign and mantissa are noise and make
-a plane of low bytes, as they are. From the exponent its channel's offset is subtracted; what is
-left fits into four bits but for few words, which are listed apart. Two such exponents, of words of
-one channel that are half the tokens apart, make one symbol: the entropy coder then has half as many
-symbols to decode, and spends less on each exponent, because the spread of a channel is common to
-both. All the rest is done on whole arrays of bytes.
+Sign and mantissa are noise and form one raw byte plane. After subtracting the channel offset, an
+exponent fits in four bits, except for outliers, which are listed separately. The exponents of two
+words of one channel, half the tokens apart, form one symbol. That halves the symbols to decode and
+costs fewer bits per exponent, because both share the channel's spread.
 
-Sections: low bytes; origins of the offsets; the codes of the channel offsets and the pairs; far
-words.
+Sections: low bytes; offset origins; channel offset codes and pairs; outliers.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ TYPES: Final = ("bfloat16", "float32")
 
 _ORIGINS: Final = struct.Struct("<BBB")
 _CODED_TOKENS_MIN: Final = 32
-_MEAN_TOKENS_MAX: Final = 256  # so many exponents add up to less than 2**16
+_MEAN_TOKENS_MAX: Final = 256  # the sum of this many exponents fits in 16 bits
 _BELOW: Final = 11
 _UP: Final = 0.9
 _ZERO_CODE: Final = 0xBC
@@ -43,12 +40,12 @@ _SIGN_AND_MANTISSA: Final = np.int16(-0x7F81)
 
 
 def fits(shape: FrameShape) -> bool:
-    """Return whether frames of a shape can be coded so: they have exponents, and two halves."""
+    """Return whether this form supports the shape: 8-bit exponents and an even token count."""
     return shape.kv_dtype in TYPES and shape.elements > 0 and shape.tokens % 2 == 0
 
 
 class Arrays:
-    """Working memory for a group of frames, of a shape that `fits`."""
+    """Scratch arrays for a group of frames whose shape `fits`."""
 
     def __init__(self, shape: FrameShape) -> None:
         group, count, heads, dim = group_of(shape), shape.elements, shape.heads, shape.dim
@@ -58,14 +55,14 @@ class Arrays:
         self.codes = self.symbols[:, : self.channels].reshape(group, 2, heads, 1, dim)
         self.pairs = self.symbols[:, self.channels :].reshape(group, 2, heads, -1)
         self.origins = np.zeros((group, 2, 1, 1, 1), dtype=np.uint8)
-        # Views of memory: NumPy takes longer to make an array of a few bytes than to copy a frame.
+        # Memoryviews, because creating a small NumPy array takes longer than copying a frame.
         self.symbol_views = [row.data for row in self.symbols]
         self.origin_views = [row.reshape(-1).data for row in self.origins]
         self.no_codes = bytes([_ZERO_CODE]) * self.channels
         self.exponents = np.zeros((group, count), dtype=np.uint8)
         halves = self.exponents.reshape(group, 2, heads, 2, -1)
         self.first, self.second = halves[:, :, :, 0], halves[:, :, :, 1]
-        # Adding an offset to several tokens at once spares NumPy many short loops.
+        # Adding offsets to several tokens at once avoids many short NumPy loops.
         tokens = math.gcd(shape.tokens, _ROW_TOKENS)
         self.offsets = np.zeros((group, 2, heads, tokens, dim), dtype=np.uint8)
         self.row_offsets = self.offsets.reshape(group, 2, heads, 1, -1)
@@ -73,17 +70,17 @@ class Arrays:
         self.upper = np.zeros((group, count), dtype=np.uint16)
         self.lower = np.zeros((group, count), dtype=np.int16)
         self.lower_rows = list(self.lower)
-        # The rest is for one frame.
+        # Single-frame array.
         self.low = np.zeros(count, dtype=np.uint8)
 
 
 class _Offsets(NamedTuple):
-    """What is subtracted from the exponents.
+    """The offsets subtracted from the exponents.
 
     Attributes:
-        origins: offset of the lowest channel of the keys, and of the values; modulo 256.
-        codes: for each channel, [2, heads, dim], a byte that falls as its offset rises, from
-            `_ZERO_CODE`; so it has about the statistics of the pairs. None if each has its origin.
+        origins: offset of the lowest key channel and of the lowest value channel, modulo 256.
+        codes: `_ZERO_CODE` minus each channel's offset above its origin, [2, heads, dim], which is
+            distributed like the pairs. None if every offset equals its origin.
     """
 
     origins: tuple[int, int]
@@ -91,9 +88,9 @@ class _Offsets(NamedTuple):
 
 
 def encode(words: Words, arrays: Arrays) -> list[Piece] | None:
-    """Return the sections of a frame [2, heads, tokens, dim]; None if too many words are far off.
+    """Return the sections of a frame [2, heads, tokens, dim], or None if it has too many outliers.
 
-    Views in the result live as long as the arrays.
+    The result refers to `arrays`.
     """
     exponents, spare = arrays.exponents[0], arrays.upper[0]
     np.right_shift(words, np.uint16(7), out=spare.reshape(words.shape))
@@ -122,10 +119,10 @@ def encode(words: Words, arrays: Arrays) -> list[Piece] | None:
 
 
 def decode(bodies: list[Sections], out: Words, arrays: Arrays) -> None:
-    """Fill `out`, [frames, 2, heads, tokens, dim], from the sections of a group of frames.
+    """Decode a group of frames into `out`, [frames, 2, heads, tokens, dim].
 
     Raises:
-        ChecksumError: they are none that an encoder writes.
+        ChecksumError: a section is malformed.
     """
     frames = len(bodies)
     for index, sections in enumerate(bodies):
@@ -138,8 +135,7 @@ def decode(bodies: list[Sections], out: Words, arrays: Arrays) -> None:
     np.add(rows, arrays.row_offsets[:frames], out=rows)
     upper, lower = arrays.upper[:frames], arrays.lower[:frames]
     np.multiply(arrays.exponents[:frames], np.uint16(1 << 7), out=upper)
-    # Widened with its sign, a low byte has that at the top of the word; the copies of it that came
-    # between the two are masked away.
+    # Sign extension puts the low byte's sign at the top of the word; mask its other copies.
     np.bitwise_and(lower, _SIGN_AND_MANTISSA, out=lower)
     flat = out.reshape(frames, -1)
     np.bitwise_or(upper, lower.view(np.uint16), out=flat)
@@ -166,12 +162,12 @@ def _open(sections: Sections, index: int, arrays: Arrays) -> None:
     """Put low bytes, symbols and origins of one frame into the arrays of the group."""
     low, origins, symbols, _ = sections
     if low.nbytes != arrays.count:
-        raise malformed(f"the low bytes are {low.nbytes}", f"{arrays.count}")
+        raise malformed(f"invalid size of the low bytes: {low.nbytes}", f"{arrays.count}")
     if origins.nbytes != _ORIGINS.size:
-        raise malformed(f"the origins have {origins.nbytes} bytes", f"{_ORIGINS.size}")
+        raise malformed(f"invalid size of the origins: {origins.nbytes} bytes", f"{_ORIGINS.size}")
     coded = origins[2]
     if coded > 1:
-        raise malformed(f"the origins end with {coded}", "0 or 1")
+        raise malformed(f"invalid origins flag {coded}", "0 or 1")
     np.copyto(arrays.lower_rows[index], np.frombuffer(low, dtype=np.int8))
     arrays.origin_views[index][:] = origins[:2]
     target = arrays.symbol_views[index]

@@ -1,7 +1,7 @@
-"""Conversion between the element types of KV tensors and float32, exact or to nearest even.
+"""Conversion between KV element types and float32, rounding to nearest even.
 
-NumPy knows neither bfloat16 nor float8; what it lacks is done on bits. Everything here gives the
-same bits on every machine, because the checksum of a lossy frame covers them.
+NumPy has neither bfloat16 nor float8, so those are converted on their bits. Results are identical
+on every machine, because a lossy frame's checksum covers them.
 """
 
 from __future__ import annotations
@@ -44,10 +44,9 @@ def widen(elements: npt.NDArray[Any]) -> Floats:
 
 
 def narrow(numbers: Floats, out: npt.NDArray[Any]) -> None:
-    """Put float32 numbers into elements of another type, to nearest even.
+    """Round float32 numbers into `out`, saturating at its largest finite value.
 
-    Numbers beyond its largest become that. The element type is told by the array, bfloat16 by its
-    bits.
+    A uint16 `out` means bfloat16.
     """
     largest = _LARGEST[out.dtype.itemsize, out.dtype.kind]
     np.clip(numbers, -largest, largest, out=numbers)
@@ -65,22 +64,22 @@ def to_bfloat16(numbers: Floats) -> Words:
 
 
 def ceil_bfloat16(numbers: Floats) -> Words:
-    """Return the bits of the least bfloat16 that is no smaller than each number of 0 or more."""
+    """Round non-negative numbers up to bfloat16 and return the bits."""
     bits = np.ascontiguousarray(numbers).view(np.uint32)
     return ((bits + np.uint32(0xFFFF)) >> 16).astype(np.uint16)
 
 
 def from_bfloat16(bits: Words) -> Floats:
-    """Return numbers by their bits as bfloat16."""
+    """Convert bfloat16 bits to float32."""
     return widen(bits)
 
 
 @functools.cache
 def e4m3_values() -> Floats:
-    """Return the 256 numbers of float8 e4m3fn by their code.
+    """Return the 256 values of float8 e4m3fn, indexed by code.
 
-    One sign bit, four of the exponent with bias 7, three of the mantissa; no infinities, and only
-    the code of all ones is no number (OCP 8-bit floating point specification, 1.0).
+    One sign bit, four exponent bits with bias 7 and three mantissa bits. There are no infinities,
+    and only the all-ones code is NaN (OCP 8-bit floating point specification, 1.0).
     """
     codes = np.arange(256)
     exponent, mantissa = codes >> 3 & 15, codes & 7
@@ -94,7 +93,7 @@ def e4m3_values() -> Floats:
 
 @functools.cache
 def _e4m3_codes() -> Octets:
-    """Return the code of the nearest e4m3 number by the bits of a float16 number."""
+    """Return the nearest e4m3 code for each float16 bit pattern."""
     halves = np.arange(1 << 16, dtype=np.uint16).view(np.float16).astype(np.float64)
     magnitudes = np.abs(np.nan_to_num(halves, nan=0.0, posinf=448.0, neginf=448.0))
     values = e4m3_values()[:127].astype(np.float64)
@@ -109,9 +108,6 @@ def _e4m3_codes() -> Octets:
 
 
 def to_e4m3(numbers: Floats) -> Octets:
-    """Return the code of the nearest e4m3 number; beyond the largest, its code.
-
-    Numbers are rounded to float16 first, which has seven bits more.
-    """
+    """Return the nearest e4m3 codes, saturating. Numbers are first rounded to float16."""
     with np.errstate(over="ignore"):
         return _e4m3_codes().take(numbers.astype(np.float16).view(np.uint16))

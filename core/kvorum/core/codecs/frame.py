@@ -1,8 +1,7 @@
-"""What every encoded frame begins with, and the shape of what it holds.
+"""The header of an encoded frame and the shape of a raw one.
 
-A frame is one layer of one part: [K or V, head, token, element], C order, little-endian. Its
-encoded form is a header of 16 bytes and a body whose form belongs to the codec; `docs/codecs.md`
-specifies both. All numbers are little-endian.
+A frame is one layer of one part: [K or V, head, token, element], C order, little-endian. Encoded,
+it is a 16-byte header and a codec-specific body; see docs/reference/formats.md.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _HEADER: Final = struct.Struct("<BBBBII4x")
 
 
 class Codec(enum.IntEnum):
-    """Stable numbers of the codecs, on the wire and in memory; 0 stands for bytes as they are."""
+    """Stable codec numbers, used on the wire and in storage."""
 
     RAW = 0
     LOSSLESS = 1
@@ -35,7 +34,7 @@ class Codec(enum.IntEnum):
 
 
 LOSSY: Final = frozenset({Codec.INT8, Codec.MIXED, Codec.FP8})
-"""Codecs whose decoded bytes differ from what was encoded, inside their stated error."""
+"""Codecs that decode to an approximation of the input, within their documented error."""
 
 OVERHEAD_BYTES_MAX: Final = 64
 """Bytes by which an encoded frame may exceed its raw form."""
@@ -45,18 +44,11 @@ OVERHEAD_BYTES_MAX: Final = 64
 class FrameShape:
     """Shape of one raw frame: [2, heads, tokens, dim], keys before values.
 
-    Attributes:
-        heads: KV heads.
-        tokens: tokens.
-        dim: elements a head.
-        kv_dtype: element type, a key of `DTYPE_BYTES`.
-        item_bytes: bytes an element.
-        elements: elements of the frame.
-        raw_bytes: bytes of the raw frame.
+    `kv_dtype` is a key of `DTYPE_BYTES`; the other sizes are derived.
 
     Raises:
-        InvalidArgumentError: a count is negative or no integer, or the type is unknown.
-        TooLargeError: the frame would be larger than the largest part.
+        InvalidArgumentError: a count is negative or not an integer, or the type is unknown.
+        TooLargeError: the frame would exceed the largest part.
     """
 
     heads: int
@@ -99,17 +91,12 @@ class FrameShape:
 
     @property
     def axes(self) -> tuple[int, int, int, int]:
-        """The shape as NumPy takes it."""
+        """The shape as a NumPy tuple."""
         return (2, self.heads, self.tokens, self.dim)
 
 
 class Head(NamedTuple):
-    """The header of an encoded frame.
-
-    Attributes:
-        form: which of its forms the codec used.
-        checksum: CRC-32C of the decoded bytes.
-    """
+    """A parsed frame header: the codec's form, and the CRC-32C of the decoded bytes."""
 
     form: int
     checksum: int
@@ -121,10 +108,10 @@ def pack_head(codec: Codec, form: int, shape: FrameShape, checksum: int) -> byte
 
 
 def read_head(codec: Codec, data: memoryview, shape: FrameShape) -> tuple[Head, memoryview]:
-    """Return header and body of an encoded frame that should have this codec and shape.
+    """Return the header and body of an encoded frame.
 
     Raises:
-        ChecksumError: the header says otherwise, or is cut short.
+        ChecksumError: the frame is truncated, or has another codec or shape.
     """
     if data.nbytes < HEADER_BYTES:
         raise malformed(f"an encoded frame has {data.nbytes} bytes", f"{HEADER_BYTES} or more")
@@ -135,20 +122,26 @@ def read_head(codec: Codec, data: memoryview, shape: FrameShape) -> tuple[Head, 
     got = (number, version, item_bytes, raw_bytes)
     want = (codec.value, VERSION, shape.item_bytes, shape.raw_bytes)
     if got != want:
-        raise malformed(f"codec, version, element and raw bytes are {got}", str(want))
+        raise malformed(
+            f"frame header mismatch: (codec, version, element bytes, raw bytes) is {got}", str(want)
+        )
     return Head(form, checksum), data[HEADER_BYTES:]
 
 
 def check_decoded(head: Head, decoded: memoryview) -> None:
-    """Compare decoded bytes with their checksum.
+    """Verify decoded bytes against the header's checksum.
 
     Raises:
-        ChecksumError: they are not what was encoded.
+        ChecksumError: they differ.
     """
     if crc32c(decoded) != head.checksum:
-        raise ChecksumError("a decoded frame has another CRC-32C than its header", field="frame")
+        raise ChecksumError(
+            f"decoded frame CRC-32C mismatch: expected {head.checksum:#010x}, got "
+            f"{crc32c(decoded):#010x}",
+            field="frame",
+        )
 
 
 def malformed(message: str, limit: str = "") -> ChecksumError:
-    """Return the error for bytes that no encoder writes."""
+    """Return the error for a corrupt frame; `limit` is the expected value."""
     return ChecksumError(message, field="frame", limit=limit)

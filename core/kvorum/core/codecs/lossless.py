@@ -33,9 +33,9 @@ _LOW_PLANES: Final = 2
 
 
 def encode(raw: memoryview, shape: FrameShape, *, dense: bool = False) -> bytes:
-    """Return the encoded form of a raw frame; at most 16 bytes longer than it.
+    """Encode a raw frame; the result is at most 16 bytes longer.
 
-    `dense` takes the narrow form where it can: 1.015 times smaller, and slower to decode.
+    `dense` prefers the narrow form, which is 1.5 % smaller and slower to decode.
     """
     if shape.kv_dtype not in _STEP_BITS:
         half = raw.nbytes // 2
@@ -58,10 +58,10 @@ def encode(raw: memoryview, shape: FrameShape, *, dense: bool = False) -> bytes:
 
 
 def decode(frames: Sequence[memoryview], into: memoryview, shape: FrameShape) -> None:
-    """Fill `into` with raw frames, one after the other.
+    """Decode frames consecutively into `into`.
 
     Raises:
-        ChecksumError: one of `frames` is not what `encode` returned for such a frame.
+        ChecksumError: a frame is corrupt.
     """
     size, count = shape.raw_bytes, group_of(shape)
     for start in range(0, len(frames), count):
@@ -99,7 +99,7 @@ def _decode_form(form: int, bodies: list[memoryview], into: memoryview, shape: F
         for index, body in enumerate(bodies):
             decode_one(body, into[index * size : (index + 1) * size])
     else:
-        raise malformed(f"form {form} of {shape.kv_dtype}")
+        raise malformed(f"invalid frame form {form} for {shape.kv_dtype}")
 
 
 def _decode_raw(body: memoryview, into: memoryview) -> None:
@@ -109,7 +109,7 @@ def _decode_raw(body: memoryview, into: memoryview) -> None:
 
 
 def _finish(form: int, sections: list[Piece], raw: memoryview, shape: FrameShape) -> bytes:
-    """Return the encoded frame: of this form, or raw if that is no longer."""
+    """Return the frame in this form, or in the raw form if that is not larger."""
     checksum = crc32c(raw)
     if joined_bytes(sections) >= raw.nbytes:
         return pack_head(Codec.LOSSLESS, FORM_RAW, shape, checksum) + bytes(raw)
@@ -117,7 +117,7 @@ def _finish(form: int, sections: list[Piece], raw: memoryview, shape: FrameShape
 
 
 def _halves(raw: memoryview, shape: FrameShape) -> tuple[Words, list[Piece]]:
-    """Return the words of a frame, of fp32 the upper ones, and the planes of what is below."""
+    """Return a frame's 16-bit words (the upper halves of fp32) and the planes of the rest."""
     halves = np.frombuffer(raw, dtype="<u2")
     if shape.item_bytes == 2:
         return halves, []
@@ -127,7 +127,7 @@ def _halves(raw: memoryview, shape: FrameShape) -> tuple[Words, list[Piece]]:
 
 
 def _low_plane(octets: Octets) -> Piece:
-    """Return a plane of fp32's low half: noise, unless the numbers came from a shorter type."""
+    """Return a plane of fp32's low half, which compresses only if converted from a shorter type."""
     plane = np.ascontiguousarray(octets).data
     trial = plane[:_TRIAL_BYTES]
     return pack_plane(plane) if len(pack_plane(trial)) < trial.nbytes * 0.95 else plane
@@ -136,7 +136,7 @@ def _low_plane(octets: Octets) -> Piece:
 def _open_words(
     bodies: list[memoryview], count: int, into: memoryview, shape: FrameShape
 ) -> tuple[list[list[memoryview]], Words]:
-    """Return the sections of each body and where its words belong; what is below is put there."""
+    """Decode the low planes of fp32; return the other sections and the target for the words."""
     halves = np.frombuffer(into, dtype="<u2")
     if shape.item_bytes == 2:
         return [cut(body, count) for body in bodies], halves.reshape(len(bodies), *shape.axes)

@@ -1,6 +1,6 @@
-"""Far words: the few whose distance from the channel's offset a form has no room for.
+"""Outliers: words too far from their channel offset for a narrow encoding.
 
-They are listed apart: places, 32 bits each and ascending, then as many words of 16 bits.
+Their section holds ascending 32-bit positions, followed by the 16-bit words.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ _BYTES: Final = 6
 
 
 def pack(words: Words, where: npt.NDArray[np.integer[Any]]) -> bytes:
-    """Return the section that lists the words at these places of a frame."""
+    """Return the outlier section for these positions of a frame."""
     far: Words = words.reshape(-1)[where]
     return where.astype("<u4").tobytes() + far.astype("<u2").tobytes()
 
 
 def put(sections: Sequence[memoryview], out: Words) -> None:
-    """Put the words of the sections of some frames to their places in [frames, words].
+    """Write each frame's outliers into `out`, [frames, words].
 
     Raises:
-        ChecksumError: a section holds something else.
+        ChecksumError: a section is malformed.
     """
     if not any(sections):
         return
@@ -36,14 +36,14 @@ def put(sections: Sequence[memoryview], out: Words) -> None:
     for section in sections:
         count, rest = divmod(len(section), _BYTES)
         if rest or count > size:
-            raise malformed(f"the far words have {len(section)} bytes")
+            raise malformed(f"invalid size of the outliers: {len(section)} bytes")
         places.append(section[: 4 * count])
         words.append(section[4 * count :])
         counts.append(count)
     where = np.frombuffer(b"".join(places), dtype="<u4").astype(np.intp)
-    # A place behind its own frame is in the next one, whose checksum then is wrong.
+    # A position beyond its frame lands in the next one and fails that frame's checksum.
     where += np.repeat(np.arange(0, size * len(counts), size), counts)
     try:
         out.reshape(-1)[where] = np.frombuffer(b"".join(words), dtype="<u2")
     except IndexError as error:
-        raise malformed("a far word lies behind the frame") from error
+        raise malformed("outlier position is beyond the frame") from error

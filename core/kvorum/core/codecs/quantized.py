@@ -1,14 +1,12 @@
-"""The lossy codecs: one byte an element, with a scale for each key channel and each value token.
+"""The lossy codecs: one byte per element, scaled per key channel and per value token.
 
-Keys have channels that are large for every token, and on one side of zero, so that a midpoint and a
-scale for each channel lose least; values have none, and a scale for each token keeps tokens apart
-(the finding of KIVI, Liu et al. 2024). A channel's tokens go in groups of 64. `int8` divides by the
-scale and rounds; `fp8` stores e4m3 numbers; `mixed` is `int8` that keeps the heads in 16 bits on
-which attention leans most.
+Some key channels are large and of one sign for every token, so keys use a midpoint and a scale per
+channel, in groups of 64 tokens. Values use a scale per token (as in KIVI, Liu et al. 2024). `int8`
+divides by the scale and rounds, `fp8` stores e4m3 numbers, and `mixed` is `int8` with the
+calibrated heads kept in 16 bits.
 
-Sections: which heads keep 16 bits, a bit each; midpoints and scales of the keys, each [heads,
-groups, dim], and scales of the values, [heads, tokens], as bfloat16; bytes of the keys and of the
-values, each a plane; 16-bit words of the other heads.
+Sections: bit mask of the 16-bit heads; key midpoints and key scales, each [heads, groups, dim], and
+value scales, [heads, tokens], all bfloat16; key plane; value plane; words of the 16-bit heads.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ _TOKEN_AXIS, _DIM_AXIS = 2, 2
 
 
 class _Scheme(NamedTuple):
-    """How numbers between -limit and limit become bytes and numbers again."""
+    """Maps numbers in [-limit, limit] to bytes and back."""
 
     limit: np.float32
     to_bytes: Callable[[Floats], Octets]
@@ -63,14 +61,13 @@ _SCHEMES: Final = {Codec.INT8: _INT8, Codec.MIXED: _INT8, Codec.FP8: _E4M3}
 def encode(
     codec: Codec, raw: memoryview, shape: FrameShape, precise_heads: Sequence[int] = ()
 ) -> bytes:
-    """Return the encoded form of a raw frame.
+    """Encode a raw frame.
 
-    It holds the frame as it is if that is smaller, or if some numbers have no scale: infinities,
-    NaN, and in `mixed` float32 numbers beyond float16.
+    Falls back to the raw form if that is smaller, or if the frame has infinities, NaN, or precise
+    float32 values outside the float16 range.
 
     Raises:
-        InvalidArgumentError: the element type is none of `floats.FLOAT_TYPES`, or a head is not
-            there.
+        InvalidArgumentError: the element type is unsupported, or a head is out of range.
     """
     _check_type(shape)
     precise = _head_mask(precise_heads, shape.heads)
@@ -103,11 +100,11 @@ def encode(
 
 
 def decode(codec: Codec, data: memoryview, into: memoryview, shape: FrameShape) -> None:
-    """Fill `into` with the frame that `data` stands for.
+    """Decode a frame into `into`.
 
     Raises:
-        ChecksumError: `data` is not what `encode` returned for such a frame.
-        InvalidArgumentError: the element type is none of `floats.FLOAT_TYPES`.
+        ChecksumError: `data` is corrupt.
+        InvalidArgumentError: the element type is unsupported.
     """
     _check_type(shape)
     head, body = read_head(codec, data, shape)
@@ -118,7 +115,7 @@ def decode(codec: Codec, data: memoryview, into: memoryview, shape: FrameShape) 
     elif head.form == _FORM_BYTES:
         _fill(_SCHEMES[codec], cut(body, _SECTIONS), into, shape)
     else:
-        raise malformed(f"form {head.form}")
+        raise malformed(f"unknown frame form {head.form}")
     check_decoded(head, into)
 
 
@@ -151,11 +148,11 @@ def _quantise(numbers: Floats, axis: int, scheme: _Scheme) -> tuple[npt.NDArray[
 def _fill(scheme: _Scheme, sections: list[memoryview], into: memoryview, shape: FrameShape) -> None:
     mask, midpoints, key_scales, value_scales, keys, values, words = sections
     if len(mask) != -(-shape.heads // 8):
-        raise malformed(f"the heads are told in {len(mask)} bytes")
+        raise malformed(f"invalid size of the head mask: {len(mask)} bytes")
     bits = np.unpackbits(np.frombuffer(mask, dtype=np.uint8), bitorder="little")
     precise = bits[: shape.heads].astype(bool)
     if bits[shape.heads :].any():
-        raise malformed("a head is told that is not there")
+        raise malformed(f"the head mask names a head beyond {shape.heads - 1}")
     heads = shape.heads - int(precise.sum())
     each = shape.tokens * shape.dim
     grouped = _grouped(np.empty((heads, shape.tokens, shape.dim), dtype=np.uint8)).shape
@@ -169,7 +166,7 @@ def _fill(scheme: _Scheme, sections: list[memoryview], into: memoryview, shape: 
     numbers = np.empty((2, heads, shape.tokens, shape.dim), dtype=np.float32)
     decoded = np.empty(numbers.shape, dtype=elements.dtype)
     axes = (*grouped[:2], 1, grouped[3])
-    with np.errstate(over="ignore", invalid="ignore"):  # of scales that no encoder writes
+    with np.errstate(over="ignore", invalid="ignore"):  # corrupt scales may overflow
         centred = scheme.to_numbers(_plane(keys, heads * each)).reshape(grouped)
         centred *= _scales(key_scales, axes)
         centred += _scales(midpoints, axes)
@@ -189,7 +186,7 @@ def _plane(section: memoryview, size: int) -> Octets:
 def _scales(section: memoryview, axes: tuple[int, ...]) -> Floats:
     scales = floats.from_bfloat16(np.frombuffer(section, dtype="<u2").astype(np.uint16))
     if not np.isfinite(scales).all():
-        raise malformed("a scale is no number")
+        raise malformed("a scale is not finite")
     return scales.reshape(axes)
 
 
@@ -213,7 +210,9 @@ def _head_mask(heads: Sequence[int], count: int) -> npt.NDArray[np.bool_]:
     for head in heads:
         if not 0 <= head < count:
             raise InvalidArgumentError(
-                f"head {head} is to be precise", field="precise_heads", limit=f"0 to {count - 1}"
+                f"precise head {head} is out of range",
+                field="precise_heads",
+                limit=f"0 to {count - 1}",
             )
         mask[head] = True
     return mask
@@ -222,7 +221,7 @@ def _head_mask(heads: Sequence[int], count: int) -> npt.NDArray[np.bool_]:
 def _check_type(shape: FrameShape) -> None:
     if shape.kv_dtype not in floats.FLOAT_TYPES:
         raise InvalidArgumentError(
-            f"elements of type {shape.kv_dtype} are quantised already",
+            f"cannot quantize elements of type {shape.kv_dtype}",
             field="shape.kv_dtype",
             limit=" or ".join(floats.FLOAT_TYPES),
         )

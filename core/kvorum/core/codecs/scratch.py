@@ -1,8 +1,7 @@
-"""Scratch: working memory of the codecs, kept between frames, because fresh memory is slow.
+"""A bounded pool of the codecs' scratch arrays, keyed by frame shape.
 
-First touch of fresh pages costs more than all arithmetic of a codec, and views of the memory cost
-as much as a pass over it. So whole sets of arrays are kept, by the shape that they serve. What is
-kept is bounded in number and size.
+Page faults on fresh memory cost more than a codec's arithmetic, and creating NumPy views costs as
+much as a pass over the data, so whole sets of arrays are reused.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ _idle: dict[tuple[object, FrameShape], list[Any]] = {}
 
 
 def group_of(shape: FrameShape) -> int:
-    """Return how many frames are decoded in common.
+    """Return how many frames to decode together.
 
-    On arrays as small as one frame NumPy spends a third of its time on getting started. Larger
-    groups would leave the second-level cache.
+    On a single frame NumPy spends a third of its time in call overhead; larger groups would not fit
+    in the L2 cache.
     """
     return min(max(_GROUP_BYTES // max(shape.raw_bytes, 1), 1), _GROUP_MAX)
 
 
 @contextmanager
 def borrowed(make: Callable[[FrameShape], _Set], shape: FrameShape) -> Iterator[_Set]:
-    """Lend a set of arrays that nobody else uses meanwhile."""
+    """Acquire a set of arrays for the duration of the block."""
     used = borrow(make, shape)
     try:
         yield used
@@ -42,7 +41,7 @@ def borrowed(make: Callable[[FrameShape], _Set], shape: FrameShape) -> Iterator[
 
 
 def borrow(make: Callable[[FrameShape], _Set], shape: FrameShape) -> _Set:
-    """Return a set of arrays that nobody else uses; whoever is done with it gives it back."""
+    """Return a set of arrays for exclusive use; pass it to `release` afterwards."""
     try:  # popping from a list is atomic: threads share these without a lock
         kept: _Set = _idle[make, shape].pop()
     except (KeyError, IndexError):
@@ -51,7 +50,7 @@ def borrow(make: Callable[[FrameShape], _Set], shape: FrameShape) -> _Set:
 
 
 def give_back(make: Callable[[FrameShape], _Set], shape: FrameShape, used: _Set) -> None:
-    """Keep a set of arrays for the next frame, if there is room."""
+    """Return a set of arrays to the pool, unless the pool is full."""
     if shape.raw_bytes > limits.CODEC_SCRATCH_BYTES:
         return
     kept = _idle.get((make, shape))

@@ -1,9 +1,9 @@
-"""Sections: how the body of an encoded frame is cut into pieces, each checked before it is read.
+"""Splits the body of an encoded frame into validated sections.
 
-A body begins with the bytes of every section, as 32-bit numbers, and goes on with the sections.
-Zeros follow the numbers, and the last section, up to a multiple of eight bytes: the first section,
-which is the largest, is then aligned, and so is the next frame. A plane whose section is as long as
-itself is stored as it is; a shorter one is one zstd frame.
+A body starts with each section's size as a 32-bit number, followed by the sections. The sizes and
+the last section are zero-padded to a multiple of eight bytes, which aligns the first (largest)
+section and the next frame. A plane is stored raw if its section has the plane's size, and as one
+zstd frame if it is shorter.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _lengths(count: int) -> struct.Struct:
 
 
 def joined_bytes(sections: Sequence[Piece]) -> int:
-    """Return the bytes of the body that `join` makes."""
+    """Return the size of the body that `join` would produce."""
     size = _lengths(len(sections)).size + sum(map(len, sections))
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
@@ -44,7 +44,7 @@ def cut(body: memoryview, count: int) -> list[memoryview]:
     """Return the sections of a body.
 
     Raises:
-        ChecksumError: they don't fill the body.
+        ChecksumError: their sizes do not match the body.
     """
     lengths = _lengths(count)
     start, size = lengths.size, len(body)
@@ -70,10 +70,10 @@ def open_plane(section: memoryview, size: int) -> Piece:
     """Return the `size` bytes of a plane.
 
     Raises:
-        ChecksumError: the section holds something else.
+        ChecksumError: the section is malformed.
     """
     if len(section) == size:
         return section
     if len(section) > size:
-        raise malformed(f"a plane of {size} bytes takes {len(section)}", f"{size} bytes")
+        raise malformed(f"a plane's section has {len(section)} bytes", f"{size} bytes")
     return zstd.decompress(section, size)

@@ -1,8 +1,8 @@
-"""zstd as the codecs use it: entropy coding in one call, and output bounded before it is made.
+"""zstd tuned as an entropy coder, with the output size checked before decompression.
 
-Planes of KV tensors hold next to no repetition, and every match that zstd finds spoils the
-statistics of its Huffman coder. So the search is made blind: matches of seven bytes or more, in a
-hash table that fits into a few cache lines. That is smaller and twice as fast as level 1 itself.
+KV planes contain almost no repetition, and each match that zstd finds skews its Huffman statistics.
+Requiring matches of seven bytes in a tiny hash table effectively disables the search, which gives
+smaller output than plain level 1 at twice the speed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import zstandard
 from kvorum.core.codecs.frame import malformed
 
 Compressor: TypeAlias = Callable[[memoryview], bytes]
-"""Makes one zstd frame of a single segment, which tells its content size; b"" if it cannot."""
+"""Produces one single-segment zstd frame that states its content size, or b"" on failure."""
 
 _IDLE_MAX: Final = 16
 _MAGIC: Final = b"\x28\xb5\x2f\xfd"
@@ -26,7 +26,7 @@ _PROLOGUE_BYTES: Final = 6
 _SINGLE_SEGMENT: Final = 0x20
 _PARAMETERS: Final = zstandard.ZstdCompressionParameters.from_level(
     1,
-    window_log=26,  # the window of every plane is the whole plane
+    window_log=26,  # the window covers any whole plane
     min_match=7,
     hash_log=6,
     write_content_size=True,
@@ -34,8 +34,7 @@ _PARAMETERS: Final = zstandard.ZstdCompressionParameters.from_level(
     write_dict_id=False,
 )
 
-# Contexts are costly to make and belong to one thread at a time. Popping from a list is atomic, so
-# that threads share these without a lock.
+# Contexts are expensive to create and not thread-safe. `list.pop` is atomic, so no lock is needed.
 _compressors: list[zstandard.ZstdCompressor] = []
 _decompressors: list[zstandard.ZstdDecompressor] = []
 
@@ -44,7 +43,7 @@ _chosen: Final = ContextVar[Compressor | None]("compressor", default=None)
 
 @contextmanager
 def compressing(compressor: Compressor | None) -> Iterator[None]:
-    """Let another compressor do the work of this thread meanwhile; None for the one here."""
+    """Use `compressor` in this thread for the duration of the block; None selects the default."""
     token = _chosen.set(compressor)
     try:
         yield
@@ -53,9 +52,10 @@ def compressing(compressor: Compressor | None) -> Iterator[None]:
 
 
 def compress(data: memoryview | bytes) -> bytes:
-    """Return `data` as one zstd frame that tells its size.
+    """Return `data` as one zstd frame that states its size.
 
-    What a compressor of somebody else's makes is taken only if it is a frame that decodes here.
+    An external compressor's output is used only if its frame header is one that `decompress`
+    accepts.
     """
     chosen = _chosen.get()
     if chosen is not None:
@@ -73,20 +73,18 @@ def compress(data: memoryview | bytes) -> bytes:
 
 
 def decompress(data: memoryview, size: int) -> bytes:
-    """Return the content of one zstd frame, which must be `size` bytes.
-
-    Nothing is allocated for a frame that says otherwise.
+    """Return the `size` bytes of one zstd frame; allocates nothing if it declares another size.
 
     Raises:
-        ChecksumError: `data` is no such frame.
+        ChecksumError: `data` is corrupt.
     """
     prologue = _prologue(size)
     if data[: len(prologue)] != prologue and _told_size(data) != size:
-        raise malformed("a compressed plane tells another size", f"{size} bytes")
+        raise malformed(f"a compressed plane declares {_told_size(data)} bytes", f"{size} bytes")
     try:
         content = _decompress(data, size)
     except zstandard.ZstdError as error:
-        raise malformed(f"a compressed plane is broken: {error}") from error
+        raise malformed(f"corrupt compressed plane: {error}") from error
     if len(content) != size:
         raise malformed(f"a compressed plane has {len(content)} bytes", f"{size} bytes")
     return content
@@ -94,10 +92,7 @@ def decompress(data: memoryview, size: int) -> bytes:
 
 @lru_cache(maxsize=64)
 def _prologue(size: int) -> bytes:
-    """Return the first bytes that zstd itself writes for content of so many bytes.
-
-    Comparing them is quicker than to take them apart.
-    """
+    """Return the frame header that zstd writes for this size; comparing is faster than parsing."""
     if size < 256:
         return b"%b%c%c" % (_MAGIC, _SINGLE_SEGMENT, size)
     if size < 65_536 + 256:
@@ -106,10 +101,10 @@ def _prologue(size: int) -> bytes:
 
 
 def _told_size(data: memoryview) -> int:
-    """Return the content size that a zstd frame tells (RFC 8878, section 3.1.1.1); -1 for none.
+    """Return a zstd frame's declared content size (RFC 8878, section 3.1.1.1), or -1.
 
-    Only frames of a single segment are ours: their window is their content, so that the window
-    needs no bound of its own. Such frames have no dictionary and no checksum.
+    Accepts only single-segment frames without dictionary or checksum. Their window equals their
+    content, so it needs no separate limit.
     """
     if len(data) < _PROLOGUE_BYTES or bytes(data[:4]) != _MAGIC:
         return -1

@@ -1,10 +1,10 @@
-"""Conformance: what every offload engine has to do, as a suite that its author can run.
+"""Conformance suite for offload engines.
 
-From a shell, for anything that is installed:
+For an installed engine:
 
     python -m kvorum.offload.conformance NAME
 
-Or from pytest, one test for each case:
+Or from pytest, one test per case:
 
     @pytest.mark.parametrize("case", conformance.CASES, ids=str)
     def test_conformance(case):

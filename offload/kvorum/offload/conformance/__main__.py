@@ -13,9 +13,9 @@ from kvorum.offload.conformance.suite import run
 
 
 def main() -> int:
-    """Run the suite against one engine and print how each case ended."""
+    """Run the suite against one engine and print each result."""
     parser = argparse.ArgumentParser(prog="python -m kvorum.offload.conformance")
-    parser.add_argument("name", choices=registry.names(), help="an engine that is installed")
+    parser.add_argument("name", choices=registry.names(), help="name of an installed engine")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
     outcomes = run(registry.factory(arguments.name))

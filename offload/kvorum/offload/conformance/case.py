@@ -1,7 +1,4 @@
-"""One case of the suite, and how it ended.
-
-How the cases ask: in batches no larger than an engine takes, into targets with guards.
-"""
+"""Conformance cases, their results, and the batched engine calls that cases share."""
 
 from __future__ import annotations
 
@@ -19,11 +16,11 @@ _GUARD = b"\xa5" * 64
 
 
 class ConformanceError(AssertionError):
-    """An engine does not do what `OffloadEngine` says."""
+    """An engine violates the `OffloadEngine` contract."""
 
 
 class Ending(enum.StrEnum):
-    """How a case ended."""
+    """Whether a case passed."""
 
     PASSED = "passed"
     FAILED = "failed"
@@ -31,13 +28,7 @@ class Ending(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a case ended for an engine.
-
-    Attributes:
-        case: its name.
-        ending: how it ended.
-        detail: what went wrong; empty if nothing did.
-    """
+    """The result of one case; `detail` describes a failure."""
 
     case: str
     ending: Ending
@@ -46,12 +37,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One thing that an engine has to do.
-
-    Attributes:
-        name: in lower case, with underscores.
-        check: asks an engine and compares; raises `ConformanceError`.
-    """
+    """One requirement; `check` raises `ConformanceError` if an engine does not meet it."""
 
     name: str
     check: Callable[[OffloadEngine], None]
@@ -60,11 +46,11 @@ class Case:
         return self.name
 
     def run(self, factory: Factory) -> None:
-        """Make an engine, check it, and close it.
+        """Create an engine, check it and close it.
 
         Raises:
-            ConformanceError: the engine does otherwise.
-            Exception: whatever else the engine raises.
+            ConformanceError: the check failed.
+            Exception: any other error from the engine.
         """
         engine = factory()
         try:
@@ -74,22 +60,18 @@ class Case:
 
 
 def require(holds: bool, otherwise: str) -> None:
-    """Raise unless something holds.
-
-    Raises:
-        ConformanceError: it does not; `otherwise` says so.
-    """
+    """Raise `ConformanceError(otherwise)` unless `holds`."""
     if not holds:
         raise ConformanceError(otherwise)
 
 
 def compressions(engine: OffloadEngine) -> list[Algorithm]:
-    """Return the formats that an engine announces."""
+    """Return the compression formats that an engine supports."""
     return [each for each in COMPRESSIONS if each in engine.capabilities.algorithms]
 
 
 def batches(engine: OffloadEngine, items: Sequence[ItemT]) -> Iterator[Sequence[ItemT]]:
-    """Cut items into batches that an engine takes."""
+    """Split items into batches within the engine's limit."""
     step = engine.capabilities.batch_items_max
     for start in range(0, len(items), step):
         yield items[start : start + step]
@@ -112,7 +94,7 @@ def packed(engine: OffloadEngine, algorithm: Algorithm, views: Sequence[Octets])
 def unpacked(
     engine: OffloadEngine, algorithm: Algorithm, data: Sequence[Octets], sizes: Sequence[int]
 ) -> list[bytes]:
-    """Return the data decompressed; each target has guards on both sides, which must survive."""
+    """Decompress into targets surrounded by guard bytes, and check that those are intact."""
     buffers = [bytearray(_GUARD + bytes(size) + _GUARD) for size in sizes]
     targets = [memoryview(buffer)[len(_GUARD) : -len(_GUARD)] for buffer in buffers]
     try:
@@ -121,5 +103,5 @@ def unpacked(
     finally:
         for buffer in buffers:
             is_intact = buffer.startswith(_GUARD) and buffer.endswith(_GUARD)
-            require(is_intact, "it wrote outside of its target")
+            require(is_intact, "the engine wrote outside its target")
     return [bytes(target) for target in targets]

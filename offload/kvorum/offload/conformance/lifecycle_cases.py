@@ -1,4 +1,4 @@
-"""Cases about conduct: what it says about itself, its limits, threads, cancelling, and its end."""
+"""Conformance cases for capabilities, limits, threads, cancellation and closing."""
 
 from __future__ import annotations
 
@@ -45,48 +45,53 @@ _ITEM_BYTES_TRIED_MAX = 64 << 20
 
 
 def capabilities_hold(engine: OffloadEngine) -> None:
-    """They are `Capabilities`, of this interface, and always the same."""
+    """Capabilities have the right type and interface version and do not change."""
     found: object = engine.capabilities
-    require(isinstance(found, Capabilities), "its capabilities are no Capabilities")
-    require(engine.capabilities == found, "its capabilities change")
+    require(isinstance(found, Capabilities), "capabilities is not a Capabilities")
+    require(engine.capabilities == found, "capabilities changed between calls")
     version = engine.capabilities.interface_version
-    require(version == INTERFACE_VERSION, f"it was written for interface version {version}")
+    require(
+        version == INTERFACE_VERSION,
+        f"interface version mismatch: expected {INTERFACE_VERSION}, got {version}",
+    )
 
 
 def empty_batches_are_nothing(engine: OffloadEngine) -> None:
-    """A batch without items has no answers."""
+    """An empty batch returns no results."""
     if Algorithm.CRC32C in engine.capabilities.algorithms:
-        require(engine.crc32c([]) == [], "no views, yet an answer")
-        require(engine.submit_crc32c([]) == [], "no views, yet an answer")
+        require(engine.crc32c([]) == [], "an empty batch returned results")
+        require(engine.submit_crc32c([]) == [], "an empty batch returned results")
     for algorithm in compressions(engine):
-        require(engine.compress(algorithm, []) == [], "no views, yet an answer")
+        require(engine.compress(algorithm, []) == [], "an empty batch returned results")
         engine.decompress(algorithm, [], [])
-        require(engine.submit_decompress(algorithm, [], []) == [], "no data, yet an answer")
+        require(
+            engine.submit_decompress(algorithm, [], []) == [], "an empty batch returned results"
+        )
 
 
 def limits_are_enforced(engine: OffloadEngine) -> None:
-    """More items or bytes than announced: TooLargeError."""
+    """Exceeding the declared item count or size raises `TooLargeError`."""
     many = [b"a"] * (engine.capabilities.batch_items_max + 1)
     size = engine.capabilities.item_bytes_max + 1
     calls: list[tuple[str, Callable[[], object]]] = []
     for ask in _askers(engine):
-        calls.append(("more items than announced", partial(ask, many)))
+        calls.append(("too many items", partial(ask, many)))
         if size <= _ITEM_BYTES_TRIED_MAX + 1:
-            calls.append(("a larger item than announced", partial(ask, [bytes(size)])))
+            calls.append(("an oversized item", partial(ask, [bytes(size)])))
     for what, call in calls:
         _expect(TooLargeError, what, call)
 
 
 def misuse_is_refused(engine: OffloadEngine) -> None:
-    """Unannounced algorithms, scattered buffers and read-only targets: InvalidArgumentError."""
+    """Unsupported algorithms and unusable buffers raise `InvalidArgumentError`."""
     scattered = memoryview(bytes(64))[::2]
     for ask in _askers(engine):
-        _expect(InvalidArgumentError, "a scattered buffer", partial(ask, [scattered]))
+        _expect(InvalidArgumentError, "a non-contiguous buffer", partial(ask, [scattered]))
     for algorithm in COMPRESSIONS:
         if algorithm not in engine.capabilities.algorithms:
             _expect(
                 InvalidArgumentError,
-                f"{algorithm}, which it does not announce",
+                f"unsupported algorithm {algorithm}",
                 partial(engine.compress, algorithm, [b"a"]),
             )
     for algorithm in compressions(engine):
@@ -103,11 +108,11 @@ def misuse_is_refused(engine: OffloadEngine) -> None:
 
 
 def futures_tell_the_same(engine: OffloadEngine) -> None:
-    """What is submitted ends in time, in the order of the items; an item's failure is its own."""
+    """Futures complete in time, in item order, and fail independently."""
     data = [sample(size, size) for size in (1, 1_000, 100_000)]
     if Algorithm.CRC32C in engine.capabilities.algorithms:
         asked = [each for some in batches(engine, data) for each in engine.submit_crc32c(some)]
-        require(_results(asked) == list(map(crc32c, data)), "a future has another CRC-32C")
+        require(_results(asked) == list(map(crc32c, data)), "a future returned a wrong CRC-32C")
     for algorithm in compressions(engine):
         stored = [
             bytes(each)
@@ -123,12 +128,12 @@ def futures_tell_the_same(engine: OffloadEngine) -> None:
             )
         _settle(futures)
         failed = [future.exception() is not None for future in futures]
-        require(failed == [False, True, False], "one malformed item did not fail alone")
-        require(targets[0] == data[0] and targets[2] == data[2], "futures came back otherwise")
+        require(failed == [False, True, False], "expected only the malformed item to fail")
+        require(targets[0] == data[0] and targets[2] == data[2], "futures produced wrong bytes")
 
 
 def cancelling_leaves_it_usable(engine: OffloadEngine) -> None:
-    """Cancelled futures end, and what comes after them is answered."""
+    """Cancelled futures complete, and later calls succeed."""
     data = sample(1 << 20)
     for algorithm in compressions(engine):
         futures = [
@@ -141,11 +146,11 @@ def cancelling_leaves_it_usable(engine: OffloadEngine) -> None:
         _settle(futures)
         (stored,) = packed(engine, algorithm, [data])
         (back,) = unpacked(engine, algorithm, [stored], [len(data)])
-        require(back == data, f"{algorithm}: after a cancelled batch it does not work any more")
+        require(back == data, f"{algorithm}: wrong result after a cancelled batch")
 
 
 def threads_do_not_mix(engine: OffloadEngine) -> None:
-    """Several threads at once each get their own answers."""
+    """Concurrent threads each receive their own results."""
     troubles: list[str] = []
 
     def work(number: int) -> None:
@@ -154,12 +159,12 @@ def threads_do_not_mix(engine: OffloadEngine) -> None:
         try:
             for _ in range(_ROUNDS):
                 if Algorithm.CRC32C in engine.capabilities.algorithms:
-                    require(checksums(engine, data) == list(map(crc32c, data)), "other CRC-32Cs")
+                    require(checksums(engine, data) == list(map(crc32c, data)), "wrong CRC-32C")
                 for algorithm in compressions(engine):
                     stored = packed(engine, algorithm, data)
                     back = unpacked(engine, algorithm, stored, sizes)
-                    require(back == data, f"{algorithm}: another thread's bytes")
-        except Exception as error:  # noqa: BLE001  # told below, by the thread that runs the case
+                    require(back == data, f"{algorithm}: wrong bytes under concurrent use")
+        except Exception as error:  # noqa: BLE001  # reported by the main thread
             troubles.append(f"{type(error).__name__}: {error}")
 
     threads = [threading.Thread(target=work, args=(at,), daemon=True) for at in range(_THREADS)]
@@ -172,7 +177,7 @@ def threads_do_not_mix(engine: OffloadEngine) -> None:
 
 
 def the_end_is_final(engine: OffloadEngine) -> None:
-    """After `close`, which may be called twice, UnavailableError; what waited has ended."""
+    """`close` is idempotent and completes pending futures; later calls raise `UnavailableError`."""
     waiting: list[Future[bytes]] = []
     for algorithm in compressions(engine):
         for some in batches(engine, [sample(1 << 20)] * 8):
@@ -181,11 +186,11 @@ def the_end_is_final(engine: OffloadEngine) -> None:
     engine.close()
     _settle(waiting)
     for ask in _askers(engine):
-        _expect(UnavailableError, "a call after the end", partial(ask, [b"a"]))
+        _expect(UnavailableError, "a call after close", partial(ask, [b"a"]))
 
 
 def overload_is_told(engine: OffloadEngine) -> None:
-    """However much is submitted: it is done, or refused with OverloadedError, and then it works."""
+    """Excess work completes or raises `OverloadedError`, and later calls succeed."""
     data = sample(10_000)
     for algorithm in compressions(engine):
         futures: list[Future[bytes]] = []
@@ -198,7 +203,7 @@ def overload_is_told(engine: OffloadEngine) -> None:
         _results(futures)
         (stored,) = packed(engine, algorithm, [data])
         (back,) = unpacked(engine, algorithm, [stored], [len(data)])
-        require(back == data, f"{algorithm}: after overload it does not work any more")
+        require(back == data, f"{algorithm}: wrong result after overload")
 
 
 def _askers(engine: OffloadEngine) -> list[Callable[[Sequence[Octets]], object]]:
@@ -213,19 +218,19 @@ def _askers(engine: OffloadEngine) -> list[Callable[[Sequence[Octets]], object]]
 
 
 def _expect(kind: type[KvorumError], what: str, call: Callable[[], object]) -> None:
-    """Require that a call, or one of the futures that it returns, fails in a certain way."""
+    """Require that a call, or one of the futures that it returns, raises `kind`."""
     try:
         answer = call()
         if isinstance(answer, list):
             _results([each for each in answer if isinstance(each, Future)])
     except kind:
         return
-    require(holds=False, otherwise=f"{what}: no {kind.__name__}")
+    require(holds=False, otherwise=f"{what}: expected {kind.__name__}")
 
 
 def _settle(futures: Sequence[Future[ResultT]]) -> None:
     left = unfinished(futures, time.monotonic() + WAIT_S)
-    require(not left, f"{len(left)} futures have not ended after {WAIT_S:g} s")
+    require(not left, f"{len(left)} futures are still pending after {WAIT_S:g} s")
 
 
 def _results(futures: Sequence[Future[ResultT]]) -> list[ResultT]:

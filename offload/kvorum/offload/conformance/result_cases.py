@@ -1,4 +1,4 @@
-"""Cases about answers: the right ones, at every size, in order, and never beside their target."""
+"""Conformance cases for the correctness and order of results at every size."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DAMAGES = 32
 
 
 def contents() -> Iterator[bytes]:
-    """Data of every size and of different kinds: mixed, constant, and incompressible."""
+    """Yield mixed, constant and incompressible data of various sizes."""
     for size in SIZES:
         yield sample(size, size)
     yield bytes(300_000)
@@ -31,29 +31,29 @@ def checksums_of_known_data(engine: OffloadEngine) -> None:
         return
     data = [*(data for data, _ in CRC32C_VECTORS), *contents()]
     wanted = [*(value for _, value in CRC32C_VECTORS), *map(crc32c, contents())]
-    require(checksums(engine, data) == wanted, "a CRC-32C is wrong, or they are out of order")
+    require(checksums(engine, data) == wanted, "a CRC-32C is wrong or out of order")
     for each, value in zip(data, wanted, strict=True):
         require(checksums(engine, [each]) == [value], f"the CRC-32C of {len(each)} bytes is wrong")
 
 
 def round_trips(engine: OffloadEngine) -> None:
-    """Whatever it compresses it reads again, in one batch and one by one."""
+    """Data survives compression and decompression, batched and singly."""
     everything = list(contents())
     sizes = [len(data) for data in everything]
     for algorithm in compressions(engine):
         stored = packed(engine, algorithm, everything)
         require(
             unpacked(engine, algorithm, stored, sizes) == everything,
-            f"{algorithm}: a batch came back otherwise",
+            f"{algorithm}: a batch changed in a round trip",
         )
         for data in everything:
             (one,) = packed(engine, algorithm, [data])
             (back,) = unpacked(engine, algorithm, [one], [len(data)])
-            require(back == data, f"{algorithm}: {len(data)} bytes came back otherwise")
+            require(back == data, f"{algorithm}: {len(data)} bytes changed in a round trip")
 
 
 def formats_are_public(engine: OffloadEngine) -> None:
-    """Software reads what it writes, and it reads what software writes."""
+    """The engine and software read each other's output."""
     everything = list(contents())
     sizes = [len(data) for data in everything]
     software = SoftwareEngine(workers=1)
@@ -71,16 +71,16 @@ def formats_are_public(engine: OffloadEngine) -> None:
 
 
 def malformed_data_is_refused(engine: OffloadEngine) -> None:
-    """Cut, extended, empty and foreign data, and targets of another length: ChecksumError."""
+    """Malformed data and targets of the wrong length raise `ChecksumError`."""
     data = sample(20_000)
     for algorithm in compressions(engine):
         (stored,) = packed(engine, algorithm, [data])
         for what, bad, size in (
             ("cut in half", stored[: len(stored) // 2], len(data)),
             ("without its last byte", stored[:-1], len(data)),
-            ("with a byte behind it", stored + b"\0", len(data)),
+            ("with a trailing byte", stored + b"\0", len(data)),
             ("empty", b"", len(data)),
-            ("something else", b"\xff" * 200, len(data)),
+            ("of another format", b"\xff" * 200, len(data)),
             ("too long for its target", stored, len(data) - 1),
             ("too short for its target", stored, len(data) + 1),
         ):
@@ -88,11 +88,11 @@ def malformed_data_is_refused(engine: OffloadEngine) -> None:
                 unpacked(engine, algorithm, [bad], [size])
             except ChecksumError:
                 continue
-            require(holds=False, otherwise=f"{algorithm}: data {what} was taken for good")
+            require(holds=False, otherwise=f"{algorithm}: data {what} was accepted")
 
 
 def damaged_data_does_no_harm(engine: OffloadEngine) -> None:
-    """A flipped bit is refused, or gives other bytes, which the caller's CRC-32C will catch."""
+    """A flipped bit is rejected or gives wrong bytes, and leaves the engine usable."""
     data = sample(20_000)
     dice = random.Random(7)  # noqa: S311  # the same damage each time
     for algorithm in compressions(engine):
@@ -105,17 +105,20 @@ def damaged_data_does_no_harm(engine: OffloadEngine) -> None:
             except ChecksumError:
                 continue
         (back,) = unpacked(engine, algorithm, [stored], [len(data)])
-        require(back == data, f"{algorithm}: after damaged data it does not work any more")
+        require(back == data, f"{algorithm}: wrong result after corrupt input")
 
 
 def inputs_stay_as_they_are(engine: OffloadEngine) -> None:
-    """Bytes, byte arrays and views of either are read, and never written."""
+    """Bytes, bytearrays and memoryviews are accepted and not modified."""
     data = sample(70_000)
     forms: list[Octets] = [data, bytearray(data), memoryview(data), memoryview(bytearray(data))]
     if Algorithm.CRC32C in engine.capabilities.algorithms:
-        require(checksums(engine, forms) == [crc32c(data)] * len(forms), "forms of data differ")
+        require(
+            checksums(engine, forms) == [crc32c(data)] * len(forms),
+            "the result depends on the buffer type",
+        )
     for algorithm in compressions(engine):
         stored = packed(engine, algorithm, forms)
         back = unpacked(engine, algorithm, stored, [len(data)] * len(forms))
-        require(back == [data] * len(forms), f"{algorithm}: forms of data differ")
-    require(all(bytes(form) == data for form in forms), "it wrote to what it should read")
+        require(back == [data] * len(forms), f"{algorithm}: the result depends on the buffer type")
+    require(all(bytes(form) == data for form in forms), "the engine modified its input")

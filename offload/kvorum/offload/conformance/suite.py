@@ -1,4 +1,4 @@
-"""The suite: every case in its order."""
+"""The ordered list of conformance cases."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ CASES: Final = tuple(
 
 
 def run(factory: Factory) -> list[Outcome]:
-    """Run every case against an engine of its own, and say how each ended."""
+    """Run every case against a fresh engine and return the results."""
     return [_run(case, factory) for case in CASES]
 
 
 def _run(case: Case, factory: Factory) -> Outcome:
     try:
         case.run(factory)
-    except Exception as error:  # noqa: BLE001  # whatever it is, it is this case's outcome
+    except Exception as error:  # noqa: BLE001  # any error fails the case
         return Outcome(case.name, Ending.FAILED, f"{type(error).__name__}: {error}")
     return Outcome(case.name, Ending.PASSED)

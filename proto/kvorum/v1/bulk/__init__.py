@@ -1,14 +1,12 @@
-"""Frames of the bulk plane, packed and parsed: shared by client and node, pure, and quick.
+"""Serialization of bulk-plane frames, shared by client and node. Does no I/O.
 
-A frame is a header of 64 bytes, a body that describes items, and a payload: their bytes. For each
-body there is a `pack_*` that returns it and a `parse_*` that takes it apart; `pack_frame` puts the
-header before a body. Whoever receives reads 64 bytes, `parse_header`, reads the body, `check_body`,
-and hands both to the `parse_*` of the opcode.
+A frame is a 64-byte header, a body that describes items, and their payload. Each body has a
+`pack_*` and a `parse_*` function, and `pack_frame` prepends the header. A receiver calls
+`parse_header`, reads the body, calls `check_body`, and then the opcode's parser.
 
-Parsers are total: whatever the bytes, they return a value or raise a `KvorumError`, and what they
-allocate is bounded by the bytes that came. Packers trust their caller: what does not fit its field
-raises `struct.error`. Numbers are little-endian. `docs/wire.md` specifies every byte, and
-`tests/vectors/wire.json` holds examples.
+For any input, parsers return a value or raise a `KvorumError`, and allocate in proportion to the
+input. Packers trust their caller and raise `struct.error` for values that do not fit. Numbers are
+little-endian. See docs/reference/wire.md and `tests/vectors/wire.json`.
 """
 
 from kvorum.v1.bulk.errors import pack_error, parse_error

@@ -1,4 +1,4 @@
-"""Errors as they travel on the bulk plane: the fields of `kvorum.v1.ErrorDetail`, packed."""
+"""Serialization of errors on the bulk plane, with the fields of `kvorum.v1.ErrorDetail`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _CLASSES: Final = {int(code): cls for code, cls in ERROR_BY_CODE.items()}
 
 
 def pack_error(error: KvorumError) -> bytes:
-    """Return `error` as the body of an ERROR frame; long texts are cut."""
+    """Return the body of an ERROR frame; long texts are truncated."""
     message = error.message + _HINT_SEPARATOR + error.hint if error.hint else error.message
     texts = (
         cut(message, MESSAGE_BYTES_MAX),
@@ -39,10 +39,10 @@ def pack_error(error: KvorumError) -> bytes:
 
 
 def parse_error(body: Octets) -> KvorumError:
-    """Return the error that is the body of an ERROR frame; an unknown code is internal.
+    """Parse the body of an ERROR frame; an unknown code becomes `InternalError`.
 
     Raises:
-        InvalidArgumentError: the body is no error.
+        InvalidArgumentError: the body is malformed.
     """
     error, end = parse_error_at(body, 0)
     check_length(body, end)
@@ -50,14 +50,16 @@ def parse_error(body: Octets) -> KvorumError:
 
 
 def parse_error_at(body: Octets, start: int) -> tuple[KvorumError, int]:
-    """Return the error that begins at `start`, and where it ends.
+    """Return the error at `start` and the offset after it.
 
     Raises:
-        InvalidArgumentError: there is none.
+        InvalidArgumentError: it is malformed.
     """
     if start + _FIXED.size > len(body):
         raise InvalidArgumentError(
-            "an error is cut short", field="body", limit=f"at least {_FIXED.size} bytes"
+            f"truncated error: {len(body) - start} bytes",
+            field="body",
+            limit=f"at least {_FIXED.size} bytes",
         )
     code, _, retry_after_ms, *sizes, _ = _FIXED.unpack_from(body, start)
     at = start + _FIXED.size
@@ -67,7 +69,9 @@ def parse_error_at(body: Octets, start: int) -> tuple[KvorumError, int]:
     ):
         if size > size_max or at + size > len(body):
             raise InvalidArgumentError(
-                "an error's text is too long", field="body", limit=f"{size_max} bytes"
+                f"error text of {size} bytes is too long or truncated",
+                field="body",
+                limit=f"{size_max} bytes",
             )
         texts.append(bytes(body[at : at + size]).decode(errors="replace"))
         at += size
@@ -79,12 +83,12 @@ def parse_error_at(body: Octets, start: int) -> tuple[KvorumError, int]:
 
 
 def bare(code: ErrorCode) -> KvorumError:
-    """Return an error that says its kind alone, where there is no room for more."""
+    """Return an error with only a code, for responses that have no room for more details."""
     return ERROR_BY_CODE[code]("see the other items' errors")
 
 
 def cut(text: str, bytes_max: int) -> bytes:
-    """Return `text` as what fits into `bytes_max` bytes of UTF-8, whole characters only."""
+    """Truncate `text` to `bytes_max` bytes of UTF-8 at a character boundary."""
     data = text.encode(errors="replace")
     if len(data) <= bytes_max:
         return data

@@ -1,8 +1,7 @@
-"""Requests of one item, taken apart in one step, and their answers, put together in one.
+"""The node's fast path for parsing single-item requests and packing their responses.
 
-A small call is a call of one item, and parsers that are made for hundreds cost it 3 to 12 us. A
-function here checks the same things and returns the same value; at anything unusual it returns None
-and leaves it to the parser to say what is wrong.
+The general parsers cost 3 to 12 µs for one item. These functions make the same checks and return
+the same values, or None for anything unusual, which the general parser then handles.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ from kvorum.v1.bulk.writes import (
 )
 
 Asked: TypeAlias = "tuple[int, int, int, int, int, tuple[bytes, ...], int]"
-"""Flags, request id, epoch, incarnation, handle, keys, and milliseconds of the lease."""
+"""Flags, request id, epoch, incarnation, handle, keys, and the lease in milliseconds."""
 
 Got: TypeAlias = "tuple[int, int, int, int, Reading]"
-"""Request id, epoch, incarnation, handle, and what to read."""
+"""Request id, epoch, incarnation, handle, and the items to read."""
 
 _HEADER: Final = "<4sBBHQQQIIIIQII"
 _LOOKUP: Final = struct.Struct(_HEADER + "II")
@@ -54,15 +53,15 @@ _PUT: Final = struct.Struct(f"<BxHI{limits.KEY_BYTES}s{limits.KEY_BYTES}sQQIIB3x
 _PART: Final = struct.Struct("<IIIIQBBHIQQ")
 _GROUP: Final = struct.Struct("<Q")
 _GROUP_AT: Final = 16
-"""Where the group of the first result stands: behind 8 bytes of head and 8 of the record."""
+"""Offset of the first result's group: 8 bytes of head plus 8 bytes into the record."""
 _WRITER_BYTES_MAX: Final = 4 * limits.NAME_CHARS_MAX
-"""So that what is remembered of writers is bounded in bytes, whoever sends names."""
+"""Bounds the memory of the writer-name cache."""
 
-_NEW: Final = tuple.__new__  # what `_make` calls, without its check of a length that is sure
+_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 def usual_lookup(frame: memoryview) -> Asked | None:
-    """Return a LOOKUP that is the whole of `frame`; see `parse_header` and `parse_lookup`."""
+    """Parse a `frame` that is exactly one LOOKUP; see `parse_header` and `parse_lookup`."""
     size = len(frame)
     if size < _LOOKUP.size:
         return None
@@ -92,7 +91,7 @@ def usual_lookup(frame: memoryview) -> Asked | None:
 
 
 def usual_get(frame: memoryview) -> Got | None:
-    """Return a GET of one item that is the whole of `frame`; see `usual_lookup`, `read_one`."""
+    """Parse a `frame` that is exactly one single-item GET; see `read_one`."""
     if len(frame) != _GET.size:
         return None
     (
@@ -168,10 +167,7 @@ def put_one(body: Octets) -> Storing | None:
 def pack_present(
     shard: int, size_bytes: int, group: int, lease_ms: int, lease_expires_unix_ms: int
 ) -> bytes:
-    """Return the body of LOOKUP's answer, with DESCRIBE, for one block that is here.
-
-    It has one part; see `pack_found`.
-    """
+    """Pack a LOOKUP response with DESCRIBE for one present single-part block; see `pack_found`."""
     return _FOUND.pack(1, lease_ms, lease_expires_unix_ms, 0, shard, 1, size_bytes, group)
 
 
@@ -184,28 +180,26 @@ def pack_place(  # noqa: PLR0913, PLR0917  # the fields
     offset: int,
     checksums: bytes,
 ) -> bytes:
-    """Return what stands behind it with LOCATE; see `pack_places`."""
+    """Pack the location that LOCATE appends to that response; see `pack_places`."""
     return _PLACE.pack(codec, frames, frame_bytes, slot, generation, offset) + checksums
 
 
 def pack_part(part: Part, lease: tuple[int, int, int, int] = (0, 0, 0, 0)) -> bytes | None:
-    """Return the body of GET's or VIEW's answer to one item; see `pack_parts`.
+    """Pack a single-item GET or VIEW response; see `pack_parts`.
 
-    Args:
-        part: the item.
-        lease: slot, generation, and when the view ends; of VIEW alone.
+    `lease` is a view's slot, generation, duration and expiry time.
     """
     miss, codec, group, offset, _, frame_sizes, checksums = part
     frame_bytes = 0 if miss else equal_size(frame_sizes)
     if not frame_bytes:
         return None
-    at = offset if lease[1] else 0  # where bytes lie is of use to views alone
+    at = offset if lease[1] else 0  # only views need the offset
     head = _PART.pack(0, *lease, 0, codec, len(frame_sizes), frame_bytes, group, at)
     return head + checksums
 
 
 def pack_result(result: PutResult) -> bytes:
-    """Return the body of the answer to a PUT or COMMIT of one item; see `pack_results`."""
+    """Pack a single-item PUT or COMMIT response; see `pack_results`."""
     outcome, error, tier, group, zones, replicas = result
     if error is not None:
         return pack_results([result])
@@ -220,7 +214,7 @@ def _usual_result(outcome: int, tier: int, zones: tuple[str, ...], replicas: int
 
 @lru_cache(maxsize=256)
 def _writer(data: bytes) -> str:
-    """Return a writer's name; nothing if it is none."""
+    """Return a writer's name, or "" if it is invalid."""
     try:
         name = data.decode()
     except UnicodeDecodeError:

@@ -1,11 +1,10 @@
-"""The answers that mostly come, taken apart in one go; None for any other frame.
+"""The client's fast path for parsing common responses in one step.
 
-The parsers of header, body and records are exact about what is wrong with a frame. For one block
-they cost a client 25 µs, as much as the kernel takes to bring 64 KiB of it. A function here checks
-the same things in one step, and says of anything that is not as usual only that it isn't: the
-parsers are then asked about the same bytes.
+The general parsers cost 25 µs for one block, as much as receiving 64 KiB. These functions make the
+same checks but return None for any other frame, which the general parsers then handle.
 
-Every function takes the first `size` bytes of `data`, which is the whole frame but its payload.
+Each reads the first `size` bytes of `data`, the frame without its payload, and requires the given
+request id, node incarnation and item count.
 """
 
 from __future__ import annotations
@@ -49,31 +48,18 @@ _CRC_AT: Final = HEADER_BYTES - 4
 _PARTS_AT: Final = _PARTS.size
 _RESULTS_AT: Final = _RESULTS.size
 _TAIL_BYTES_MAX: Final = 256
-_NEW: Final = tuple.__new__  # what `_make` calls, without its check of a length that is sure
+_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 def answer_bytes(count: int, frames: int) -> int:
-    """Return the bytes of a frame without its payload that `usual_parts` takes.
-
-    Args:
-        count: items.
-        frames: layer frames of each.
-    """
+    """Return the header and body size of a uniform response with `frames` frames per item."""
     return _PARTS_AT + count * (_PART.size + CRC_BYTES * frames)
 
 
 def usual_found(
     data: memoryview, size: int, request_id: int, incarnation: int, count: int
 ) -> Found | None:
-    """Return what a LOOKUP of `count` keys, with DESCRIBE, was answered.
-
-    Args:
-        data: the frame, and room behind it.
-        size: its bytes.
-        request_id: the request that it must answer.
-        incarnation: birth number of the node that must answer.
-        count: blocks that it must describe.
-    """
+    """Parse the response to a LOOKUP with DESCRIBE."""
     end = _FOUND.size + count * _STATE.size
     if size < end:
         return None
@@ -107,16 +93,7 @@ def usual_found(
 def usual_parts(
     data: memoryview, size: int, opcode: int, request_id: int, incarnation: int, count: int
 ) -> Same | None:
-    """Return what a GET or VIEW of `count` items was answered: all of them alike, in one frame.
-
-    Args:
-        data: the frame without its payload, and room behind it.
-        size: its bytes.
-        opcode: the request's, GET or VIEW.
-        request_id: the request that it must answer.
-        incarnation: birth number of the node that must answer.
-        count: items that it must describe, 1 or more.
-    """
+    """Parse a single-frame GET or VIEW response in which all items have the same layout."""
     start = _PARTS_AT + count * _PART.size
     if size <= start or count > limits.BATCH_ITEMS_MAX:
         return None
@@ -167,16 +144,7 @@ def usual_parts(
 def usual_results(
     data: memoryview, size: int, opcode: int, request_id: int, incarnation: int, count: int
 ) -> list[PutResult] | None:
-    """Return what a PUT or COMMIT of `count` items was answered if nothing was refused.
-
-    Args:
-        data: the frame, and room behind it.
-        size: its bytes.
-        opcode: the request's, PUT or COMMIT.
-        request_id: the request that it must answer.
-        incarnation: birth number of the node that must answer.
-        count: items that it must tell of, 1 or more.
-    """
+    """Parse a PUT or COMMIT response without refused items."""
     start = _RESULTS_AT + count * _RESULT.size
     if not start <= size <= start + _TAIL_BYTES_MAX or count > limits.BATCH_ITEMS_MAX:
         return None
@@ -215,7 +183,7 @@ def usual_results(
 
 @lru_cache(maxsize=64)
 def _names(tail: bytes, count: int) -> tuple[str, ...] | None:
-    """Return the names of zones behind the records; None if they are not what they should be."""
+    """Parse the zone names after the records; None if they are malformed."""
     names, at = [], 0
     for _ in range(min(count, limits.ZONES_MAX)):
         if at + _NAME.size > len(tail):

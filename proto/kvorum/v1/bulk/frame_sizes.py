@@ -1,7 +1,7 @@
-"""Frame sizes and checksums behind the records of a body: short where all frames are equal.
+"""The frame sizes and checksums that follow a body's records.
 
-A record has the number of its part's layer frames and, if they are equally long, their size. The
-sizes of the others follow all records, as an array; then the checksums of all parts.
+A record holds its part's frame count and, if all frames are equally long, their size. Other sizes
+follow the records as one array, and then come the checksums of all parts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SIZE_BYTES: Final = 4
 
 
 Shape: TypeAlias = tuple[int, tuple[int, ...], bytes]
-"""Frames of one part: bytes in all, bytes of each, and 4 little-endian bytes of CRC-32C each."""
+"""One part's total size, frame sizes, and CRC-32Cs as 4 little-endian bytes each."""
 
 
 def equal_size(frame_sizes: Sequence[int]) -> int:
@@ -41,17 +41,13 @@ def pack_sizes(frame_sizes: Sequence[int]) -> bytes:
 def parse_shapes(
     counts: Sequence[int], sizes: Sequence[int], body: Octets, start: int
 ) -> list[Shape]:
-    """Return the frames of every record; none for a record without frames.
+    """Return each record's frames, given its frame count and its frame size (0 if they differ).
 
-    Args:
-        counts: frames of each record.
-        sizes: bytes of each record's frames, 0 if they differ.
-        body: the body.
-        start: where the records end.
+    `start` is the offset in `body` at which the records end.
 
     Raises:
-        InvalidArgumentError: the body has another length, or a frame has no bytes.
-        TooLargeError: too many frames or bytes in one part.
+        InvalidArgumentError: the body has the wrong length, or a frame is empty.
+        TooLargeError: a part has too many frames or bytes.
     """
     if max(counts) > limits.PART_FRAMES_MAX:
         raise _too_many(counts)
@@ -81,7 +77,7 @@ def parse_shapes(
 
 @lru_cache(maxsize=256)
 def repeated(size: int, count: int) -> tuple[int, ...]:
-    """Return `count` equal sizes; the same tuple for the same layout, which saves its memory."""
+    """Return `count` equal sizes; cached, so that blocks of one layout share a tuple."""
     return (size,) * count
 
 

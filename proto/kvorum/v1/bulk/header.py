@@ -1,4 +1,4 @@
-"""The 64 bytes before every frame of the bulk plane; `docs/wire.md` has them as a table."""
+"""The 64-byte header of every bulk-plane frame; see docs/reference/wire.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _PACK_CRC: Final = _CRC.pack
 
 
 class Opcode(enum.IntEnum):
-    """What a frame is about; an answer has the opcode of its request, or ERROR."""
+    """A frame's operation; a response has its request's opcode, or ERROR."""
 
     AUTH = 1
     OPEN = 2
@@ -48,21 +48,21 @@ class Opcode(enum.IntEnum):
 
 
 class Flag(enum.IntFlag):
-    """Bits of the header's flags; the others are 0 and are not looked at.
+    """Header flags; other bits are sent as 0 and ignored.
 
     Attributes:
-        REPLY: the frame is an answer.
-        LAST: the answer ends with this frame. ERROR frames have it, too.
-        DESCRIBE: in LOOKUP: describe every block; in its answer: states follow.
-        FATAL: in ERROR: the connection is closed behind this frame.
-        FDS: file descriptors come with this frame, as ancillary data of its first byte.
-        LOCATE: in LOOKUP with DESCRIBE: say where in shared memory the blocks lie, if that can be
-            said; in its answer: places follow the states.
-        TRAILER: in PUT of one whole block: its checksums follow its bytes, as the payload's end;
-            in the answer to AUTH: the node takes such stores.
-        MODE: in LOOKUP: two bits, the `LookupMode`; in the answer to AUTH: both are set if the node
-            supports modes and QUIET.
-        QUIET: in LOOKUP with a mode: send no answer.
+        REPLY: the frame is a response.
+        LAST: the response ends with this frame. Also set in ERROR frames.
+        DESCRIBE: in LOOKUP: describe every block. In its response: block states follow.
+        FATAL: in ERROR: the connection closes after this frame.
+        FDS: file descriptors are attached to the frame's first byte as ancillary data.
+        LOCATE: in LOOKUP with DESCRIBE: return shared-memory locations if possible. In its
+            response: locations follow the states.
+        TRAILER: in a PUT of one whole block: the checksums are at the end of the payload. In the
+            AUTH response: the node supports this.
+        MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the
+            node supports modes and QUIET.
+        QUIET: in LOOKUP with a mode: send no response.
     """
 
     REPLY = 1
@@ -89,21 +89,20 @@ QUIET: Final = int(Flag.QUIET)
 
 
 class Header(NamedTuple):
-    """A frame's header.
+    """A parsed frame header.
 
     Attributes:
-        opcode: an `Opcode`, or a number that this version does not know.
+        opcode: an `Opcode`, or an unknown number.
         flags: `Flag` bits.
-        request_id: the caller's number for the request; an answer repeats it.
-        epoch: first 8 bytes, little-endian, of the digest of the sender's cluster map; 0 for any.
-        incarnation: birth number of the node meant, or that answers; 0 for any.
-        handle: namespace, as OPEN answered it; 0 for none.
+        request_id: chosen by the caller and echoed in the response.
+        epoch: the first 8 bytes, little-endian, of the sender's cluster map digest; 0 for any.
+        incarnation: of the addressed or responding node; 0 for any.
+        handle: the namespace handle returned by OPEN; 0 for none.
         count: items in the body.
-        body_bytes: bytes of the body, which follows the header.
-        deadline_ms: milliseconds that the request may take from its arrival; 0 for the node's own
-            limit. In the answer to LOOKUP, by which the node may lag behind other replicas; in
-            other answers 0.
-        payload_bytes: bytes of the payload, which follows the body.
+        body_bytes: size of the body, which follows the header.
+        deadline_ms: in a request, the time allowed from its arrival; 0 for the node's limit. In a
+            LOOKUP response, the node's possible lag behind other replicas. Otherwise 0.
+        payload_bytes: size of the payload, which follows the body.
         body_crc32c: CRC-32C of the body.
     """
 
@@ -113,14 +112,14 @@ class Header(NamedTuple):
     epoch: int
     incarnation: int
     handle: int
-    count: int  # type: ignore[assignment]  # nobody counts in a header
+    count: int  # type: ignore[assignment]  # shadows tuple.count
     body_bytes: int
     deadline_ms: int
     payload_bytes: int
     body_crc32c: int
 
 
-_NEW: Final = tuple.__new__  # what `_make` calls, without its check of a length that is sure
+_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 def pack_frame(  # noqa: PLR0913  # the header's fields
@@ -151,7 +150,7 @@ def pack_frame(  # noqa: PLR0913  # the header's fields
     )
 
 
-def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields; by name they cost half as much again
+def pack_plain(  # noqa: PLR0913, PLR0917  # keyword arguments cost 50 % more
     opcode: int,
     flags: int,
     request_id: int,
@@ -163,7 +162,7 @@ def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields; by name they c
     payload_bytes: int,
     body: Octets,
 ) -> bytes:
-    """Return header and body of a frame, as `pack_frame`, for who sends one with every call."""
+    """Like `pack_frame`, with positional arguments for hot paths."""
     head = _PACK_HEAD(
         MAGIC,
         VERSION,
@@ -183,13 +182,13 @@ def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields; by name they c
 
 
 def parse_header(data: Octets) -> Header:
-    """Return the header that the first 64 bytes of `data` are.
+    """Parse the first 64 bytes of `data`.
 
     Raises:
-        InvalidArgumentError: fewer bytes, or another magic: not this protocol.
-        ChecksumError: the header's CRC-32C differs.
-        ProtocolVersionError: another version of the protocol.
-        TooLargeError: more items, or a larger body or payload, than any frame may have.
+        InvalidArgumentError: too few bytes, or the wrong magic.
+        ChecksumError: the header's CRC-32C is wrong.
+        ProtocolVersionError: the version is unsupported.
+        TooLargeError: the item count, body or payload exceeds its limit.
     """
     if len(data) < HEADER_BYTES:
         raise InvalidArgumentError(
@@ -198,14 +197,18 @@ def parse_header(data: Octets) -> Header:
     whole = _WHOLE.unpack_from(data)
     if whole[0] != MAGIC:
         raise InvalidArgumentError(
-            f"a frame begins with {whole[0]!r}", field="header.magic", limit=repr(MAGIC)
+            f"invalid frame magic {whole[0]!r}", field="header.magic", limit=repr(MAGIC)
         )
     if whole[1] != VERSION:
         raise ProtocolVersionError(
-            f"the frame is of version {whole[1]}", field="header.version", limit=str(VERSION)
+            f"unsupported frame version {whole[1]}", field="header.version", limit=str(VERSION)
         )
     if crc32c(data[: HEADER_BYTES - 4]) != whole[-1]:
-        raise ChecksumError("the header has another CRC-32C", field="header.crc32c")
+        raise ChecksumError(
+            f"header CRC-32C mismatch: expected {whole[-1]:#010x}, got "
+            f"{crc32c(data[: HEADER_BYTES - 4]):#010x}",
+            field="header.crc32c",
+        )
     header = _NEW(Header, whole[2:-1])
     if (
         header.body_bytes > limits.BULK_BODY_BYTES_MAX
@@ -217,26 +220,25 @@ def parse_header(data: Octets) -> Header:
 
 
 def check_body(header: Header, body: Octets) -> None:
-    """Check that `body` is what the header announced.
+    """Check `body` against its header.
 
     Raises:
-        InvalidArgumentError: it has another length.
-        ChecksumError: its CRC-32C differs.
+        InvalidArgumentError: the length differs.
+        ChecksumError: the CRC-32C differs.
     """
     if len(body) != header.body_bytes:
         raise InvalidArgumentError(
             f"the body has {len(body)} bytes", field="body", limit=f"{header.body_bytes} bytes"
         )
     if crc32c(body) != header.body_crc32c:
-        raise ChecksumError("the body has another CRC-32C", field="header.body_crc32c")
+        raise ChecksumError(
+            f"body CRC-32C mismatch: expected {header.body_crc32c:#010x}, got {crc32c(body):#010x}",
+            field="header.body_crc32c",
+        )
 
 
 def check_length(body: Octets, wanted: int) -> None:
-    """Check that a body is as long as its items make it.
-
-    Raises:
-        InvalidArgumentError: it is not.
-    """
+    """Raise `InvalidArgumentError` unless the body has `wanted` bytes."""
     if len(body) != wanted:
         raise InvalidArgumentError(
             f"the body has {len(body)} bytes", field="body", limit=f"{wanted} bytes"
@@ -244,16 +246,12 @@ def check_length(body: Octets, wanted: int) -> None:
 
 
 def check_payload(header: Header, wanted: int) -> None:
-    """Check that the payload announced is as long as the items make it.
-
-    Raises:
-        InvalidArgumentError: it is not.
-    """
+    """Raise `InvalidArgumentError` unless the header declares `wanted` payload bytes."""
     if header.payload_bytes != wanted:
         raise InvalidArgumentError(
             f"the payload has {header.payload_bytes} bytes",
             field="header.payload_bytes",
-            limit=f"{wanted} bytes, as the items say",
+            limit=f"{wanted} bytes, the sum of the items",
         )
 
 

@@ -1,4 +1,4 @@
-"""Bodies of the frames that ask for blocks and bring them: LOOKUP, GET, VIEW and REPORT."""
+"""Bodies of LOOKUP, GET, VIEW and REPORT frames and of their responses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sI4xQHHH2x")
 _READ_ONE: Final = struct.Struct(_READ.format + _ITEM.format.removeprefix("<"))
 _PARTS: Final = struct.Struct("<IIIIQ")
 _PART: Final = struct.Struct("<BBHIQQ")
-_NEW: Final = tuple.__new__  # what `_make` calls, without its check of a length that is sure
+_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 class BlockState(NamedTuple):
@@ -44,16 +44,14 @@ class BlockState(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What LOOKUP answers.
+    """A LOOKUP response.
 
     Attributes:
-        present: blocks from the first on without a gap.
-        lease_ms: milliseconds for which all that is present is promised, from the answer on; 0
-            without a lease.
-        lease_expires_unix_ms: when that ends, by the node's clock.
-        states: every block's state if the request has DESCRIBE, else empty.
-        places: where all of them lie, if the request has LOCATE and the node can say it; as
-            `parse_places` takes it apart, for whoever reads them. Else empty.
+        present: length of the gap-free prefix, in blocks.
+        lease_ms: lease duration for all present blocks, from the response on; 0 for none.
+        lease_expires_unix_ms: the lease's end, by the node's clock.
+        states: every block's state if the request had DESCRIBE, otherwise empty.
+        places: input for `parse_places` if the request had LOCATE and locations are available.
     """
 
     present: int
@@ -64,9 +62,9 @@ class Found(NamedTuple):
 
 
 class GetItem(NamedTuple):
-    """One part of one block, or a range of its layer frames; as `kvorum.v1.GetItem`.
+    """One part of one block, or a range of its layer frames; like `kvorum.v1.GetItem`.
 
-    The first three are what the engine asks for; `frame_end` 0 means all frames, `group` 0 any.
+    The engine uses the first three fields. `frame_end` 0 means all frames, and `group` 0 any group.
     """
 
     key: bytes
@@ -78,12 +76,11 @@ class GetItem(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """A GET, VIEW or REPORT.
+    """A GET, VIEW or REPORT request.
 
     Attributes:
-        lease_incarnation: incarnation that granted the lease under which the items were found;
-            0 without one.
-        view_ms: how long VIEW's views are to last; 0 in GET and REPORT.
+        lease_incarnation: the incarnation that granted the lookup's lease; 0 for none.
+        view_ms: duration of a VIEW's lease; 0 in GET and REPORT.
         items: what to read.
     """
 
@@ -93,16 +90,16 @@ class Reading(NamedTuple):
 
 
 class Part(NamedTuple):
-    """One item of an answer to GET or VIEW.
+    """One item of a GET or VIEW response.
 
     Attributes:
-        miss: why there are no bytes, a number of `kvorum.v1.MissReason`; 0 if there are.
-        codec: codec of the frames, a number of `kvorum.core.codecs.Codec`.
-        group: group that the part belongs to.
-        offset: in VIEW, where the first frame begins in the arena; in GET 0.
-        size: bytes of all frames.
-        frame_sizes: bytes of each frame that was asked for.
-        frame_crc32c: their CRC-32C, 4 little-endian bytes each.
+        miss: a `kvorum.v1.MissReason`; 0 if the item is present.
+        codec: a `kvorum.core.codecs.Codec`.
+        group: the part's group.
+        offset: in VIEW, the first frame's offset in the arena; 0 in GET.
+        size: total size of the frames.
+        frame_sizes: size of each requested frame.
+        frame_crc32c: their CRC-32Cs, 4 little-endian bytes each.
     """
 
     miss: int
@@ -115,15 +112,14 @@ class Part(NamedTuple):
 
 
 class Parts(NamedTuple):
-    """One frame of an answer to GET or VIEW.
+    """One frame of a GET or VIEW response.
 
     Attributes:
-        first: index in the request of the first item; the others follow it.
-        slot: slot of the lease board; 0 in GET.
-        generation: what the slot holds while the views are valid; 0 in GET, and if the frame has
-            misses alone.
-        lease_ms: milliseconds for which the views last, from the answer on.
-        lease_expires_unix_ms: when they end, by the node's clock.
+        first: request index of the first item; the others are consecutive.
+        slot: the view's slot on the lease board; 0 in GET.
+        generation: the slot's value while the view is valid; 0 in GET and if all items missed.
+        lease_ms: the view's duration, from the response on.
+        lease_expires_unix_ms: its end, by the node's clock.
         parts: the items.
     """
 
@@ -136,16 +132,15 @@ class Parts(NamedTuple):
 
 
 class Same(NamedTuple):
-    """One frame of an answer to GET or VIEW whose items all have bytes, of one layout.
+    """A `Parts` frame in columns, for items that are all present and have the same layout.
 
     Attributes:
-        first, slot, generation, lease_ms, lease_expires_unix_ms: see `Parts`.
         codec: codec of all frames.
-        frames: layer frames of each item.
-        frame_bytes: bytes of each frame.
-        groups: group of each item.
-        offsets: in VIEW, where each item begins in the arena.
-        checksums: CRC-32C of all frames, 4 little-endian bytes each.
+        frames: layer frames per item.
+        frame_bytes: size of each frame.
+        groups: each item's group.
+        offsets: in VIEW, each item's offset in the arena.
+        checksums: CRC-32Cs of all frames, 4 little-endian bytes each.
     """
 
     first: int
@@ -161,7 +156,7 @@ class Same(NamedTuple):
     checksums: bytes
 
     def parts(self) -> Parts:
-        """Return it as any other frame."""
+        """Convert to the general form."""
         sizes = repeated(self.frame_bytes, self.frames)
         total, crc_bytes = self.frame_bytes * self.frames, CRC_BYTES * self.frames
         parts = [
@@ -197,7 +192,7 @@ def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
 
 
 def pack_found(found: Found) -> bytes:
-    """Return the body of LOOKUP's answer; the frame needs DESCRIBE and `count` if it has states."""
+    """Pack a LOOKUP response; with states, the frame needs DESCRIBE and `count`."""
     head = _FOUND.pack(found.present, found.lease_ms, found.lease_expires_unix_ms)
     if not found.states:
         return head
@@ -205,10 +200,10 @@ def pack_found(found: Found) -> bytes:
 
 
 def parse_found(header: Header, body: Octets) -> Found:
-    """Return the body of LOOKUP's answer.
+    """Parse a LOOKUP response.
 
     Raises:
-        InvalidArgumentError: another length, or more blocks present than described.
+        InvalidArgumentError: wrong length, or more blocks present than described.
     """
     count = header.count if header.flags & DESCRIBE else 0
     end = _FOUND.size + count * _STATE.size
@@ -226,13 +221,7 @@ def pack_read(
     lease_incarnation: int = 0,
     view_ms: int = 0,
 ) -> bytes:
-    """Return the body of GET, VIEW or REPORT; `count` of the header is the number of items.
-
-    Args:
-        items: `GetItem`s, or tuples of the same.
-        lease_incarnation: see `Reading`.
-        view_ms: see `Reading`.
-    """
+    """Pack a GET, VIEW or REPORT; the header's `count` is the number of items."""
     if len(items) == 1:
         return _READ_ONE.pack(lease_incarnation, view_ms, 0, *items[0])
     pack = _ITEM.pack
@@ -241,10 +230,10 @@ def pack_read(
 
 
 def parse_read(header: Header, body: Octets) -> Reading:
-    """Return the body of GET, VIEW or REPORT.
+    """Parse a GET, VIEW or REPORT.
 
     Raises:
-        InvalidArgumentError: no items, another length, or an item out of range.
+        InvalidArgumentError: no items, wrong length, or an item out of range.
         TooLargeError: too many items.
     """
     count = header.count
@@ -266,9 +255,9 @@ def parse_read(header: Header, body: Octets) -> Reading:
 
 
 def pack_parts(answer: Parts) -> bytes:
-    """Return the body of a frame of GET's or VIEW's answer; `count` is the number of parts."""
+    """Pack one frame of a GET or VIEW response; `count` is the number of parts."""
     pieces = [_PARTS.pack(*answer[:-1])]
-    shows_offsets = answer.generation != 0  # where bytes lie is of use to views alone
+    shows_offsets = answer.generation != 0  # only views need offsets
     sizes, checksums = [], []
     pack = _PART.pack
     for miss, codec, group, offset, _, frame_sizes, frame_crc32c in answer.parts:
@@ -285,10 +274,10 @@ def pack_parts(answer: Parts) -> bytes:
 
 
 def parse_parts(header: Header, body: Octets) -> Parts:
-    """Return the body of a frame of GET's or VIEW's answer.
+    """Parse one frame of a GET or VIEW response.
 
     Raises:
-        InvalidArgumentError: it is malformed, or GET's payload has another length than its items.
+        InvalidArgumentError: it is malformed, or the payload size does not match the items.
         TooLargeError: too many items, frames or bytes.
     """
     count = header.count
@@ -301,9 +290,9 @@ def parse_parts(header: Header, body: Octets) -> Parts:
     counts = [record[2] for record in records]
     if [not record[0] for record in records] != [count > 0 for count in counts]:
         raise InvalidArgumentError(
-            "an item has both bytes and a reason for a miss, or neither",
+            "an item has both frames and a miss reason, or neither",
             field="items.miss",
-            limit="one of both",
+            limit="exactly one of them",
         )
     shapes = parse_shapes(counts, [record[3] for record in records], body, start)
     make = Part._make
@@ -317,7 +306,7 @@ def parse_parts(header: Header, body: Octets) -> Parts:
 
 
 def parse_same(header: Header, body: bytes) -> Same | None:
-    """Return a frame whose items are alike, column by column; None for any other, or a bad one."""
+    """Parse a response frame whose items have the same layout; None for any other frame."""
     count = header.count
     start = _PARTS.size + count * _PART.size
     if not 0 < count <= limits.BATCH_ITEMS_MAX or len(body) <= start:
@@ -337,15 +326,15 @@ def parse_same(header: Header, body: bytes) -> Same | None:
 
 
 def pack_verdicts(dropped: Sequence[bool]) -> bytes:
-    """Return the body of REPORT's answer: 1 for each item whose block was dropped, else 0."""
+    """Pack a REPORT response: 1 for each item whose block was dropped, otherwise 0."""
     return bytes(dropped)
 
 
 def parse_verdicts(header: Header, body: Octets) -> list[bool]:
-    """Return the body of REPORT's answer.
+    """Parse a REPORT response.
 
     Raises:
-        InvalidArgumentError: another length.
+        InvalidArgumentError: wrong length.
     """
     check_length(body, header.count)
     return [bool(octet) for octet in body]

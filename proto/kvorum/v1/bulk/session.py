@@ -1,4 +1,4 @@
-"""Bodies of the frames around the data: AUTH, OPEN, STAGE and RELEASE."""
+"""Bodies of the AUTH, OPEN, STAGE and RELEASE frames."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvorum.v1.bulk.header import Header, Octets, check_length
 
 DIGEST_BYTES: Final = 32
 ARENA_HEAD_BYTES: Final = 512
-"""Bytes before the arena in its memory file: offsets count from behind them.
+"""Padding before the arena in its memory file; offsets count from its end.
 
-So blocks do not begin where pages do. Arrays of NumPy begin 16 bytes behind a page, and many
-processors copy (`rep movsb`) at a fifth of their speed to where a page offset is a little greater
-than at the source. Disks take memory that begins at a multiple of 512 bytes.
+It keeps blocks off page boundaries. NumPy arrays start 16 bytes into a page, and on many CPUs `rep
+movsb` runs at a fifth of its speed when the destination's page offset is slightly above the
+source's. 512 bytes is also the alignment that direct disk I/O needs.
 """
 
 _AUTH: Final = struct.Struct(f"<{limits.SESSION_TOKEN_BYTES}s{DIGEST_BYTES}s")
@@ -28,25 +28,25 @@ _LEASE: Final = struct.Struct("<II")
 
 
 class Auth(NamedTuple):
-    """Who calls: the session's token, 32 bytes, and the whole map digest, 32 bytes or empty."""
+    """The 32-byte session token, and the 32-byte cluster map digest or b""."""
 
     token: bytes
     map_digest: bytes
 
 
 class Welcome(NamedTuple):
-    """What a connection may do, as AUTH answers it.
+    """The AUTH response: the connection's limits.
 
     Attributes:
-        session_ms: milliseconds until the session ends, unless Hello renews it.
-        requests_max: requests that this connection may have under way at once.
-        handles_max: namespaces that it may open.
-        board_slots: slots of the lease board; 0 without shared memory.
-        arena_bytes: bytes of the arena; 0 without shared memory.
-        stage_bytes_max: bytes that this connection may stage; 0 without shared memory.
-        part_bytes_max: bytes of the largest part that a store may bring.
-        node: name of the node.
-        zone: its zone.
+        session_ms: time until the session expires, unless `Hello` renews it.
+        requests_max: most concurrent requests.
+        handles_max: most open namespaces.
+        board_slots: slots on the lease board; 0 without shared memory.
+        arena_bytes: size of the arena; 0 without shared memory.
+        stage_bytes_max: largest staging area; 0 without shared memory.
+        part_bytes_max: largest part that can be stored.
+        node: the node's name.
+        zone: the node's zone.
     """
 
     session_ms: int
@@ -61,7 +61,7 @@ class Welcome(NamedTuple):
 
 
 class Opening(NamedTuple):
-    """A namespace to be opened: the digest of its fingerprint, 64 bytes, and its name."""
+    """An OPEN request: a namespace's 64-byte fingerprint digest and its name."""
 
     fingerprint_digest: bytes
     name: str
@@ -91,13 +91,13 @@ def parse_auth(body: Octets) -> Auth:
 
 
 def pack_welcome(welcome: Welcome) -> bytes:
-    """Return the body of the answer to AUTH."""
+    """Pack the AUTH response."""
     node, zone = welcome.node.encode(), welcome.zone.encode()
     return b"".join((_WELCOME.pack(*welcome[:-2], len(node), len(zone)), node, zone))
 
 
 def parse_welcome(body: Octets) -> Welcome:
-    """Return the body of the answer to AUTH.
+    """Parse the AUTH response.
 
     Raises:
         InvalidArgumentError: it is malformed.
@@ -112,7 +112,7 @@ def parse_welcome(body: Octets) -> Welcome:
 
 
 def pack_open(fingerprint_digest: bytes, name: str) -> bytes:
-    """Return the body of OPEN; its answer has no body, the handle is in the header."""
+    """Pack an OPEN. Its response has no body; the handle is in the header."""
     text = name.encode()
     return b"".join((_OPEN.pack(fingerprint_digest, len(text), 0), text))
 
@@ -138,20 +138,20 @@ def parse_open(body: Octets) -> Opening:
 
 
 def pack_stage(size_bytes: int) -> bytes:
-    """Return the body of STAGE or of its answer: bytes wanted, or bytes of the descriptor sent."""
+    """Pack a STAGE or its response: the requested or granted size."""
     return _STAGE.pack(size_bytes)
 
 
 def parse_stage(body: Octets) -> int:
-    """Return the bytes that a body of STAGE, or of its answer, names.
+    """Return the size in a STAGE or its response.
 
     Raises:
-        InvalidArgumentError: another length, or 0 bytes.
+        InvalidArgumentError: wrong length, or a size of 0.
     """
     check_length(body, _STAGE.size)
     size: int = _STAGE.unpack(body)[0]
     if not size:
-        raise InvalidArgumentError("nothing is to be staged", field="stage", limit="1 byte or more")
+        raise InvalidArgumentError("staging size is 0", field="stage", limit="1 byte or more")
     return size
 
 

@@ -1,7 +1,7 @@
-"""Places: where the blocks that a LOOKUP found lie in memory that both sides share.
+"""Shared-memory locations of the blocks in a LOOKUP response.
 
-A reader who has them copies the bytes out, compares checksums, and looks whether the lease board
-still holds every generation: then the bytes are those that the lookup meant, without another call.
+They save the fetch a round trip: the reader copies the bytes, verifies the checksums, and then
+checks that the lease board still holds every generation.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.bulk.header import Octets
 
 PLACES_BYTES_MAX: Final = 8 << 10
-"""Bytes that they may take in an answer; without them it is as good, and a read asks again."""
+"""Larger location lists are omitted, and the fetch sends a request instead."""
 
 _HEAD: Final = struct.Struct("<BxHI")
 _PLACE: Final = struct.Struct("<IIQ")
 _ONE: Final = struct.Struct(_HEAD.format + _PLACE.format.removeprefix("<"))
-_NEW: Final = tuple.__new__  # what `_make` calls, without its check of a length that is sure
+_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 class Places(NamedTuple):
-    """Blocks of one part each, all of one layout.
+    """Locations of single-part blocks with one layout.
 
     Attributes:
-        codec: codec of all frames, a number of `kvorum.core.codecs.Codec`.
-        frames: layer frames of each block.
-        frame_bytes: bytes of each frame.
-        slots: for each block the slot of the lease board that changes before its memory does.
-        generations: what the slots hold while the bytes are there.
-        offsets: where each block begins in the arena.
-        checksums: CRC-32C of all frames, 4 little-endian bytes each.
+        codec: a `kvorum.core.codecs.Codec`.
+        frames: layer frames per block.
+        frame_bytes: size of each frame.
+        slots: each block's lease board slot, which changes before its memory does.
+        generations: the slots' values while the blocks are intact.
+        offsets: each block's offset in the arena.
+        checksums: CRC-32Cs of all frames, 4 little-endian bytes each.
     """
 
     codec: int
@@ -48,12 +48,12 @@ class Places(NamedTuple):
 def pack_places(
     layout: tuple[int, int, int], places: Sequence[tuple[int, int, int]], checksums: Sequence[bytes]
 ) -> bytes:
-    """Return what stands behind the states in LOOKUP's answer; the frame needs LOCATE.
+    """Pack the locations that follow a LOOKUP response's states; the frame needs LOCATE.
 
     Args:
-        layout: codec, frames, and bytes of each frame.
+        layout: codec, frame count and frame size.
         places: slot, generation and offset of each block.
-        checksums: those of each block's frames.
+        checksums: the frame checksums of each block.
     """
     if len(places) == 1:
         return _ONE.pack(*layout, *places[0]) + checksums[0]
@@ -62,12 +62,12 @@ def pack_places(
 
 
 def places_bytes(count: int, frames: int) -> int:
-    """Return the bytes that the places of so many blocks take."""
+    """Return the packed size of `count` locations."""
     return _HEAD.size + count * (_PLACE.size + CRC_BYTES * frames)
 
 
 def parse_places(data: Octets, count: int) -> Places | None:
-    """Return the places of `count` blocks, 1 or more; None if it is malformed."""
+    """Parse the locations of `count` (at least 1) blocks; None if they are malformed."""
     if len(data) < _HEAD.size:
         return None
     codec, frames, frame_bytes = _HEAD.unpack_from(data)

@@ -1,7 +1,7 @@
-"""Records: many of TLS in one go, on a socket that does not block.
+"""Transfers many TLS records per call on a non-blocking socket.
 
-Python's TLS moves one record of 16 KiB a call, where a plain socket moves megabytes. Whatever the
-bulk plane does once for each call of a socket would cost more than encrypting those bytes does.
+Python's `ssl` moves one 16 KiB record per call. The bulk plane's per-call bookkeeping would cost
+more than encrypting that record.
 """
 
 from __future__ import annotations
@@ -12,22 +12,17 @@ from typing import Final
 
 RECORD_BYTES: Final = 16 << 10
 BURST_BYTES: Final = 1 << 20
-"""Bytes after which a burst ends, about a millisecond: its caller has deadlines to look at."""
+"""A burst ends after about a millisecond, so that the caller can check its deadlines."""
 
 
 def burst(move: Callable[[memoryview], int], pieces: Iterable[bytes | memoryview]) -> int:
-    """Send or fill pieces of memory in turn, as far as it goes without waiting.
+    """Send or fill `pieces` in order until the socket would block; return the byte count.
 
-    Args:
-        move: `send` or `recv_into` of the socket. Who sends must go on with the very next bytes:
-            some of them may be in a record already.
-        pieces: the memory, one-dimensional bytes.
-
-    Returns:
-        The bytes moved; 0 at the end of the stream.
+    `move` is the socket's `send` or `recv_into`. A sender must continue with exactly the next
+    bytes, because some may already be in a record. Returns 0 at the end of the stream.
 
     Raises:
-        BlockingIOError: not a byte can be moved now.
+        BlockingIOError: no byte can be transferred now.
         OSError: the connection broke.
     """
     done = 0
@@ -38,7 +33,7 @@ def burst(move: Callable[[memoryview], int], pieces: Iterable[bytes | memoryview
                 count = move(rest)
                 done += count
                 rest = rest[count:]
-                # A short first record is a small request: nothing follows, and looking costs time.
+                # A short first record is a small request; skip the extra read.
                 if not count or done >= BURST_BYTES or (rest and done < RECORD_BYTES):
                     return done
     except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:

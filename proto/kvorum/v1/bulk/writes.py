@@ -1,4 +1,4 @@
-"""Bodies of the frames that store blocks: PUT, COMMIT and what they answer."""
+"""Bodies of PUT and COMMIT frames and of their responses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OVERWRITE: Final = 2
 IF_GROUP: Final = 3
 REFUSED: Final = 4
 ERRORS_MAX: Final = 128
-"""Different errors that one answer spells out; items beyond have the kind of error alone."""
+"""Distinct errors with details in one response; further items carry only the code."""
 
 _WRITER_BYTES_MAX: Final = 4 * limits.NAME_CHARS_MAX
 _PUT: Final = struct.Struct("<BxHI")
@@ -31,26 +31,26 @@ _NAME: Final = struct.Struct("<H")
 
 
 class PutItem(NamedTuple):
-    """One part of one block to be stored; as `kvorum.v1.PutItem`.
+    """One part of one block to store; like `kvorum.v1.PutItem`.
 
     Attributes:
-        key: key of the block.
-        parent: key of the block before in the chain.
-        index: position of the block in the chain.
-        slot: slot of the block's segment.
-        part: which part.
-        parts: parts of the block.
-        frame_sizes: bytes of each layer frame.
-        frame_crc32c: CRC-32C of each, 4 little-endian bytes a frame.
+        key: the block's key.
+        parent: the previous block's key.
+        index: the block's position in the chain.
+        slot: the slot of the block's segment.
+        part: the part's number.
+        parts: parts in the block.
+        frame_sizes: size of each layer frame.
+        frame_crc32c: their CRC-32Cs, 4 little-endian bytes each.
         if_group: for IF_GROUP, the group that must be present.
         codec: codec of the frames.
-        offset: in COMMIT, where the bytes lie in the staging area; in PUT 0.
-        size: bytes of all frames; not sent, the frames say it.
+        offset: in COMMIT, the offset in the staging area; 0 in PUT.
+        size: total size of the frames; derived, not sent.
     """
 
     key: bytes
     parent: bytes
-    index: int  # type: ignore[assignment]  # nobody searches in an item
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     slot: int
     part: int
     parts: int
@@ -63,13 +63,13 @@ class PutItem(NamedTuple):
 
 
 class Storing(NamedTuple):
-    """A PUT or COMMIT.
+    """A PUT or COMMIT request.
 
     Attributes:
-        condition: a number of `kvorum.v1.PutCondition`, never 0.
-        writer: name of the group of workers whose parts belong together.
-        items: what is stored.
-        size: bytes of all items.
+        condition: a `kvorum.v1.PutCondition`, never 0.
+        writer: identifies the ranks whose parts form one group.
+        items: what to store.
+        size: total size of the items.
     """
 
     condition: int
@@ -79,15 +79,15 @@ class Storing(NamedTuple):
 
 
 class PutResult(NamedTuple):
-    """What became of one item; as `kvorum.v1.PutResult`.
+    """The result for one item; like `kvorum.v1.PutResult`.
 
     Attributes:
-        outcome: a number of `kvorum.v1.PutOutcome`.
-        error: why, if it was REFUSED.
-        tier: a number of `kvorum.v1.Tier`.
-        group: group that is stored now.
-        zones: zones that hold the block, as far as the node knows.
-        replicas: zones that are to hold it.
+        outcome: a `kvorum.v1.PutOutcome`.
+        error: the reason, if REFUSED.
+        tier: a `kvorum.v1.Tier`.
+        group: the group that is now stored.
+        zones: zones known to hold the block.
+        replicas: the target number of zones.
     """
 
     outcome: int
@@ -98,7 +98,7 @@ class PutResult(NamedTuple):
     replicas: int = 0
 
 
-# A third of the time of calling the class.
+# Three times as fast as calling the class.
 _NEW_ITEM: Final = partial(tuple.__new__, PutItem)
 _NEW_RESULT: Final = partial(tuple.__new__, PutResult)
 
@@ -121,12 +121,12 @@ def pack_put(items: Sequence[PutItem], writer: str, condition: int = IF_ABSENT) 
 
 
 def parse_put(header: Header, body: Octets) -> Storing:
-    """Return the body of PUT or COMMIT. The caller compares `size` with the payload.
+    """Parse a PUT or COMMIT. The caller compares `size` with the payload.
 
     Raises:
-        InvalidArgumentError: no items, a malformed or doubled one, another length, an unknown
+        InvalidArgumentError: no items, a malformed or duplicate item, wrong length, an unknown
             condition, or no writer.
-        TooLargeError: too many items, frames or bytes in one part.
+        TooLargeError: too many items, or too many frames or bytes in one part.
     """
     count = header.count
     check_number(count, limits.BATCH_ITEMS_MAX, "items")
@@ -152,7 +152,7 @@ def parse_put(header: Header, body: Octets) -> Storing:
 
 
 def pack_results(results: Sequence[PutResult]) -> bytes:
-    """Return the body of the answer to PUT or COMMIT; `count` is the number of results."""
+    """Pack a PUT or COMMIT response; `count` is the number of results."""
     distinct = dict.fromkeys([result.zones for result in results])
     names = list(dict.fromkeys(name for zones in distinct for name in zones))
     bits = {zones: sum(1 << names.index(name) for name in zones) for zones in distinct}
@@ -173,7 +173,7 @@ def pack_results(results: Sequence[PutResult]) -> bytes:
 
 
 def parse_results(header: Header, body: Octets) -> list[PutResult]:
-    """Return the body of the answer to PUT or COMMIT.
+    """Parse a PUT or COMMIT response.
 
     Raises:
         InvalidArgumentError: it is malformed.
@@ -268,7 +268,7 @@ def _check_items(items: Sequence[PutItem], condition: int) -> None:
             _refuse(items, if_group=if_group)
     if len({(item[0], item[4]) for item in items}) != len(items):
         raise InvalidArgumentError(
-            "two items are the same part of one block", field="items", limit="one item a part"
+            "duplicate items for the same part of a block", field="items", limit="one item per part"
         )
 
 

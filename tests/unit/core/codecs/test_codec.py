@@ -113,7 +113,7 @@ def test_a_delta_of_near_frames_is_small_and_knows_its_base() -> None:
     into = memoryview(bytearray(SHAPE.raw_bytes))
     decode_frame(Codec.DELTA, memoryview(data), into, SHAPE, base=memoryview(base))
     assert into == raw
-    with pytest.raises(ChecksumError, match="another base"):
+    with pytest.raises(ChecksumError, match="base checksum mismatch"):
         decode_frame(Codec.DELTA, memoryview(data), into, SHAPE, base=memoryview(raw))
     with pytest.raises(InvalidArgumentError):
         decode_frame(Codec.DELTA, memoryview(data), into, SHAPE)
