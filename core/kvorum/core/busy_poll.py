@@ -11,13 +11,13 @@ from typing import Final
 SPAN_S_DEFAULT: Final = 200e-6
 SPAN_S_MAX: Final = 0.01
 
-_SHARE: Final = 0.01
+_WASTE_SHARE: Final = 0.01
 """Share of one CPU that unsuccessful polls may use in the long run."""
-_EARNED: Final = 0.25
+_CREDIT_SPANS: Final = 0.25
 """Budget that a successful poll earns, in spans."""
-_SAVED: Final = 4.0
+_BUDGET_SPANS_MAX: Final = 4.0
 """Largest budget, in spans."""
-_LOST_S: Final = 100e-6
+_PREEMPTED_S: Final = 100e-6
 """A longer gap between two checks means that the thread was preempted."""
 
 
@@ -30,36 +30,38 @@ class Polling:
     seconds of one monotonic clock.
     """
 
-    __slots__ = ("_began_s", "_budget_s", "_looked_s", "_noted_s", "_span_s")
+    __slots__ = ("_began_s", "_budget_s", "_checked_s", "_refilled_s", "_span_s")
 
     def __init__(self, span_s: float) -> None:
         self._span_s = span_s
-        self._budget_s = _SAVED * span_s
-        self._began_s = self._looked_s = self._noted_s = 0.0
+        self._budget_s = _BUDGET_SPANS_MAX * span_s
+        self._began_s = self._checked_s = self._refilled_s = 0.0
 
     def begin(self, now_s: float) -> bool:
         """Return whether to start a poll instead of sleeping."""
         span_s = self._span_s
         if self._budget_s < span_s:
-            self._budget_s += _SHARE * (now_s - self._noted_s)
-            self._noted_s = now_s
+            self._budget_s += _WASTE_SHARE * (now_s - self._refilled_s)
+            self._refilled_s = now_s
             if self._budget_s < span_s:
                 return False
-        self._began_s = self._looked_s = now_s
+        self._began_s = self._checked_s = now_s
         return span_s > 0
 
     def goes_on(self, now_s: float) -> bool:
         """Return whether to keep polling after a check found no data."""
-        if now_s - self._looked_s > _LOST_S:
-            self._budget_s, self._noted_s = 0.0, now_s
+        if now_s - self._checked_s > _PREEMPTED_S:
+            self._budget_s, self._refilled_s = 0.0, now_s
             return False
-        self._looked_s = now_s
+        self._checked_s = now_s
         if now_s - self._began_s < self._span_s:
             return True
         self._budget_s -= self._span_s
-        self._noted_s = now_s
+        self._refilled_s = now_s
         return False
 
     def came(self) -> None:
         """Record that data arrived during a poll."""
-        self._budget_s = min(self._budget_s + _EARNED * self._span_s, _SAVED * self._span_s)
+        self._budget_s = min(
+            self._budget_s + _CREDIT_SPANS * self._span_s, _BUDGET_SPANS_MAX * self._span_s
+        )

@@ -35,7 +35,7 @@ class CodecPolicy(enum.Enum):
         return list(CodecPolicy).index(self) + 1
 
     def check(self, fingerprint: Fingerprint) -> None:
-        """Check that a lossy codec is declared in the fingerprint, so that readers expect its error.
+        """Check that the fingerprint declares a lossy codec, so that readers expect its error.
 
         Raises:
             FingerprintError: the fingerprint names another codec class.

@@ -101,10 +101,10 @@ class Sketch:
         checks: list[int] = (self._checks - other._checks).tolist()
         here: list[int] = []
         there: list[int] = []
-        doubtful = [place for place, total in enumerate(sums) if total]
-        while doubtful:
-            place = doubtful.pop()
-            number, sign = self._lone(sums[place], checks[place], place)
+        candidates = [place for place, total in enumerate(sums) if total]
+        while candidates:
+            place = candidates.pop()
+            number, sign = self._single_entry(sums[place], checks[place], place)
             if not sign:
                 continue
             (here if sign > 0 else there).append(number)
@@ -114,7 +114,7 @@ class Sketch:
             for cell in self._cells(number):
                 sums[cell] = (sums[cell] - sign * number) & _MASK
                 checks[cell] = (checks[cell] - sign * check) & _CHECK_MASK
-                doubtful.append(cell)
+                candidates.append(cell)
         if any(sums) or any(checks):
             return None
         return Difference(tuple(here), tuple(there))
@@ -125,7 +125,7 @@ class Sketch:
             ((number >> _SHIFT * table) & low) + table * self.width for table in range(_TABLES)
         )
 
-    def _lone(self, total: int, check: int, place: int) -> tuple[int, int]:
+    def _single_entry(self, total: int, check: int, place: int) -> tuple[int, int]:
         """Return a cell's only number and its sign (1 local, -1 remote), or (0, 0)."""
         if not total:
             return 0, 0

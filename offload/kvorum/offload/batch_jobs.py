@@ -48,15 +48,15 @@ class Job(abc.ABC, Generic[ResultT]):
         """
 
 
-class WrongAnswerError(Exception):
+class WrongResultError(Exception):
     """A plug-in's result differs from software's."""
 
 
-class DoubtfulAnswerError(Exception):
+class SuspectResultError(Exception):
     """Either the plug-in or its input is wrong; a retry in software decides which."""
 
 
-class Checksums(Job[int]):
+class ChecksumJob(Job[int]):
     """Computes the CRC-32C of each view."""
 
     def __init__(self, views: Sequence[Octets]) -> None:
@@ -75,13 +75,13 @@ class Checksums(Job[int]):
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> int:
         """Check the result's range and, with `verify`, its value."""
         if not isinstance(result, int) or not 0 <= result < 1 << 32:
-            raise WrongAnswerError("result is not a 32-bit integer")
+            raise WrongResultError("result is not a 32-bit integer")
         if verify and software.crc32c([self._views[item]]) != [result]:
-            raise WrongAnswerError("CRC-32C differs from software's")
+            raise WrongResultError("CRC-32C differs from software's")
         return int(result)
 
 
-class Compressions(Job[bytes]):
+class CompressJob(Job[bytes]):
     """Compresses each view."""
 
     def __init__(self, algorithm: Algorithm, views: Sequence[Octets]) -> None:
@@ -100,19 +100,19 @@ class Compressions(Job[bytes]):
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> bytes:
         """Check the result's type and, with `verify`, that it decompresses to the input."""
         if not isinstance(result, bytes):
-            raise WrongAnswerError("result is not bytes")
+            raise WrongResultError("result is not bytes")
         if verify:
             target = memoryview(bytearray(self.sizes[item]))
             try:
                 software.decompress(self.algorithm, [result], [target])
             except ChecksumError as error:
-                raise WrongAnswerError(str(error)) from error
+                raise WrongResultError(str(error)) from error
             if target != memoryview(self._views[item]).cast("B"):
-                raise WrongAnswerError("result does not decompress to the input")
+                raise WrongResultError("result does not decompress to the input")
         return result
 
 
-class Decompressions(Job[None]):
+class DecompressJob(Job[None]):
     """Decompresses each item into its target, and verifies it if `crc32c` is given."""
 
     def __init__(
@@ -170,19 +170,19 @@ class Decompressions(Job[None]):
     def take(self, item: int, result: object, software: SoftwareEngine, *, verify: bool) -> None:
         """Copy the result to its target; check its CRC-32C or, with `verify`, its bytes."""
         if result is not None:
-            raise WrongAnswerError("decompression returned a value instead of None")
+            raise WrongResultError("decompression returned a value instead of None")
         target = self._into[item]
         fill(target, self._scratch.pop(item))
         if not self._is_right(item):
-            raise DoubtfulAnswerError("CRC-32C mismatch after decompression")
+            raise SuspectResultError("CRC-32C mismatch after decompression")
         if verify and self._crc32c is None:
             again = memoryview(bytearray(target.nbytes))
             try:
                 software.decompress(self.algorithm, [self._data[item]], [again])
             except ChecksumError as error:
-                raise WrongAnswerError("malformed data was accepted") from error
+                raise WrongResultError("malformed data was accepted") from error
             if again != target:
-                raise WrongAnswerError("decompressed bytes differ from software's")
+                raise WrongResultError("decompressed bytes differ from software's")
 
     def _is_right(self, item: int) -> bool:
         return self._crc32c is None or checksum.crc32c(self._into[item]) == self._crc32c[item]

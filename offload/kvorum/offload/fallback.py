@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from kvorum.core.circuit_breaker import BreakerState
 from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.offload.batch_jobs import Checksums, Compressions, Decompressions, Job
-from kvorum.offload.plugin import Asked, Plugin, PluginStats
+from kvorum.offload.batch_jobs import ChecksumJob, CompressJob, DecompressJob, Job
+from kvorum.offload.plugin import Plugin, PluginOutcome, PluginStats
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
-from kvorum.offload.registry import Refusal, Started
+from kvorum.offload.registry import Refusal, StartedEngine
 from kvorum.offload.settings import OffloadSettings
 from kvorum.offload.software import SoftwareEngine
 
@@ -48,12 +48,14 @@ class FallbackEngine:
         refusal: why the plug-in was rejected, if it was.
     """
 
-    def __init__(self, settings: OffloadSettings, found: Started | Refusal | None = None) -> None:
+    def __init__(
+        self, settings: OffloadSettings, found: StartedEngine | Refusal | None = None
+    ) -> None:
         self.refusal = found if isinstance(found, Refusal) else None
         self._settings = settings
         self._software = SoftwareEngine(settings.workers, settings.pending_items_max)
         self._plugin: Plugin | None = None
-        if isinstance(found, Started):
+        if isinstance(found, StartedEngine):
             self._plugin = Plugin(found, settings, self._software)
         self._software_items = 0
         self._moved_items = 0
@@ -86,11 +88,11 @@ class FallbackEngine:
 
     def crc32c(self, views: Sequence[Octets]) -> list[int]:
         """Return the CRC-32C of each view; see `OffloadEngine`."""
-        return self._run(Checksums(views))
+        return self._run(ChecksumJob(views))
 
     def compress(self, algorithm: Algorithm, views: Sequence[Octets]) -> list[bytes]:
         """Return each view compressed; see `OffloadEngine`."""
-        return self._run(Compressions(algorithm, views))
+        return self._run(CompressJob(algorithm, views))
 
     def decompress(
         self,
@@ -107,15 +109,15 @@ class FallbackEngine:
         Raises:
             ChecksumError: the data is malformed or fails its checksum.
         """
-        self._run(Decompressions(algorithm, data, into, crc32c))
+        self._run(DecompressJob(algorithm, data, into, crc32c))
 
     def submit_crc32c(self, views: Sequence[Octets]) -> list[Future[int]]:
         """Return a future for each view; see `OffloadEngine`."""
-        return self._submit(Checksums(views))
+        return self._submit(ChecksumJob(views))
 
     def submit_compress(self, algorithm: Algorithm, views: Sequence[Octets]) -> list[Future[bytes]]:
         """Return a future for each view; see `OffloadEngine`."""
-        return self._submit(Compressions(algorithm, views))
+        return self._submit(CompressJob(algorithm, views))
 
     def submit_decompress(
         self,
@@ -125,7 +127,7 @@ class FallbackEngine:
         crc32c: Sequence[int] | None = None,
     ) -> list[Future[None]]:
         """Return a future for each target; see `decompress`."""
-        return self._submit(Decompressions(algorithm, data, into, crc32c))
+        return self._submit(DecompressJob(algorithm, data, into, crc32c))
 
     def close(self) -> None:
         """Cancel pending work and close both engines. Idempotent."""
@@ -150,11 +152,11 @@ class FallbackEngine:
         Raises:
             KvorumError: an item's input is invalid.
         """
-        asked: Asked[ResultT] = Asked()
-        offered = self._plugin.suited(job, wanted) if self._plugin else []
+        outcome: PluginOutcome[ResultT] = PluginOutcome()
+        offered = self._plugin.eligible(job, wanted) if self._plugin else []
         if self._plugin and offered:
-            asked = self._plugin.ask(job, offered)
-        results = asked.results
+            outcome = self._plugin.run(job, offered)
+        results = outcome.results
         left = [at for at in wanted if at not in results]
         with self._lock:
             self._software_items += len(left)
@@ -162,7 +164,7 @@ class FallbackEngine:
         if left:
             results.update(zip(left, job.software(self._software, left), strict=True))
             if self._plugin:
-                self._plugin.convict(asked)
+                self._plugin.penalize(outcome)
         return results
 
     def _submit(self, job: Job[ResultT]) -> list[Future[ResultT]]:

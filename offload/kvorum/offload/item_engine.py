@@ -87,20 +87,20 @@ class ItemEngine(abc.ABC):
         """Return the CRC-32C of each view; see `OffloadEngine`."""
         calls = self._crc32c_calls(views)
         size = sum(memoryview(view).nbytes for view in views)
-        return self._now(calls, size, _CRC32C_SPREAD_BYTES_MIN)
+        return self._run_batch(calls, size, _CRC32C_SPREAD_BYTES_MIN)
 
     def compress(self, algorithm: Algorithm, views: Sequence[Octets]) -> list[bytes]:
         """Return each view compressed; see `OffloadEngine`."""
         calls = self._compress_calls(algorithm, views)
         size = sum(memoryview(view).nbytes for view in views)
-        return self._now(calls, size, _COMPRESSION_SPREAD_BYTES_MIN)
+        return self._run_batch(calls, size, _COMPRESSION_SPREAD_BYTES_MIN)
 
     def decompress(
         self, algorithm: Algorithm, data: Sequence[Octets], into: Sequence[memoryview]
     ) -> None:
         """Fill each target; see `OffloadEngine`."""
         calls = self._decompress_calls(algorithm, data, into)
-        self._now(calls, sum(view.nbytes for view in into), _COMPRESSION_SPREAD_BYTES_MIN)
+        self._run_batch(calls, sum(view.nbytes for view in into), _COMPRESSION_SPREAD_BYTES_MIN)
 
     def submit_crc32c(self, views: Sequence[Octets]) -> list[Future[int]]:
         """Return a future for each view; see `OffloadEngine`."""
@@ -186,7 +186,7 @@ class ItemEngine(abc.ABC):
             )
         return view.cast("B") if view.nbytes else view
 
-    def _now(
+    def _run_batch(
         self, calls: list[Callable[[], ResultT]], size: int, spread_bytes_min: int
     ) -> list[ResultT]:
         """Run the calls synchronously, using the pool only if the items are large."""

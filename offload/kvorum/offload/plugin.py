@@ -13,9 +13,9 @@ from typing import Final, Generic, TypeVar
 from kvorum.core.circuit_breaker import BreakerState, CircuitBreaker
 from kvorum.core.errors import DeadlineError, InvalidArgumentError
 from kvorum.offload import selftest
-from kvorum.offload.batch_jobs import DoubtfulAnswerError, Job, WrongAnswerError
+from kvorum.offload.batch_jobs import Job, SuspectResultError, WrongResultError
 from kvorum.offload.futures import unfinished
-from kvorum.offload.registry import Started
+from kvorum.offload.registry import StartedEngine
 from kvorum.offload.settings import OffloadSettings
 from kvorum.offload.software import SoftwareEngine
 
@@ -47,7 +47,7 @@ class PluginStats:
 
 
 @dataclass(slots=True)
-class Asked(Generic[ResultT]):
+class PluginOutcome(Generic[ResultT]):
     """The outcome of one job on a plug-in.
 
     Attributes:
@@ -65,7 +65,7 @@ class Plugin:
     """A started engine with its circuit breaker; `software` verifies its results."""
 
     def __init__(
-        self, started: Started, settings: OffloadSettings, software: SoftwareEngine
+        self, started: StartedEngine, settings: OffloadSettings, software: SoftwareEngine
     ) -> None:
         self.name = started.capabilities.name
         self._started = started
@@ -88,7 +88,7 @@ class Plugin:
         with self._lock:
             return replace(self._stats, opens=self._breaker.opens)
 
-    def suited(self, job: Job[ResultT], wanted: Sequence[int]) -> list[int]:
+    def eligible(self, job: Job[ResultT], wanted: Sequence[int]) -> list[int]:
         """Return the items that the plug-in can take now, and start a probe if one is due."""
         capabilities = self._started.capabilities
         if job.algorithm not in capabilities.algorithms:
@@ -104,67 +104,72 @@ class Plugin:
             [at for at in wanted if job.sizes[at] <= capabilities.item_bytes_max] if allows else []
         )
 
-    def ask(self, job: Job[ResultT], items: Sequence[int]) -> Asked[ResultT]:
+    def run(self, job: Job[ResultT], items: Sequence[int]) -> PluginOutcome[ResultT]:
         """Process items within a deadline that grows with their size."""
         until = time.monotonic() + self._settings.deadline_s
         until += self._settings.deadline_s_per_mib * sum(job.sizes[at] for at in items) / _MIB
         step = self._started.capabilities.batch_items_max
-        asked: Asked[ResultT] = Asked()
+        outcome: PluginOutcome[ResultT] = PluginOutcome()
         for start in range(0, len(items), step):
             batch = items[start : start + step]
             futures = self._submitted(job, batch, until)
             if futures is None:
                 break
             waiting = unfinished(futures, until)
-            self._collect(job, dict(zip(batch, futures, strict=True)), asked)
+            self._collect(job, dict(zip(batch, futures, strict=True)), outcome)
             if waiting:
-                self._late()
+                self._record_timeout()
             if waiting or self.state is not BreakerState.CLOSED:
                 break
         with self._lock:
-            self._stats.items += len(asked.results)
-            if len(asked.results) == len(items) and self._breaker.allows:
+            self._stats.items += len(outcome.results)
+            if len(outcome.results) == len(items) and self._breaker.allows:
                 self._breaker.record_success()  # only the self-test may close an open breaker
-        return asked
+        return outcome
 
-    def convict(self, asked: Asked[ResultT]) -> None:
+    def penalize(self, outcome: PluginOutcome[ResultT]) -> None:
         """Penalize the plug-in for items that software then processed without error."""
-        if asked.doubtful:
-            self._wrong("CRC-32C mismatch on data that software decompressed correctly")
-        elif asked.refused:
-            self._failed("refusal", "it rejected valid data as malformed")
+        if outcome.doubtful:
+            self._record_wrong_result(
+                "CRC-32C mismatch on data that software decompressed correctly"
+            )
+        elif outcome.refused:
+            self._record_failure("refusal", "it rejected valid data as malformed")
 
     def close(self) -> None:
         """Close the engine, waiting at most `start_s`."""
-        guard = self._started.guard
+        thread = self._started.thread
         try:
-            guard.call(self._started.engine.close, time.monotonic() + self._settings.start_s)
+            thread.call(self._started.engine.close, time.monotonic() + self._settings.start_s)
         except Exception:  # noqa: BLE001  # the engine is discarded anyway
             _LOG.warning("offload engine did not close: engine=%s", self.name, exc_info=True)
-        guard.close()
+        thread.close()
 
     def _submitted(
         self, job: Job[ResultT], batch: Sequence[int], until: float
     ) -> list[Future[ResultT]] | None:
         engine = self._started.engine
         try:
-            futures = self._started.guard.call(lambda: job.submit(engine, batch), until)
+            futures = self._started.thread.call(lambda: job.submit(engine, batch), until)
         except DeadlineError:
-            self._late()
+            self._record_timeout()
             return None
         except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
-            self._failed(type(error).__name__, error)
+            self._record_failure(type(error).__name__, error)
             return None
         if not isinstance(futures, list) or len(futures) != len(batch):
-            self._wrong("expected one future per item")
+            self._record_wrong_result("expected one future per item")
             return None
         if not all(isinstance(future, Future) for future in futures):
-            self._wrong("a returned item is not a future")
+            self._record_wrong_result("a returned item is not a future")
             return None
         return futures
 
     def _collect(
-        self, job: Job[ResultT], futures: dict[int, Future[ResultT]], asked: Asked[ResultT]
+        self,
+        job: Job[ResultT],
+        futures: dict[int, Future[ResultT]],
+        outcome: PluginOutcome[ResultT],
     ) -> None:
         """Collect finished results and cancel the rest."""
         failure: BaseException | None = None
@@ -174,23 +179,25 @@ class Plugin:
                 continue
             error = CancelledError() if future.cancelled() else future.exception()
             if isinstance(error, InvalidArgumentError):
-                asked.refused.append(at)
+                outcome.refused.append(at)
             elif error is not None:
                 failure = error
-            elif not self._take(job, at, future.result(), asked):
+            elif not self._take(job, at, future.result(), outcome):
                 return
         if failure is not None:
-            self._failed(type(failure).__name__, failure)
+            self._record_failure(type(failure).__name__, failure)
 
-    def _take(self, job: Job[ResultT], at: int, result: ResultT, asked: Asked[ResultT]) -> bool:
+    def _take(
+        self, job: Job[ResultT], at: int, result: ResultT, outcome: PluginOutcome[ResultT]
+    ) -> bool:
         """Validate one result; return False if the remaining ones must be discarded."""
         try:
-            asked.results[at] = job.take(at, result, self._software, verify=self._is_checked())
-        except DoubtfulAnswerError:
-            asked.doubtful.append(at)
-        except WrongAnswerError as error:
-            asked.results.clear()  # the unverified ones are equally suspect
-            self._wrong(error)
+            outcome.results[at] = job.take(at, result, self._software, verify=self._is_checked())
+        except SuspectResultError:
+            outcome.doubtful.append(at)
+        except WrongResultError as error:
+            outcome.results.clear()  # the unverified ones are equally suspect
+            self._record_wrong_result(error)
             return False
         return True
 
@@ -205,19 +212,19 @@ class Plugin:
             self._items_until_check = self._settings.verify_every
             return True
 
-    def _failed(self, what: str, error: object) -> None:
+    def _record_failure(self, what: str, error: object) -> None:
         with self._lock:
             self._stats.failures += 1
             self._breaker.record_failure(time.monotonic())
         _LOG.warning("offload engine failed: engine=%s: %s: %s", self.name, what, error)
 
-    def _late(self) -> None:
+    def _record_timeout(self) -> None:
         with self._lock:
             self._stats.late += 1
             self._breaker.record_failure(time.monotonic())
         _LOG.warning("offload engine timed out: engine=%s", self.name)
 
-    def _wrong(self, why: object) -> None:
+    def _record_wrong_result(self, why: object) -> None:
         with self._lock:
             self._stats.wrong += 1
             self._breaker.distrust()
@@ -228,7 +235,7 @@ class Plugin:
         software = SoftwareEngine(workers=1)
         passed = False
         try:
-            started.guard.call(
+            started.thread.call(
                 lambda: selftest.check(started.engine, started.capabilities, software),
                 time.monotonic() + self._settings.start_s,
             )

@@ -20,7 +20,7 @@ ResultT = TypeVar("ResultT")
 WAITING_CALLS_MAX: Final = 64
 
 
-class Guard:
+class PluginThread:
     """Runs functions sequentially for the plug-in `name`, each with a deadline."""
 
     def __init__(self, name: str) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 from kvorum.core.errors import DeadlineError, UnavailableError, shown
 from kvorum.offload import selftest
 from kvorum.offload.isal import IsalEngine
-from kvorum.offload.plugin_thread import Guard
+from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.protocol import INTERFACE_VERSION, Algorithm, Capabilities, OffloadEngine
 from kvorum.offload.settings import SOFTWARE
 from kvorum.offload.software import SoftwareEngine
@@ -55,12 +55,12 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
+class StartedEngine:
     """An engine that passed its self-test, with its capabilities and the thread that calls it."""
 
     engine: OffloadEngine
     capabilities: Capabilities
-    guard: Guard
+    thread: PluginThread
 
 
 class _RefusedError(Exception):
@@ -88,35 +88,35 @@ def factory(name: str) -> Callable[[], OffloadEngine]:
         ) from error
 
 
-def start(name: str, required: Collection[Algorithm], start_s: float) -> Started | Refusal:
+def start(name: str, required: Collection[Algorithm], start_s: float) -> StartedEngine | Refusal:
     """Load, validate and self-test an engine within `start_s`; a rejection is also logged."""
-    guard = Guard(name)
+    thread = PluginThread(name)
     until = time.monotonic() + start_s
     try:
-        return guard.call(lambda: _start(name, required, guard), until)
+        return thread.call(lambda: _start(name, required, thread), until)
     except _RefusedError as error:
         refusal = Refusal(name, error.reason, str(error)[:_DETAIL_CHARS_MAX])
     except DeadlineError:
         refusal = Refusal(name, RefusalReason.TOO_SLOW, f"not ready within {start_s:g} s")
-    guard.close()
+    thread.close()
     _LOG.warning(
         "offload engine rejected: engine=%s reason=%s: %s", name, refusal.reason, refusal.detail
     )
     return refusal
 
 
-def _start(name: str, required: Collection[Algorithm], guard: Guard) -> Started:
-    engine = _made(_factory(name), name)
+def _start(name: str, required: Collection[Algorithm], thread: PluginThread) -> StartedEngine:
+    engine = _instantiate(_factory(name), name)
     try:
         capabilities = _capabilities(engine, required)
         _test(engine, capabilities)
     except _RefusedError:
         _close(name, engine)
         raise
-    if guard.is_closed:  # the start timed out
+    if thread.is_closed:  # the start timed out
         _close(name, engine)
     _LOG.info("offload engine started: engine=%s version=%s", name, capabilities.version)
-    return Started(engine, capabilities, guard)
+    return StartedEngine(engine, capabilities, thread)
 
 
 def _factory(name: str) -> Callable[[], OffloadEngine]:
@@ -131,16 +131,16 @@ def _factory(name: str) -> Callable[[], OffloadEngine]:
     try:
         loaded: Callable[[], OffloadEngine] = installed[0].load()
     except Exception as error:  # whatever importing a plug-in raises
-        raise _RefusedError(RefusalReason.LOAD_FAILED, _told(error)) from error
+        raise _RefusedError(RefusalReason.LOAD_FAILED, _describe(error)) from error
     return loaded
 
 
-def _made(make: Callable[[], OffloadEngine], name: str) -> OffloadEngine:
+def _instantiate(make: Callable[[], OffloadEngine], name: str) -> OffloadEngine:
     try:
         engine = make()
         missing = [member for member in _MEMBERS if not hasattr(engine, member)]
     except Exception as error:  # whatever a plug-in raises
-        raise _RefusedError(RefusalReason.LOAD_FAILED, _told(error)) from error
+        raise _RefusedError(RefusalReason.LOAD_FAILED, _describe(error)) from error
     if missing:
         raise _RefusedError(RefusalReason.NOT_AN_ENGINE, f"{name} lacks {', '.join(missing)}")
     return engine
@@ -162,7 +162,7 @@ def _capabilities(engine: OffloadEngine, required: Collection[Algorithm]) -> Cap
     try:
         capabilities: object = engine.capabilities
     except Exception as error:  # whatever a plug-in raises
-        raise _RefusedError(RefusalReason.NOT_AN_ENGINE, _told(error)) from error
+        raise _RefusedError(RefusalReason.NOT_AN_ENGINE, _describe(error)) from error
     if not isinstance(capabilities, Capabilities):
         raise _RefusedError(
             RefusalReason.NOT_AN_ENGINE, f"invalid capabilities: {shown(capabilities)}"
@@ -183,7 +183,7 @@ def _test(engine: OffloadEngine, capabilities: Capabilities) -> None:
     try:
         selftest.check(engine, capabilities, software)
     except Exception as error:  # whatever a plug-in raises
-        raise _RefusedError(RefusalReason.SELF_TEST_FAILED, _told(error)) from error
+        raise _RefusedError(RefusalReason.SELF_TEST_FAILED, _describe(error)) from error
     finally:
         software.close()
 
@@ -195,5 +195,5 @@ def _close(name: str, engine: OffloadEngine) -> None:
         _LOG.warning("offload engine did not close: engine=%s", name, exc_info=True)
 
 
-def _told(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"

@@ -110,13 +110,13 @@ class _Task:
     is_done: bool = True
     order: Order | None = None
     failures: int = 0
-    rest_until_ms: int = 0
+    retry_at_ms: int = 0
     frozen_ms: int = 0
-    thaws: int = 0
+    failed_freezes: int = 0
 
-    def come_to(self, step: MoveStep) -> None:
+    def enter_step(self, step: MoveStep) -> None:
         self.step, self.last, self.is_done, self.order = step, None, True, None
-        self.failures = self.rest_until_ms = self.thaws = 0
+        self.failures = self.retry_at_ms = self.failed_freezes = 0
 
     def take(self, todo: Action | MoveStep, now_ms: int, *, is_done: bool) -> None:
         """Record an order's result and schedule the next one."""
@@ -132,10 +132,10 @@ class _Task:
             pause_ms = min(pause_ms, RETRY_MS_MIN)
         if todo in HURRIED and not is_done:
             pause_ms = 0  # resume writes at once; back off after that
-            self.thaws += 1
-        elif todo is Action.RESUME and is_done and self.thaws:
-            pause_ms = _pause_ms(self.thaws)
-        self.rest_until_ms = now_ms + pause_ms if pause_ms else 0
+            self.failed_freezes += 1
+        elif todo is Action.RESUME and is_done and self.failed_freezes:
+            pause_ms = _pause_ms(self.failed_freezes)
+        self.retry_at_ms = now_ms + pause_ms if pause_ms else 0
 
 
 @dataclass(slots=True)
@@ -162,14 +162,14 @@ class Driver:
             if task is None:
                 self._tasks[entry.number] = _Task(entry.batch, entry.step)
             elif _RANKS[entry.step] > _RANKS[task.step]:
-                task.come_to(entry.step)
+                task.enter_step(entry.step)
 
     def orders(self, now_ms: int) -> list[Order]:
         """Return the orders to start at monotonic time `now_ms`; none repeats until reported."""
         active = [task.batch for task in self._tasks.values() if _is_active(task)]
         found = []
         for number, task in sorted(self._tasks.items()):
-            if task.order is not None or now_ms < task.rest_until_ms:
+            if task.order is not None or now_ms < task.retry_at_ms:
                 continue
             if task.step is MoveStep.PLANNED and not may_begin(task.batch, active):
                 continue
@@ -199,14 +199,15 @@ class Driver:
         if order.deadline_ms is not None and now_ms > order.deadline_ms:
             is_done = False
         if isinstance(order.todo, MoveStep) and is_done:
-            task.come_to(order.todo)
+            task.enter_step(order.todo)
         else:
             task.take(order.todo, now_ms, is_done=is_done)
 
     def wake_ms(self) -> int | None:
         """Return when to call `orders` again if nothing is reported, or None."""
         return min(
-            (task.rest_until_ms for task in self._tasks.values() if _is_resting(task)), default=None
+            (task.retry_at_ms for task in self._tasks.values() if _is_backing_off(task)),
+            default=None,
         )
 
     def _order(self, number: int, task: _Task, todo: Action | MoveStep, now_ms: int) -> Order:
@@ -215,7 +216,9 @@ class Driver:
         if todo is Action.FREEZE:
             task.frozen_ms = now_ms
         if todo in HURRIED:
-            deadline_ms = task.frozen_ms + min(HURRY_MS * 4 ** min(task.thaws, 4), HURRY_MS_MAX)
+            deadline_ms = task.frozen_ms + min(
+                HURRY_MS * 4 ** min(task.failed_freezes, 4), HURRY_MS_MAX
+            )
         return Order(
             number,
             task.batch,
@@ -252,19 +255,19 @@ def progress(entries: Iterable[Entry], owners: tuple[int, ...], clock_ms: int) -
     """Compute a plan's progress from its batches, the slot owners and the log clock."""
     known = list(entries)
     begun_ms = min((entry.changed_ms for entry in known), default=clock_ms)
-    slots = moved = cancelled = lately = 0
+    slots = moved = cancelled = recent = 0
     for entry in known:
         count = len(entry.batch.slots)
         slots += count
         if owners[entry.batch.slots[0]] == entry.batch.target:
             moved += count
-            lately += count if entry.changed_ms > begun_ms else 0
+            recent += count if entry.changed_ms > begun_ms else 0
         elif entry.step in {MoveStep.CANCEL, MoveStep.DONE}:
             cancelled += count
     left = slots - moved - cancelled
     if not left:
         return Progress(slots, moved, cancelled, 0.0)
-    eta_s = left / lately * (clock_ms - begun_ms) / 1000 if lately else None
+    eta_s = left / recent * (clock_ms - begun_ms) / 1000 if recent else None
     return Progress(slots, moved, cancelled, eta_s)
 
 
@@ -274,8 +277,8 @@ def _is_active(task: _Task) -> bool:
     return task.step in COPYING or task.step is MoveStep.SWITCH
 
 
-def _is_resting(task: _Task) -> bool:
-    return task.order is None and task.rest_until_ms > 0
+def _is_backing_off(task: _Task) -> bool:
+    return task.order is None and task.retry_at_ms > 0
 
 
 def _pause_ms(failures: int) -> int:

@@ -150,7 +150,7 @@ class NamespaceSpec:
         )
 
     def _hashed(self) -> list[int]:
-        """Return the policy's numbers, omitting defaults added later so that digests stay stable."""
+        """Return the policy's numbers, without newer defaults, which would change digests."""
         policy = self.policy()
         if not self.at_writer:
             del policy["at_writer"]

@@ -19,22 +19,22 @@ T = TypeVar("T")
 @contextmanager
 def verdict(call: grpc.aio.Call) -> Iterator[None]:
     """Make a failed call raise an `AioRpcError` with the server's original status."""
-    told: list[grpc.aio.AioRpcError] = []
+    statuses: list[grpc.aio.AioRpcError] = []
 
     def note(_: object) -> None:
         code = _ready(call.code())
         if code not in (None, grpc.StatusCode.OK):
             trailing = _ready(call.trailing_metadata()) or grpc.aio.Metadata()
             details = _ready(call.details())
-            told.append(grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details))
+            statuses.append(grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details))
 
     call.add_done_callback(note)
     try:
         yield
     except grpc.aio.AioRpcError as error:
         is_own = error.code() is grpc.StatusCode.INTERNAL and not error.trailing_metadata()
-        if is_own and told:
-            raise told[0] from error
+        if is_own and statuses:
+            raise statuses[0] from error
         raise
 
 

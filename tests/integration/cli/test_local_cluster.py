@@ -156,7 +156,7 @@ def test_misuse_is_refused() -> None:
     cluster = LocalCluster(SMALL)
     with pytest.raises(UnavailableError):
         _ = cluster.cluster_file
-    with pytest.raises(InvalidArgumentError, match="no member"):
+    with pytest.raises(InvalidArgumentError, match="not a member"):
         cluster.kill("kvorum-a-0")
     with LocalCluster(LocalSettings(zones=1, memory_bytes=16 * MIB)) as running:
         with pytest.raises(UnavailableError, match="already"):

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 
 from kvorum.core.errors import ChecksumError, UnavailableError
-from kvorum.offload.plugin_thread import Guard
+from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
-from kvorum.offload.registry import Started
+from kvorum.offload.registry import StartedEngine
 from kvorum.offload.software import SoftwareEngine
 
 
@@ -143,6 +143,6 @@ class Fussy(Stub):
         raise ChecksumError("I don't like it", field="data")
 
 
-def started(engine: Stub) -> Started:
+def started(engine: Stub) -> StartedEngine:
     """Return the engine as one that passed its self-test."""
-    return Started(engine, engine.capabilities, Guard(engine.capabilities.name))
+    return StartedEngine(engine, engine.capabilities, PluginThread(engine.capabilities.name))

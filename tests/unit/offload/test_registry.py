@@ -18,7 +18,7 @@ import pytest
 
 from kvorum.offload import registry
 from kvorum.offload.protocol import Algorithm, Capabilities
-from kvorum.offload.registry import Refusal, RefusalReason, Started
+from kvorum.offload.registry import Refusal, RefusalReason, StartedEngine
 from tests.unit.offload import engines
 
 Install = Callable[..., None]
@@ -56,7 +56,7 @@ def test_a_plugin_is_found_tested_and_started(install: Install) -> None:
     install("vendor", engines.Stub)
     assert {"isal", "software", "vendor"} <= set(registry.names())
     found = registry.start("vendor", {Algorithm.CRC32C}, 30.0)
-    assert isinstance(found, Started)
+    assert isinstance(found, StartedEngine)
     assert found.capabilities.name == "stub"
     found.engine.close()
     found.guard.close()

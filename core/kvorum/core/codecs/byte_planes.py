@@ -21,7 +21,7 @@ import numpy.typing as npt
 from kvorum.core.codecs import bit_packing, channel_offsets, outliers
 from kvorum.core.codecs.channel_offsets import Octets, Offsets, Words
 from kvorum.core.codecs.frame import FrameShape, malformed
-from kvorum.core.codecs.scratch import group_of
+from kvorum.core.codecs.scratch import frames_per_group
 from kvorum.core.codecs.sections import Piece, open_plane, pack_plane
 
 Sections: TypeAlias = "list[memoryview]"
@@ -42,7 +42,7 @@ class Arrays:
         count, half = shape.elements, shape.elements // 2
         run = bit_packing.run_length(count)
         channels = 2 * shape.heads * shape.dim
-        self.group = group_of(shape)
+        self.group = frames_per_group(shape)
         self.count = count
         self.channels = channels
         self.group_words = np.zeros((self.group, count), dtype=np.uint16)

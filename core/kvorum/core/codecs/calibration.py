@@ -89,29 +89,29 @@ class Calibration:
                 limit=f"{limits.CALIBRATION_CHARS_MAX} characters",
             )
         try:
-            told = json.loads(text)
+            document = json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise _broken("calibration", f"not JSON: {error}", "a JSON object") from error
-        if not isinstance(told, dict) or sorted(told) != sorted(_KEYS):
-            raise _broken("calibration", "missing or unknown keys", ", ".join(_KEYS))
-        if told["version"] != VERSION:
-            raise _broken("calibration.version", shown(told["version"]), str(VERSION))
-        if not isinstance(told["model"], str) or not told["model"]:
-            raise _broken("calibration.model", shown(told["model"]), "a name")
-        layers = _count(told, "layers")
-        kv_heads = _count(told, "kv_heads")
-        return cls(told["model"], kv_heads, _heads(told["precise"], layers, kv_heads))
+            raise _invalid("calibration", f"not JSON: {error}", "a JSON object") from error
+        if not isinstance(document, dict) or sorted(document) != sorted(_KEYS):
+            raise _invalid("calibration", "missing or unknown keys", ", ".join(_KEYS))
+        if document["version"] != VERSION:
+            raise _invalid("calibration.version", shown(document["version"]), str(VERSION))
+        if not isinstance(document["model"], str) or not document["model"]:
+            raise _invalid("calibration.model", shown(document["model"]), "a name")
+        layers = _count(document, "layers")
+        kv_heads = _count(document, "kv_heads")
+        return cls(document["model"], kv_heads, _heads(document["precise"], layers, kv_heads))
 
     def text(self) -> str:
         """Return the calibration as the text of a file."""
-        told = {
+        document = {
             "version": VERSION,
             "model": self.model,
             "layers": len(self.precise_heads),
             "kv_heads": self.kv_heads,
             "precise": self.precise_heads,
         }
-        return json.dumps(told, indent=1) + "\n"
+        return json.dumps(document, indent=1) + "\n"
 
     def check(self, fingerprint: Fingerprint) -> None:
         """Check that the calibration belongs to the fingerprint's model.
@@ -119,12 +119,12 @@ class Calibration:
         Raises:
             FingerprintError: the name, layer count or head count differs.
         """
-        told = {
+        document = {
             "model": (self.model, fingerprint.model),
             "layers": (len(self.precise_heads), fingerprint.layers),
             "kv_heads": (self.kv_heads, fingerprint.kv_heads),
         }
-        for name, (own, wanted) in told.items():
+        for name, (own, wanted) in document.items():
             if own != wanted:
                 raise FingerprintError(
                     f"calibration {name} mismatch: expected {shown(wanted)}, got {own!r}",
@@ -132,23 +132,23 @@ class Calibration:
                 )
 
 
-def _count(told: dict[str, Any], name: str) -> int:
-    value = told[name]
+def _count(document: dict[str, Any], name: str) -> int:
+    value = document[name]
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value < 2**32:
-        raise _broken(f"calibration.{name}", shown(value), "1 to 2**32 - 1")
+        raise _invalid(f"calibration.{name}", shown(value), "1 to 2**32 - 1")
     return value
 
 
-def _heads(told: object, layers: int, kv_heads: int) -> tuple[tuple[int, ...], ...]:
+def _heads(document: object, layers: int, kv_heads: int) -> tuple[tuple[int, ...], ...]:
     limit = f"a list for each of {layers} layers, of ascending heads below {kv_heads}"
-    if not isinstance(told, list) or len(told) != layers:
-        raise _broken("calibration.precise", shown(told), limit)
-    for heads in told:
+    if not isinstance(document, list) or len(document) != layers:
+        raise _invalid("calibration.precise", shown(document), limit)
+    for heads in document:
         whole = isinstance(heads, list) and all(type(head) is int for head in heads)
         if not whole or heads != sorted({head for head in heads if 0 <= head < kv_heads}):
-            raise _broken("calibration.precise", shown(heads), limit)
-    return tuple(tuple(heads) for heads in told)
+            raise _invalid("calibration.precise", shown(heads), limit)
+    return tuple(tuple(heads) for heads in document)
 
 
-def _broken(field: str, what: str, limit: str) -> InvalidArgumentError:
+def _invalid(field: str, what: str, limit: str) -> InvalidArgumentError:
     return InvalidArgumentError(f"invalid {field}: {what}", field=field, limit=limit)

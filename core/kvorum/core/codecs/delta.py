@@ -19,10 +19,17 @@ from kvorum.core.codecs.frame import (
     FrameShape,
     check_decoded,
     malformed,
-    pack_head,
-    read_head,
+    pack_header,
+    read_header,
 )
-from kvorum.core.codecs.sections import Piece, cut, join, joined_bytes, open_plane, pack_plane
+from kvorum.core.codecs.sections import (
+    Piece,
+    join,
+    joined_bytes,
+    open_plane,
+    pack_plane,
+    split_sections,
+)
 
 _FORM_RAW: Final = 0
 _FORM_PLANES: Final = 1
@@ -38,8 +45,8 @@ def encode(raw: memoryview, base: memoryview, shape: FrameShape) -> bytes:
     columns = (np.ascontiguousarray(planes[:, index]) for index in range(shape.item_bytes))
     sections += [pack_plane(column.data) for column in columns]
     if joined_bytes(sections) >= raw.nbytes:
-        return pack_head(Codec.DELTA, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
-    return join(pack_head(Codec.DELTA, _FORM_PLANES, shape, crc32c(raw)), sections)
+        return pack_header(Codec.DELTA, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
+    return join(pack_header(Codec.DELTA, _FORM_PLANES, shape, crc32c(raw)), sections)
 
 
 def decode(data: memoryview, base: memoryview, into: memoryview, shape: FrameShape) -> None:
@@ -48,13 +55,13 @@ def decode(data: memoryview, base: memoryview, into: memoryview, shape: FrameSha
     Raises:
         ChecksumError: `data` is corrupt or was encoded against another base.
     """
-    head, body = read_head(Codec.DELTA, data, shape)
+    head, body = read_header(Codec.DELTA, data, shape)
     if head.form == _FORM_RAW:
         if body.nbytes != into.nbytes:
             raise malformed(f"a raw body has {body.nbytes} bytes", f"{into.nbytes} bytes")
         into[:] = body
     elif head.form == _FORM_PLANES:
-        sections = cut(body, 1 + shape.item_bytes)
+        sections = split_sections(body, 1 + shape.item_bytes)
         if bytes(sections[0]) != crc32c(base).to_bytes(_CRC_BYTES, "little"):
             raise malformed("delta base checksum mismatch")
         kind = f"<u{shape.item_bytes}"

@@ -19,7 +19,7 @@ import numpy as np
 from kvorum.core.codecs import outliers
 from kvorum.core.codecs.channel_offsets import Octets, Words
 from kvorum.core.codecs.frame import FrameShape, malformed
-from kvorum.core.codecs.scratch import group_of
+from kvorum.core.codecs.scratch import frames_per_group
 from kvorum.core.codecs.sections import Piece, open_plane, pack_plane
 
 Sections: TypeAlias = "list[memoryview]"
@@ -48,7 +48,7 @@ class Arrays:
     """Scratch arrays for a group of frames whose shape `fits`."""
 
     def __init__(self, shape: FrameShape) -> None:
-        group, count, heads, dim = group_of(shape), shape.elements, shape.heads, shape.dim
+        group, count, heads, dim = frames_per_group(shape), shape.elements, shape.heads, shape.dim
         self.count = count
         self.channels = 2 * heads * dim
         self.symbols = np.zeros((group, self.channels + count // 2), dtype=np.uint8)

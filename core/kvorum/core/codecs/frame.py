@@ -95,19 +95,21 @@ class FrameShape:
         return (2, self.heads, self.tokens, self.dim)
 
 
-class Head(NamedTuple):
+class FrameHeader(NamedTuple):
     """A parsed frame header: the codec's form, and the CRC-32C of the decoded bytes."""
 
     form: int
     checksum: int
 
 
-def pack_head(codec: Codec, form: int, shape: FrameShape, checksum: int) -> bytes:
+def pack_header(codec: Codec, form: int, shape: FrameShape, checksum: int) -> bytes:
     """Return the header of a frame."""
     return _HEADER.pack(codec, VERSION, form, shape.item_bytes, shape.raw_bytes, checksum)
 
 
-def read_head(codec: Codec, data: memoryview, shape: FrameShape) -> tuple[Head, memoryview]:
+def read_header(
+    codec: Codec, data: memoryview, shape: FrameShape
+) -> tuple[FrameHeader, memoryview]:
     """Return the header and body of an encoded frame.
 
     Raises:
@@ -125,10 +127,10 @@ def read_head(codec: Codec, data: memoryview, shape: FrameShape) -> tuple[Head, 
         raise malformed(
             f"frame header mismatch: (codec, version, element bytes, raw bytes) is {got}", str(want)
         )
-    return Head(form, checksum), data[HEADER_BYTES:]
+    return FrameHeader(form, checksum), data[HEADER_BYTES:]
 
 
-def check_decoded(head: Head, decoded: memoryview) -> None:
+def check_decoded(head: FrameHeader, decoded: memoryview) -> None:
     """Verify decoded bytes against the header's checksum.
 
     Raises:

@@ -15,11 +15,18 @@ from kvorum.core.codecs.frame import (
     FrameShape,
     check_decoded,
     malformed,
-    pack_head,
-    read_head,
+    pack_header,
+    read_header,
 )
-from kvorum.core.codecs.scratch import borrowed, group_of
-from kvorum.core.codecs.sections import Piece, cut, join, joined_bytes, open_plane, pack_plane
+from kvorum.core.codecs.scratch import frames_per_group, scratch_arrays
+from kvorum.core.codecs.sections import (
+    Piece,
+    join,
+    joined_bytes,
+    open_plane,
+    pack_plane,
+    split_sections,
+)
 
 FORM_RAW: Final = 0
 FORM_NARROW: Final = 1
@@ -43,11 +50,11 @@ def encode(raw: memoryview, shape: FrameShape, *, dense: bool = False) -> bytes:
     upper, tail = _halves(raw, shape)
     frame = upper.reshape(shape.axes)
     if exponent_pairs.fits(shape) and not dense:
-        with borrowed(exponent_pairs.Arrays, shape) as arrays:
+        with scratch_arrays(exponent_pairs.Arrays, shape) as arrays:
             sections = exponent_pairs.encode(frame, arrays)
             if sections is not None:
                 return _finish(FORM_PAIRED, sections + tail, raw, shape)
-    with borrowed(byte_planes.Arrays, shape) as wide:
+    with scratch_arrays(byte_planes.Arrays, shape) as wide:
         step_bits = _STEP_BITS[shape.kv_dtype]
         if dense and shape.kv_dtype != "float16":
             sections = byte_planes.encode_narrow(frame, step_bits, wide)
@@ -63,14 +70,14 @@ def decode(frames: Sequence[memoryview], into: memoryview, shape: FrameShape) ->
     Raises:
         ChecksumError: a frame is corrupt.
     """
-    size, count = shape.raw_bytes, group_of(shape)
+    size, count = shape.raw_bytes, frames_per_group(shape)
     for start in range(0, len(frames), count):
         group = frames[start : start + count]
         _decode_group(group, into[start * size : (start + len(group)) * size], shape)
 
 
 def _decode_group(frames: Sequence[memoryview], into: memoryview, shape: FrameShape) -> None:
-    heads = [read_head(Codec.LOSSLESS, frame, shape) for frame in frames]
+    heads = [read_header(Codec.LOSSLESS, frame, shape) for frame in frames]
     forms = {head.form for head, _ in heads}
     size = shape.raw_bytes
     if len(forms) == 1:
@@ -86,12 +93,12 @@ def _decode_form(form: int, bodies: list[memoryview], into: memoryview, shape: F
     """Decode frames of one form."""
     if form == FORM_PAIRED and exponent_pairs.fits(shape):
         cuts, upper = _open_words(bodies, exponent_pairs.SECTIONS, into, shape)
-        with borrowed(exponent_pairs.Arrays, shape) as arrays:
+        with scratch_arrays(exponent_pairs.Arrays, shape) as arrays:
             exponent_pairs.decode(cuts, upper, arrays)
     elif form in (FORM_NARROW, FORM_WIDE) and shape.kv_dtype in _STEP_BITS:
         cuts, upper = _open_words(bodies, byte_planes.SECTIONS, into, shape)
         decode_upper = byte_planes.decode_narrow if form == FORM_NARROW else byte_planes.decode_wide
-        with borrowed(byte_planes.Arrays, shape) as wide:
+        with scratch_arrays(byte_planes.Arrays, shape) as wide:
             decode_upper(cuts, _STEP_BITS[shape.kv_dtype], upper, wide)
     elif form in (FORM_RAW, FORM_BYTES):
         size = shape.raw_bytes
@@ -112,8 +119,8 @@ def _finish(form: int, sections: list[Piece], raw: memoryview, shape: FrameShape
     """Return the frame in this form, or in the raw form if that is not larger."""
     checksum = crc32c(raw)
     if joined_bytes(sections) >= raw.nbytes:
-        return pack_head(Codec.LOSSLESS, FORM_RAW, shape, checksum) + bytes(raw)
-    return join(pack_head(Codec.LOSSLESS, form, shape, checksum), sections)
+        return pack_header(Codec.LOSSLESS, FORM_RAW, shape, checksum) + bytes(raw)
+    return join(pack_header(Codec.LOSSLESS, form, shape, checksum), sections)
 
 
 def _halves(raw: memoryview, shape: FrameShape) -> tuple[Words, list[Piece]]:
@@ -139,8 +146,10 @@ def _open_words(
     """Decode the low planes of fp32; return the other sections and the target for the words."""
     halves = np.frombuffer(into, dtype="<u2")
     if shape.item_bytes == 2:
-        return [cut(body, count) for body in bodies], halves.reshape(len(bodies), *shape.axes)
-    cuts = [cut(body, count + _LOW_PLANES) for body in bodies]
+        return [split_sections(body, count) for body in bodies], halves.reshape(
+            len(bodies), *shape.axes
+        )
+    cuts = [split_sections(body, count + _LOW_PLANES) for body in bodies]
     octets = np.frombuffer(into, dtype=np.uint8).reshape(len(bodies), -1)
     for frame, sections in zip(octets, cuts, strict=True):
         for index, section in enumerate(sections[count:]):
@@ -152,5 +161,5 @@ def _open_words(
 
 def _decode_bytes(body: memoryview, into: memoryview) -> None:
     half = into.nbytes // 2
-    for index, section in enumerate(cut(body, 2)):
+    for index, section in enumerate(split_sections(body, 2)):
         into[index * half : (index + 1) * half] = open_plane(section, half)

@@ -25,10 +25,17 @@ from kvorum.core.codecs.frame import (
     FrameShape,
     check_decoded,
     malformed,
-    pack_head,
-    read_head,
+    pack_header,
+    read_header,
 )
-from kvorum.core.codecs.sections import Piece, cut, join, joined_bytes, open_plane, pack_plane
+from kvorum.core.codecs.sections import (
+    Piece,
+    join,
+    joined_bytes,
+    open_plane,
+    pack_plane,
+    split_sections,
+)
 from kvorum.core.errors import InvalidArgumentError
 
 _FORM_RAW: Final = 0
@@ -75,14 +82,14 @@ def encode(
     numbers = floats.widen(elements)
     words = _to_words(elements[:, precise])
     if not np.isfinite(numbers).all() or words is None:
-        return pack_head(codec, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
+        return pack_header(codec, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
     scheme = _SCHEMES[codec]
     coded = numbers[:, ~precise]
     grouped = _grouped(coded[0])
     midpoints = floats.to_bfloat16(_middle(grouped))
     centred = grouped - floats.from_bfloat16(midpoints)
-    key_scales, keys = _quantise(centred, _TOKEN_AXIS, scheme)
-    value_scales, values = _quantise(coded[1], _DIM_AXIS, scheme)
+    key_scales, keys = _quantize(centred, _TOKEN_AXIS, scheme)
+    value_scales, values = _quantize(coded[1], _DIM_AXIS, scheme)
     sections: list[Piece] = [
         np.packbits(precise, bitorder="little").tobytes(),
         midpoints.astype("<u2").tobytes(),
@@ -93,10 +100,10 @@ def encode(
         words.tobytes(),
     ]
     if joined_bytes(sections) >= raw.nbytes:  # few tokens, many scales
-        return pack_head(codec, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
+        return pack_header(codec, _FORM_RAW, shape, crc32c(raw)) + bytes(raw)
     decoded = bytearray(shape.raw_bytes)
     _fill(scheme, [memoryview(section) for section in sections], memoryview(decoded), shape)
-    return join(pack_head(codec, _FORM_BYTES, shape, crc32c(decoded)), sections)
+    return join(pack_header(codec, _FORM_BYTES, shape, crc32c(decoded)), sections)
 
 
 def decode(codec: Codec, data: memoryview, into: memoryview, shape: FrameShape) -> None:
@@ -107,13 +114,13 @@ def decode(codec: Codec, data: memoryview, into: memoryview, shape: FrameShape) 
         InvalidArgumentError: the element type is unsupported.
     """
     _check_type(shape)
-    head, body = read_head(codec, data, shape)
+    head, body = read_header(codec, data, shape)
     if head.form == _FORM_RAW:
         if body.nbytes != into.nbytes:
             raise malformed(f"a raw body has {body.nbytes} bytes", f"{into.nbytes} bytes")
         into[:] = body
     elif head.form == _FORM_BYTES:
-        _fill(_SCHEMES[codec], cut(body, _SECTIONS), into, shape)
+        _fill(_SCHEMES[codec], split_sections(body, _SECTIONS), into, shape)
     else:
         raise malformed(f"unknown frame form {head.form}")
     check_decoded(head, into)
@@ -135,7 +142,7 @@ def _middle(grouped: Floats) -> Floats:
     return middle
 
 
-def _quantise(numbers: Floats, axis: int, scheme: _Scheme) -> tuple[npt.NDArray[np.uint16], Octets]:
+def _quantize(numbers: Floats, axis: int, scheme: _Scheme) -> tuple[npt.NDArray[np.uint16], Octets]:
     """Return scales and bytes of numbers, with one scale along `axis`."""
     peaks = np.abs(numbers).max(axis=axis, initial=np.float32(0))
     scales = floats.ceil_bfloat16(peaks / scheme.limit)

@@ -21,7 +21,7 @@ _GROUP_MAX: Final = 8
 _idle: dict[tuple[object, FrameShape], list[Any]] = {}
 
 
-def group_of(shape: FrameShape) -> int:
+def frames_per_group(shape: FrameShape) -> int:
     """Return how many frames to decode together.
 
     On a single frame NumPy spends a third of its time in call overhead; larger groups would not fit
@@ -31,16 +31,16 @@ def group_of(shape: FrameShape) -> int:
 
 
 @contextmanager
-def borrowed(make: Callable[[FrameShape], _Set], shape: FrameShape) -> Iterator[_Set]:
+def scratch_arrays(make: Callable[[FrameShape], _Set], shape: FrameShape) -> Iterator[_Set]:
     """Acquire a set of arrays for the duration of the block."""
-    used = borrow(make, shape)
+    used = acquire(make, shape)
     try:
         yield used
     finally:
-        give_back(make, shape, used)
+        release(make, shape, used)
 
 
-def borrow(make: Callable[[FrameShape], _Set], shape: FrameShape) -> _Set:
+def acquire(make: Callable[[FrameShape], _Set], shape: FrameShape) -> _Set:
     """Return a set of arrays for exclusive use; pass it to `release` afterwards."""
     try:  # popping from a list is atomic: threads share these without a lock
         kept: _Set = _idle[make, shape].pop()
@@ -49,7 +49,7 @@ def borrow(make: Callable[[FrameShape], _Set], shape: FrameShape) -> _Set:
     return kept
 
 
-def give_back(make: Callable[[FrameShape], _Set], shape: FrameShape, used: _Set) -> None:
+def release(make: Callable[[FrameShape], _Set], shape: FrameShape, used: _Set) -> None:
     """Return a set of arrays to the pool, unless the pool is full."""
     if shape.raw_bytes > limits.CODEC_SCRATCH_BYTES:
         return

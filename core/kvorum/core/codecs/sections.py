@@ -40,7 +40,7 @@ def join(head: bytes, sections: Sequence[Piece]) -> bytes:
     return b"".join((head, lengths, *sections, padding))
 
 
-def cut(body: memoryview, count: int) -> list[memoryview]:
+def split_sections(body: memoryview, count: int) -> list[memoryview]:
     """Return the sections of a body.
 
     Raises:

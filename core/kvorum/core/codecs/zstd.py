@@ -60,7 +60,7 @@ def compress(data: memoryview | bytes) -> bytes:
     chosen = _chosen.get()
     if chosen is not None:
         packed = chosen(memoryview(data))
-        if _told_size(memoryview(packed)) == len(data):
+        if _declared_size(memoryview(packed)) == len(data):
             return packed
     try:
         context = _compressors.pop()
@@ -79,8 +79,10 @@ def decompress(data: memoryview, size: int) -> bytes:
         ChecksumError: `data` is corrupt.
     """
     prologue = _prologue(size)
-    if data[: len(prologue)] != prologue and _told_size(data) != size:
-        raise malformed(f"a compressed plane declares {_told_size(data)} bytes", f"{size} bytes")
+    if data[: len(prologue)] != prologue and _declared_size(data) != size:
+        raise malformed(
+            f"a compressed plane declares {_declared_size(data)} bytes", f"{size} bytes"
+        )
     try:
         content = _decompress(data, size)
     except zstandard.ZstdError as error:
@@ -100,7 +102,7 @@ def _prologue(size: int) -> bytes:
     return _MAGIC + bytes([_SINGLE_SEGMENT | 2 << 6]) + size.to_bytes(4, "little")
 
 
-def _told_size(data: memoryview) -> int:
+def _declared_size(data: memoryview) -> int:
     """Return a zstd frame's declared content size (RFC 8878, section 3.1.1.1), or -1.
 
     Accepts only single-segment frames without dictionary or checksum. Their window equals their

@@ -74,10 +74,10 @@ def limits_are_enforced(engine: OffloadEngine) -> None:
     many = [b"a"] * (engine.capabilities.batch_items_max + 1)
     size = engine.capabilities.item_bytes_max + 1
     calls: list[tuple[str, Callable[[], object]]] = []
-    for ask in _askers(engine):
-        calls.append(("too many items", partial(ask, many)))
+    for entry_point in _entry_points(engine):
+        calls.append(("too many items", partial(entry_point, many)))
         if size <= _ITEM_BYTES_TRIED_MAX + 1:
-            calls.append(("an oversized item", partial(ask, [bytes(size)])))
+            calls.append(("an oversized item", partial(entry_point, [bytes(size)])))
     for what, call in calls:
         _expect(TooLargeError, what, call)
 
@@ -85,8 +85,8 @@ def limits_are_enforced(engine: OffloadEngine) -> None:
 def misuse_is_refused(engine: OffloadEngine) -> None:
     """Unsupported algorithms and unusable buffers raise `InvalidArgumentError`."""
     scattered = memoryview(bytes(64))[::2]
-    for ask in _askers(engine):
-        _expect(InvalidArgumentError, "a non-contiguous buffer", partial(ask, [scattered]))
+    for entry_point in _entry_points(engine):
+        _expect(InvalidArgumentError, "a non-contiguous buffer", partial(entry_point, [scattered]))
     for algorithm in COMPRESSIONS:
         if algorithm not in engine.capabilities.algorithms:
             _expect(
@@ -111,8 +111,8 @@ def futures_tell_the_same(engine: OffloadEngine) -> None:
     """Futures complete in time, in item order, and fail independently."""
     data = [sample(size, size) for size in (1, 1_000, 100_000)]
     if Algorithm.CRC32C in engine.capabilities.algorithms:
-        asked = [each for some in batches(engine, data) for each in engine.submit_crc32c(some)]
-        require(_results(asked) == list(map(crc32c, data)), "a future returned a wrong CRC-32C")
+        submitted = [each for some in batches(engine, data) for each in engine.submit_crc32c(some)]
+        require(_results(submitted) == list(map(crc32c, data)), "a future returned a wrong CRC-32C")
     for algorithm in compressions(engine):
         stored = [
             bytes(each)
@@ -151,7 +151,7 @@ def cancelling_leaves_it_usable(engine: OffloadEngine) -> None:
 
 def threads_do_not_mix(engine: OffloadEngine) -> None:
     """Concurrent threads each receive their own results."""
-    troubles: list[str] = []
+    failures: list[str] = []
 
     def work(number: int) -> None:
         data = [sample(30_000 + 17 * number, 100 * number + at) for at in range(5)]
@@ -165,7 +165,7 @@ def threads_do_not_mix(engine: OffloadEngine) -> None:
                     back = unpacked(engine, algorithm, stored, sizes)
                     require(back == data, f"{algorithm}: wrong bytes under concurrent use")
         except Exception as error:  # noqa: BLE001  # reported by the main thread
-            troubles.append(f"{type(error).__name__}: {error}")
+            failures.append(f"{type(error).__name__}: {error}")
 
     threads = [threading.Thread(target=work, args=(at,), daemon=True) for at in range(_THREADS)]
     for thread in threads:
@@ -173,7 +173,7 @@ def threads_do_not_mix(engine: OffloadEngine) -> None:
     for thread in threads:
         thread.join(WAIT_S)
     require(not any(thread.is_alive() for thread in threads), f"not done within {WAIT_S:g} s")
-    require(not troubles, "; ".join(troubles[:3]))
+    require(not failures, "; ".join(failures[:3]))
 
 
 def the_end_is_final(engine: OffloadEngine) -> None:
@@ -185,8 +185,8 @@ def the_end_is_final(engine: OffloadEngine) -> None:
     engine.close()
     engine.close()
     _settle(waiting)
-    for ask in _askers(engine):
-        _expect(UnavailableError, "a call after close", partial(ask, [b"a"]))
+    for entry_point in _entry_points(engine):
+        _expect(UnavailableError, "a call after close", partial(entry_point, [b"a"]))
 
 
 def overload_is_told(engine: OffloadEngine) -> None:
@@ -206,15 +206,15 @@ def overload_is_told(engine: OffloadEngine) -> None:
         require(back == data, f"{algorithm}: wrong result after overload")
 
 
-def _askers(engine: OffloadEngine) -> list[Callable[[Sequence[Octets]], object]]:
+def _entry_points(engine: OffloadEngine) -> list[Callable[[Sequence[Octets]], object]]:
     """Return every call that takes views."""
-    askers: list[Callable[[Sequence[Octets]], object]] = []
+    calls: list[Callable[[Sequence[Octets]], object]] = []
     if Algorithm.CRC32C in engine.capabilities.algorithms:
-        askers += [engine.crc32c, engine.submit_crc32c]
+        calls += [engine.crc32c, engine.submit_crc32c]
     for algorithm in compressions(engine):
-        askers.append(partial(engine.compress, algorithm))
-        askers.append(partial(engine.submit_compress, algorithm))
-    return askers
+        calls.append(partial(engine.compress, algorithm))
+        calls.append(partial(engine.submit_compress, algorithm))
+    return calls
 
 
 def _expect(kind: type[KvorumError], what: str, call: Callable[[], object]) -> None:

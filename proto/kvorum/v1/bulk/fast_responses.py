@@ -64,14 +64,14 @@ def usual_found(
     if size < end:
         return None
     (
-        magic, version, opcode, flags, number, _, born, _, items, body_bytes, _, payload_bytes,
+        magic, version, opcode, flags, number, _, responder, _, items, body_bytes, _, payload_bytes,
         body_crc, head_crc, present, lease_ms, expires,
     ) = _FOUND.unpack_from(data)  # fmt: skip
     if (
         number != request_id
         or opcode != _LOOKUP
         or flags != (_DESCRIBED if size == end else _LOCATED)
-        or born != incarnation
+        or responder != incarnation
         or items != count
         or body_bytes != size - HEADER_BYTES
         or payload_bytes
@@ -98,14 +98,14 @@ def usual_parts(
     if size <= start or count > limits.BATCH_ITEMS_MAX:
         return None
     (
-        magic, version, code, flags, number, _, born, _, items, body_bytes, _, payload_bytes,
+        magic, version, code, flags, number, _, responder, _, items, body_bytes, _, payload_bytes,
         body_crc, head_crc, first, slot, generation, lease_ms, expires,
     ) = _PARTS.unpack_from(data)  # fmt: skip
     if (
         number != request_id
         or code != opcode
         or flags != _ANSWERED
-        or born != incarnation
+        or responder != incarnation
         or items != count
         or first
         or body_bytes != size - HEADER_BYTES
@@ -149,14 +149,14 @@ def usual_results(
     if not start <= size <= start + _TAIL_BYTES_MAX or count > limits.BATCH_ITEMS_MAX:
         return None
     (
-        magic, version, code, flags, number, _, born, _, items, body_bytes, _, payload_bytes,
+        magic, version, code, flags, number, _, responder, _, items, body_bytes, _, payload_bytes,
         body_crc, head_crc, zones, errors, _,
     ) = _RESULTS.unpack_from(data)  # fmt: skip
     if (
         number != request_id
         or code != opcode
         or flags != _ANSWERED
-        or born != incarnation
+        or responder != incarnation
         or items != count
         or body_bytes != size - HEADER_BYTES
         or payload_bytes

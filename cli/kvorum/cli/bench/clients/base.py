@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from kvorum.cli.bench.results import Cell
 from kvorum.core.checksum import crc32c
@@ -70,16 +70,6 @@ def cut(data: memoryview, size: int) -> list[memoryview]:
     return [data[start : start + size] for start in range(0, data.nbytes, size)]
 
 
-_MODULES: Final = {
-    "kvorum": "kvorum_lane",
-    "socket": "socket_lane",
-    "redis": "redis_lane",
-    "memcached": "memcached_lane",
-    "mooncake": "mooncake_lane",
-    "memcpy": "memcpy_lane",
-}
-
-
 def create_client(
     system: str, path: str, client: int, target: Mapping[str, Any], buffers: Buffers
 ) -> BenchClient:
@@ -92,7 +82,8 @@ def create_client(
         target: where it serves, as its server told.
         buffers: what will be sent from and received into.
     """
-    module = importlib.import_module(f"kvorum.cli.bench.clients.{_MODULES[system]}")
+    name = "raw_socket" if system == "socket" else system
+    module = importlib.import_module(f"kvorum.cli.bench.clients.{name}")
     lane: BenchClient = module.connect(path, client, target, buffers)
     return lane
 
