@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.set_sketch import Sketch
-from kvorum.node.engine.events import BUCKETS, Contents
-from kvorum.node.engine.index.namespaces import Sums
+from kvorum.node.engine.events import BUCKETS, NamespaceDigest
+from kvorum.node.engine.index.namespaces import BucketSums
 from kvorum.node.replication.comparison import plan_sketches
 
 UNLIKE: Final = (0, 1, 10, 100, 1_000, 10_000)
@@ -35,7 +35,7 @@ Numbers = NDArray[np.uint64]
 def sketched(numbers: Numbers, slots: Numbers, here: NDArray[np.bool_]) -> int:
     """Return the bytes of sums and sketches; `here` says which blocks the other node has, too."""
     ours, theirs = (
-        Contents(_sums(numbers[part], slots[part]), int(part.sum()), has_room=True)
+        NamespaceDigest(_sums(numbers[part], slots[part]), int(part.sum()), has_room=True)
         for part in (np.ones(len(numbers), np.bool_), here)
     )
     moved = _NUMBER_BYTES * BUCKETS
@@ -73,7 +73,7 @@ def listed(slots: Numbers, here: NDArray[np.bool_]) -> int:
 
 def store_us() -> float:
     """Return the CPU time in µs that counting one block takes."""
-    sums, keys = Sums(), [np.random.default_rng(at).bytes(64) for at in range(1_000)]
+    sums, keys = BucketSums(), [np.random.default_rng(at).bytes(64) for at in range(1_000)]
     started = time.process_time()
     for turn in range(_STORES):
         sums.add(keys[turn % 1_000], turn % limits.SLOTS, turn)

@@ -21,7 +21,7 @@ from bench.cluster_replay import replay
 from bench.prefix_tree import Trace, coarsen, join, load, working_set
 from bench.simulation import Score, optimum, simulate
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.eviction.registry import FORMER, POLICIES
+from kvorum.node.engine.eviction.registry import DEPRECATED_NAMES, POLICIES
 from kvorum.node.engine.settings import DEFAULT_EVICTION
 
 FRACTIONS = (0.01, 0.02, 0.05, 0.10, 0.25)
@@ -31,7 +31,7 @@ DEFAULT = "default"
 ROW_NAMES = {
     name: DEFAULT if name == DEFAULT_EVICTION else name.replace("-", "_")
     for name in POLICIES
-    if name not in FORMER
+    if name not in DEPRECATED_NAMES
 }
 """What scripts look for in the rows, by the names that settings have."""
 

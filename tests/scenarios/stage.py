@@ -12,10 +12,10 @@ from kvorum.node.engine.events import (
     Effect,
     Event,
     Extent,
-    KeepTombstone,
     Miss,
     NamespaceId,
     NamespaceRecord,
+    PersistTombstone,
     Refetch,
     Replicate,
     WriteItem,
@@ -98,7 +98,7 @@ class Stage:
         if isinstance(effect, Refetch):
             return f"-> refetch {self.word(effect.key)} of {effect.replicas}"
         word, clock = self.word(effect.key), clock_text(effect.clock)
-        if isinstance(effect, KeepTombstone):
+        if isinstance(effect, PersistTombstone):
             return f"-> keep tombstone {word} at {clock}"
         if isinstance(effect, Replicate):
             how = " overwrite" if effect.overwrite else ""

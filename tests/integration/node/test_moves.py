@@ -31,7 +31,7 @@ from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
 from kvorum.node import Node
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.engine.events import AskMissing, NamespaceId
+from kvorum.node.engine.events import FindMissing, NamespaceId
 from kvorum.node.groups.group import Group
 from kvorum.node.migration import eventual
 from kvorum.node.service import migration
@@ -136,7 +136,7 @@ class Rig:
 
     async def held(self, node: Node, slots: tuple[int, ...]) -> set[bytes]:
         """Return the keys of the blocks of some slots that a node has."""
-        found = await node._driver.tell(AskMissing(SPACE, slots, NOTHING, aged=True))
+        found = await node._driver.tell(FindMissing(SPACE, slots, NOTHING, aged=True))
         assert found is not None
         return {one.key for one in found}
 

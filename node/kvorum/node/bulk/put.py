@@ -33,7 +33,7 @@ from kvorum.node.engine.events import (
     BeginWriteBatch,
     CommitWriteBatch,
     Condition,
-    MakeRoom,
+    EvictAhead,
     Outcome,
     WriteItem,
     WriteReply,
@@ -121,7 +121,7 @@ class Writing:
         if size < PREPARED_BYTES_MIN or self._plane.role.draining:
             return True
         parts = [(item.key, item.size) for item in self.items[start:end]]
-        event = MakeRoom(self._space.namespace, parts, self._freed)
+        event = EvictAhead(self._space.namespace, parts, self._freed)
         freed = self._plane.driver.tell(event)
         self._freed = freed or 0
         return freed is None
@@ -406,7 +406,7 @@ class Single:
         plane, item = self._plane, self._item
         if item.size < PREPARED_BYTES_MIN or plane.role.draining:
             return True
-        event = MakeRoom(self._space.namespace, ((item.key, item.size),), self._freed)
+        event = EvictAhead(self._space.namespace, ((item.key, item.size),), self._freed)
         freed = plane.driver.tell(event)
         self._freed = freed or 0
         return freed is None

@@ -21,7 +21,7 @@ from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import PartSpan
-from kvorum.node.engine.memory.allocator import entry_of
+from kvorum.node.engine.memory.allocator import generation_index
 from kvorum.v1 import bulk, memfd
 from kvorum.v1.bulk import fast_requests
 from kvorum.v1.bulk.frame_sizes import equal_size
@@ -111,7 +111,7 @@ class LeaseBoard:
 
     def entry(self, offset: int) -> tuple[int, int, int]:
         """Return slot and generation of the ledger's entry for a block at an offset, and that."""
-        slot = self.slots + entry_of(offset, len(self.ledger))
+        slot = self.slots + generation_index(offset, len(self.ledger))
         return slot, self._words[slot], offset
 
     def descriptor(self) -> int:

@@ -21,7 +21,7 @@ from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.events import HOT_MAX, SetHot
+from kvorum.node.engine.events import HOT_MAX, SetHotSlots
 from kvorum.placement import ClusterMap, Member
 
 OVER_MEAN: Final = 8
@@ -256,5 +256,5 @@ class HotSlotMonitor:
                 hot.heard(name, ())
         here = tuple(sorted(filter(self._standing.serves, hot.slots)))
         if here != hot.here:
-            await self._driver.tell(SetHot(here))
+            await self._driver.tell(SetHotSlots(here))
             hot.here = here

@@ -30,15 +30,15 @@ from kvorum.node.engine.events import (
     Delete,
     DropCold,
     Effect,
-    KeepTombstone,
     Miss,
     NamespaceId,
+    PersistTombstone,
     ReplicateTombstone,
     Snapshot,
     Tick,
 )
 from kvorum.node.engine.index.namespaces import EVENTUAL
-from kvorum.node.engine.index.tombstones import RecallTombstones, Tombstone
+from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.handover import Handed, Handover
 from kvorum.node.ipc.messages import (
     CloseSession,
@@ -65,7 +65,7 @@ TICK_S: Final = 0.25
 
 SETTLE_S: Final = 2.0
 """Seconds that making a delete durable may take before its caller is told so."""
-_TOMBSTONES: Final = (ReplicateTombstone, KeepTombstone)
+_TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 
 
 class DataProcess:
@@ -243,7 +243,7 @@ class DataProcess:
         found = self._deletes.recall(record)
         if found or not self._is_recalled:
             forgotten = () if self._is_recalled else tuple(self._deletes.forgotten.items())
-            self._driver.tell(RecallTombstones(name, found, forgotten))
+            self._driver.tell(RestoreTombstones(name, found, forgotten))
             self._is_recalled = True
 
     async def _remember(self, asked: ApplyNamespace, *, news: bool) -> bool:
@@ -291,7 +291,7 @@ class DataProcess:
             self._tiers.carry_out(effect)  # a store behind it hears of what is deleted, too
         if isinstance(effect, _TOMBSTONES):
             self._note(effect)
-            if isinstance(effect, KeepTombstone):
+            if isinstance(effect, PersistTombstone):
                 return
         if isinstance(effect, DropCold):
             if self._tiers is None:
@@ -299,7 +299,7 @@ class DataProcess:
         elif self._port is not None and self._settings.has_peers:
             self._port.push(effect)  # before the port, only what the cold tier brings back happens
 
-    def _note(self, effect: ReplicateTombstone | KeepTombstone) -> None:
+    def _note(self, effect: ReplicateTombstone | PersistTombstone) -> None:
         record = self._driver.engine.namespace(effect.namespace)
         if record is not None:
             now_ms = self._driver.clock.now_ms()

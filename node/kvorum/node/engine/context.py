@@ -5,20 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.eviction.adaptive_ttl import Lifespans
+from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
 from kvorum.node.engine.index.namespaces import Namespaces
-from kvorum.node.engine.index.parts import Parts
-from kvorum.node.engine.index.table import Rows
+from kvorum.node.engine.index.parts import PartTable
+from kvorum.node.engine.index.table import BlockTable
 from kvorum.node.engine.status import Counters
 
 
 @dataclass(frozen=True, slots=True)
-class Ground:
+class EngineContext:
     """Dependencies common to the engine's components."""
 
-    rows: Rows
-    parts: Parts
+    rows: BlockTable
+    parts: PartTable
     namespaces: Namespaces
     clock: Clock
     counters: Counters
-    lifespans: Lifespans
+    lifespans: AdaptiveTtl

@@ -22,21 +22,21 @@ from kvorum.node.engine.events import (
     NamespaceId,
     NamespaceRecord,
     PartSpan,
-    SetHot,
+    SetHotSlots,
     Snapshot,
 )
 from kvorum.node.engine.handlers import reads
-from kvorum.node.engine.handlers.admin import Keeping
-from kvorum.node.engine.handlers.anti_entropy import Comparing, Departing
-from kvorum.node.engine.handlers.batch_writes import Batching, Ending
-from kvorum.node.engine.handlers.lookups import Filters, Lookups
-from kvorum.node.engine.handlers.reads import Reads
-from kvorum.node.engine.handlers.replicas import Replicas, Restamping
-from kvorum.node.engine.handlers.tiers import Recoding, Restoring, Tiering
-from kvorum.node.engine.handlers.writes import Writes
+from kvorum.node.engine.handlers.admin import AdminHandler
+from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
+from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler, Ending
+from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
+from kvorum.node.engine.handlers.reads import ReadHandler
+from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
+from kvorum.node.engine.handlers.tiers import ColdRestoreHandler, ColdTierHandler, RecodeHandler
+from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.memory.allocator import Ledger
+from kvorum.node.engine.memory.allocator import GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
 from kvorum.node.engine.status import EngineStatus, NamespaceUsage
@@ -53,19 +53,19 @@ class Engine:
         self._clock = state.clock
         self._effects = state.effects
         self._afterwards = state.afterwards
-        self._reads = Reads(state)
-        self._writes = Writes(state)
-        self._replicas = Replicas(state)
-        self._tiering = Tiering(state, self._reads, self._replicas)
-        self._recoding = Recoding(state, self._reads)
-        self._scrubbing = reads.Scrubbing(state, self._reads)
-        self._restoring = Restoring(state, self._replicas, self._tiering)
-        self._restamping = Restamping(state)
-        self._batching = Batching(state, self._writes)
-        self._filters = Filters(state.rows, state.clock)
-        self._lookups = Lookups(state)
+        self._reads = ReadHandler(state)
+        self._writes = WriteHandler(state)
+        self._replicas = ReplicaHandler(state)
+        self._tiering = ColdTierHandler(state, self._reads, self._replicas)
+        self._recoding = RecodeHandler(state, self._reads)
+        self._scrubbing = reads.ScrubHandler(state, self._reads)
+        self._restoring = ColdRestoreHandler(state, self._replicas, self._tiering)
+        self._restamping = ClockSkewHandler(state)
+        self._batching = BatchWriteHandler(state, self._writes)
+        self._filters = FilterBuilder(state.rows, state.clock)
+        self._lookups = LookupHandler(state)
         self._handlers = self._connect(
-            self._lookups, Keeping(state), Comparing(state), Departing(state)
+            self._lookups, AdminHandler(state), AntiEntropyHandler(state), MigrationHandler(state)
         )
 
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
@@ -87,7 +87,7 @@ class Engine:
         reply: ReplyT = handler(event)
         return reply, tuple(effects)
 
-    def publish(self, ledger: Ledger) -> None:
+    def publish(self, ledger: GenerationTable) -> None:
         """Store generation counters in `ledger`; see `Allocator.bump_generation`."""
         self._state.parts.allocator.ledger = ledger
 
@@ -188,7 +188,11 @@ class Engine:
         )
 
     def _connect(
-        self, lookups: Lookups, keeping: Keeping, comparing: Comparing, departing: Departing
+        self,
+        lookups: LookupHandler,
+        keeping: AdminHandler,
+        comparing: AntiEntropyHandler,
+        departing: MigrationHandler,
     ) -> dict[type[Event[Any]], Callable[[Any], Any]]:
         return {
             events.ApplyNamespace: self._apply_namespace,
@@ -208,15 +212,15 @@ class Engine:
             events.Delete: keeping.delete,
             events.Prune: keeping.prune,
             events.ApplyTombstone: keeping.apply_tombstone,
-            tombstones.RecallTombstones: keeping.recall_tombstones,
+            tombstones.RestoreTombstones: keeping.recall_tombstones,
             events.Stat: keeping.stat,
             events.BeginReadBatch: self._reads.begin_batch,
             events.CorruptPart: self._reads.corrupt_part,
             events.BeginWriteBatch: self._batching.begin,
-            events.MakeRoom: self._batching.make_room,
+            events.EvictAhead: self._batching.make_room,
             events.CommitWriteBatch: self._batching.commit,
             events.AbortWriteBatch: self._batching.abort,
-            events.Demotable: self._tiering.demotable,
+            events.BeginDemote: self._tiering.demotable,
             events.SetCold: self._tiering.set_cold,
             events.BeginPromote: self._tiering.begin_promote,
             events.CommitPromote: self._tiering.commit_promote,
@@ -230,18 +234,18 @@ class Engine:
             events.AbortRecode: self._recoding.abort,
             reads.BeginScrub: self._scrubbing.begin,
             reads.EndScrub: self._scrubbing.end,
-            events.AskFilter: self._ask_filter,
-            events.AskDigest: comparing.digest,
-            events.AskOutline: comparing.outline,
-            events.AskMissing: comparing.compare,
-            events.AskPage: comparing.page,
+            events.GetFilter: self._ask_filter,
+            events.GetDigest: comparing.digest,
+            events.GetSketch: comparing.outline,
+            events.FindMissing: comparing.compare,
+            events.ListBlocks: comparing.page,
             events.CheckClaims: comparing.check,
-            events.AskDeletes: departing.deletes,
-            events.AskHeld: departing.held,
+            events.ListTombstones: departing.deletes,
+            events.ListOccupiedSlots: departing.held,
             events.DropSlots: departing.drop,
             events.DropBlocks: departing.drop_blocks,
             events.SetSkew: self._restamping.set_skew,
-            SetHot: self._state.demand.set_hot,
+            SetHotSlots: self._state.demand.set_hot,
             events.Tick: self._tick,
         }
 
@@ -255,7 +259,7 @@ class Engine:
             state.sweeps.recheck(namespace)
         return news
 
-    def _ask_filter(self, event: events.AskFilter) -> events.FilterView:
+    def _ask_filter(self, event: events.GetFilter) -> events.FilterView:
         namespace = self._state.namespaces.get(event.namespace)
         return self._filters.ask(namespace, event.version)
 

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import HOT_MAX, Effect, Refetch, SetHot
+from kvorum.node.engine.events import HOT_MAX, Effect, Refetch, SetHotSlots
 from kvorum.node.engine.index.namespaces import Namespace
 
-FADE_MS: Final = 60_000
+HALF_LIFE_MS: Final = 60_000
 """Half-life of the read counts, which therefore cover about the last two minutes."""
 _FADES_MAX: Final = 32
 _ONE: Final = np.uint32(1)  # seven times as fast as an operand of another dtype
@@ -24,7 +24,7 @@ _SIZE_BYTES: Final = 4 << 20
 """Assumed block size in an empty namespace; large, to limit concurrent refetches."""
 
 
-class SlotReads:
+class SlotReadCounter:
     """Exponentially decaying read count per slot."""
 
     def __init__(self) -> None:
@@ -44,9 +44,9 @@ class SlotReads:
         """Halve all counts once per elapsed half-life."""
         if not self._faded_ms:
             self._faded_ms = now_ms
-        times = (now_ms - self._faded_ms) // FADE_MS
+        times = (now_ms - self._faded_ms) // HALF_LIFE_MS
         if times > 0:
-            self._faded_ms += times * FADE_MS
+            self._faded_ms += times * HALF_LIFE_MS
             self._counts >>= min(times, _FADES_MAX - 1)
 
     def total(self) -> tuple[int, int]:
@@ -60,7 +60,7 @@ class SlotReads:
         return tuple(sorted((p for p in pairs if p[1]), key=lambda p: (-p[1], p[0])))
 
 
-class Demand:
+class HotMissTracker:
     """Emits `Refetch` for a block of a hot slot on its second miss.
 
     The first miss is only recorded, because most prompts end in blocks that are never requested
@@ -72,7 +72,7 @@ class Demand:
         self._effects = effects
         self._missed: dict[bytes, None] = {}
 
-    def set_hot(self, event: SetHot) -> None:
+    def set_hot(self, event: SetHotSlots) -> None:
         """Replace the set of hot slots."""
         self.slots = frozenset(event.slots)
         if not self.slots:

@@ -19,7 +19,7 @@ _BlockName: TypeAlias = "tuple[NamespaceId, bytes]"
 
 
 @dataclass(frozen=True, slots=True)
-class PipeEntry:
+class QueueEntry:
     """A queued block or delete with its sequence number."""
 
     sequence: int
@@ -33,7 +33,7 @@ class PipeEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class PipeLag:
+class QueueLag:
     """Count, size and age of the unacknowledged entries."""
 
     entries: int
@@ -41,7 +41,7 @@ class PipeLag:
     ms: int
 
 
-class Pipe:
+class ReplicationQueue:
     """Entries waiting to be sent or acknowledged.
 
     Beyond `capacity_entries` or `capacity_bytes`, the oldest unsent block is dropped and left to
@@ -72,8 +72,8 @@ class Pipe:
         self.capacity_bytes = capacity_bytes
         self._window_entries = window_entries
         self._window_bytes = window_bytes
-        self._waiting: OrderedDict[int, PipeEntry] = OrderedDict()
-        self._sent: OrderedDict[int, PipeEntry] = OrderedDict()
+        self._waiting: OrderedDict[int, QueueEntry] = OrderedDict()
+        self._sent: OrderedDict[int, QueueEntry] = OrderedDict()
         self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # unsent blocks, in order
         self._waiting_bytes = 0
         self._sent_bytes = 0
@@ -101,7 +101,7 @@ class Pipe:
     def push(self, effect: Replicate | ReplicateTombstone, now_ms: int) -> int:
         """Append an entry, replacing an unsent one for the same block; return its number."""
         self._sequence += 1
-        entry = PipeEntry(self._sequence, effect, now_ms)
+        entry = QueueEntry(self._sequence, effect, now_ms)
         if isinstance(effect, Replicate):
             name = (effect.namespace, effect.key)
             earlier = self._stores.get(name)
@@ -115,7 +115,7 @@ class Pipe:
             self.overflowed += 1
         return self._sequence
 
-    def take(self) -> tuple[PipeEntry, ...]:
+    def take(self) -> tuple[QueueEntry, ...]:
         """Return the entries that fit the window, in order, and mark them as sent."""
         taken = []
         while self._waiting and len(self._sent) < self._window_entries:
@@ -144,7 +144,7 @@ class Pipe:
                 field="acknowledged_sequence",
                 limit=f"at most {self._sent_last}",
             )
-        gone: list[PipeEntry] = []
+        gone: list[QueueEntry] = []
         while self._sent and next(iter(self._sent)) <= sequence:
             _, entry = self._sent.popitem(last=False)
             self._sent_bytes -= entry.size_bytes
@@ -173,11 +173,11 @@ class Pipe:
             self._waiting_bytes += entry.size_bytes
         self._sent_bytes = 0
 
-    def lag(self, now_ms: int) -> PipeLag:
+    def lag(self, now_ms: int) -> QueueLag:
         """Return what the peer has not acknowledged."""
         oldest = next(iter(self._sent.values()), None) or next(iter(self._waiting.values()), None)
         age_ms = 0 if oldest is None else max(0, now_ms - oldest.pushed_ms)
-        return PipeLag(len(self), self._sent_bytes + self._waiting_bytes, age_ms)
+        return QueueLag(len(self), self._sent_bytes + self._waiting_bytes, age_ms)
 
     def _is_over(self) -> bool:
         return (

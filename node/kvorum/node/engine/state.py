@@ -7,26 +7,26 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Effect
-from kvorum.node.engine.eviction.adaptive_ttl import Lifespans
+from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
 from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.retention import Retention
-from kvorum.node.engine.hot_slots import Demand, SlotReads
-from kvorum.node.engine.index.cleanup import Damage, Sweeps
+from kvorum.node.engine.hot_slots import HotMissTracker, SlotReadCounter
+from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
 from kvorum.node.engine.index.namespaces import Namespaces
-from kvorum.node.engine.index.parts import Parts
-from kvorum.node.engine.index.store import History, Store
-from kvorum.node.engine.index.table import Rows
+from kvorum.node.engine.index.parts import PartTable
+from kvorum.node.engine.index.store import BlockStore, MissHistory
+from kvorum.node.engine.index.table import BlockTable
 from kvorum.node.engine.index.tombstones import Tombstones
 from kvorum.node.engine.memory.allocator import Allocator
-from kvorum.node.engine.memory.reservations import Room, Turnover
-from kvorum.node.engine.memory.staging import Staging
+from kvorum.node.engine.memory.reservations import Reservations, RunReuse
+from kvorum.node.engine.memory.staging import StagingArea
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import Counters
 
 
-class Afterwards:
+class AccessBuffer:
     """Defers one event's eviction-policy updates until its response is sent.
 
     The update takes 10 of a small lookup's 18 µs and a third of a small write, and no response
@@ -36,7 +36,7 @@ class Afterwards:
 
     __slots__ = ("_new", "_read", "_retention", "_store", "_used", "waits")
 
-    def __init__(self, retention: Retention, store: Store) -> None:
+    def __init__(self, retention: Retention, store: BlockStore) -> None:
         self._retention = retention
         self._store = store
         self._new: int | None = None
@@ -83,20 +83,20 @@ class State:
     clock: Clock = field(init=False)
     counters: Counters = field(init=False)
     namespaces: Namespaces = field(init=False)
-    rows: Rows = field(init=False)
-    slot_reads: SlotReads = field(init=False)
-    demand: Demand = field(init=False)
-    parts: Parts = field(init=False)
-    ground: Ground = field(init=False)
-    history: History = field(init=False)
+    rows: BlockTable = field(init=False)
+    slot_reads: SlotReadCounter = field(init=False)
+    demand: HotMissTracker = field(init=False)
+    parts: PartTable = field(init=False)
+    ground: EngineContext = field(init=False)
+    history: MissHistory = field(init=False)
     tombstones: Tombstones = field(init=False)
     retention: Retention = field(init=False)
-    store: Store = field(init=False)
-    damage: Damage = field(init=False)
-    afterwards: Afterwards = field(init=False)
-    sweeps: Sweeps = field(init=False)
-    room: Room = field(init=False)
-    staging: Staging = field(init=False)
+    store: BlockStore = field(init=False)
+    damage: CorruptionHandler = field(init=False)
+    afterwards: AccessBuffer = field(init=False)
+    sweeps: Sweeper = field(init=False)
+    room: Reservations = field(init=False)
+    staging: StagingArea = field(init=False)
     grant_ids: Iterator[int] = field(init=False)
     effects: list[Effect] = field(init=False)
 
@@ -105,25 +105,27 @@ class State:
         self.clock = clock = Clock(settings.clock_ahead_ms_max)
         self.counters = Counters()
         self.namespaces = Namespaces()
-        self.rows = Rows()
-        self.slot_reads = SlotReads()
-        self.parts = Parts(Allocator(settings.capacity_bytes))
-        self.ground = ground = Ground(
-            self.rows, self.parts, self.namespaces, clock, self.counters, Lifespans(self.rows)
+        self.rows = BlockTable()
+        self.slot_reads = SlotReadCounter()
+        self.parts = PartTable(Allocator(settings.capacity_bytes))
+        self.ground = ground = EngineContext(
+            self.rows, self.parts, self.namespaces, clock, self.counters, AdaptiveTtl(self.rows)
         )
-        self.history = History(settings.history_blocks_max)
+        self.history = MissHistory(settings.history_blocks_max)
         self.effects = []
-        self.demand = Demand(self.effects)
+        self.demand = HotMissTracker(self.effects)
         self.tombstones = Tombstones(
             settings.tombstones_max, settings.tombstone_ttl_ms, clock, self.effects
         )
         policy = POLICIES[settings.eviction]()
         self.retention = Retention(ground, policy, settings.pinned_bytes_max)
-        self.store = Store(ground, self.retention, self.history, self.effects)
-        self.damage = Damage(ground, self.retention, self.store, self.effects)
-        self.afterwards = Afterwards(self.retention, self.store)
-        self.sweeps = Sweeps(self.store, self.namespaces, clock)
-        turnover = Turnover(ground, self.retention, self.history, self.store)
-        self.room = Room(settings, ground, self.retention, self.store, self.sweeps, turnover)
-        self.staging = Staging(ground, self.room, self.retention, settings.staged_ttl_ms)
+        self.store = BlockStore(ground, self.retention, self.history, self.effects)
+        self.damage = CorruptionHandler(ground, self.retention, self.store, self.effects)
+        self.afterwards = AccessBuffer(self.retention, self.store)
+        self.sweeps = Sweeper(self.store, self.namespaces, clock)
+        turnover = RunReuse(ground, self.retention, self.history, self.store)
+        self.room = Reservations(
+            settings, ground, self.retention, self.store, self.sweeps, turnover
+        )
+        self.staging = StagingArea(ground, self.room, self.retention, settings.staged_ttl_ms)
         self.grant_ids = itertools.count(1)

@@ -18,7 +18,7 @@ _ROW_BITS: Final = 32
 _ROW_MASK: Final = (1 << _ROW_BITS) - 1
 
 
-class Schedule(Generic[MemberT]):
+class TimerHeap(Generic[MemberT]):
     """Arbitrary members ordered by due value; ties are first in, first out."""
 
     __slots__ = ("_due", "_heap", "_items", "_serial")
@@ -94,7 +94,7 @@ class Schedule(Generic[MemberT]):
         heapq.heapify(self._heap)
 
 
-class Deadlines:
+class RowTimerHeap:
     """A compact timer heap for block rows, which can number in the millions.
 
     Unlike `TimerHeap` it needs no dict entry or tuple per member. A postponed row fires at its old

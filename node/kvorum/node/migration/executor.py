@@ -23,10 +23,10 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import (
-    AskDeletes,
-    AskHeld,
     DropSlots,
     Effect,
+    ListOccupiedSlots,
+    ListTombstones,
     NamespaceRecord,
     Replicate,
     ReplicateTombstone,
@@ -186,7 +186,7 @@ class Backfill:
         Raises:
             KvorumError: the engine or a target failed, or `request.check` raised.
         """
-        deletes = await self._driver.tell(AskDeletes(tuple(cargo.slots)))
+        deletes = await self._driver.tell(ListTombstones(tuple(cargo.slots)))
         ration = BackfillThrottle(self._context.config, cargo.bytes_per_s)
         for member in self._members(cargo.shard):
             for delete in deletes:
@@ -441,7 +441,7 @@ class OrphanCleanup:
             KvorumError: an owner or the engine is unreachable.
         """
         await self._tell_deletes()
-        for cargo in self._cargoes(await self._driver.tell(AskHeld(self._strange()))):
+        for cargo in self._cargoes(await self._driver.tell(ListOccupiedSlots(self._strange()))):
             while (await self._bringing.blocks(cargo)).more:
                 pass
             count = await self._drop(cargo.slots)
@@ -451,7 +451,7 @@ class OrphanCleanup:
         """Send tombstones to the owner, once for each slot that has become foreign."""
         strange = set(self._strange())
         if fresh := strange - self._told:
-            deletes = await self._driver.tell(AskDeletes(tuple(fresh)))
+            deletes = await self._driver.tell(ListTombstones(tuple(fresh)))
             for cargo in self._cargoes({one.slot for one in deletes}):
                 await self._bringing.deletes(cargo)
         self._told = strange

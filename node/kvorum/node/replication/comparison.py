@@ -26,12 +26,12 @@ from kvorum.node.engine.events import (
     CLAIMS_MAX,
     COMPARED_MAX,
     ApplyTombstone,
-    AskDigest,
-    AskMissing,
-    AskPage,
     Claim,
-    Contents,
-    Findings,
+    ClaimResults,
+    FindMissing,
+    GetDigest,
+    ListBlocks,
+    NamespaceDigest,
     NamespaceId,
     NamespaceRecord,
     Replicate,
@@ -60,7 +60,7 @@ class SketchRequest(NamedTuple):
 
 
 def plan_sketches(
-    ours: Contents, theirs: Contents, slots: Collection[int]
+    ours: NamespaceDigest, theirs: NamespaceDigest, slots: Collection[int]
 ) -> Iterator[SketchRequest]:
     """Yield the sketches needed to find the blocks in `slots` that only this node has.
 
@@ -122,14 +122,14 @@ class ReplicaComparer:
         theirs = await self._digest(namespace)
         if not theirs.has_room and not for_good:
             return
-        pending = deque(plan_sketches(await self._driver.tell(AskDigest(namespace)), theirs, slots))
+        pending = deque(plan_sketches(await self._driver.tell(GetDigest(namespace)), theirs, slots))
         while pending:
             ask = pending.popleft()
             try:
                 sketch = bytes(_WIDTH_BYTES * ask.width)
                 if theirs.blocks:
                     sketch = await self._outline(namespace, ask)
-                event = AskMissing(namespace, tuple(ask.slots), sketch, for_good)
+                event = FindMissing(namespace, tuple(ask.slots), sketch, for_good)
                 found = await self._driver.tell(event)
             except TooLargeError:
                 found = None
@@ -151,11 +151,11 @@ class ReplicaComparer:
             KvorumError: the RPC failed.
         """
         theirs = (await self._digest(namespace)).sums
-        ours = (await self._driver.tell(AskDigest(namespace))).sums
+        ours = (await self._driver.tell(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple(slot for slot in slots if slot % BUCKETS in buckets)
 
-    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> Findings:
+    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
         """Return the peer's findings on `claims`; none if it does not implement audits.
 
         Raises:
@@ -171,9 +171,9 @@ class ReplicaComparer:
             answer = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                return Findings({}, [], [])
+                return ClaimResults({}, [], [])
             raise status.from_rpc_error(error, self._peer.name) from error
-        found = Findings(dict(answer.deleted), list(answer.doubtful), list(answer.better))
+        found = ClaimResults(dict(answer.deleted), list(answer.doubtful), list(answer.better))
         if any(at >= len(claims) for positions in found for at in positions):
             raise InvalidArgumentError(
                 f"audit response from {self._peer.name} has an index beyond the {len(claims)} "
@@ -182,7 +182,7 @@ class ReplicaComparer:
             )
         return found
 
-    async def _digest(self, namespace: NamespaceId) -> Contents:
+    async def _digest(self, namespace: NamespaceId) -> NamespaceDigest:
         request = replication_pb2.DigestRequest(
             context=self._context(), tenant=namespace.tenant, namespace=namespace.name
         )
@@ -197,7 +197,7 @@ class ReplicaComparer:
                 field="sums",
                 limit=f"{BUCKETS}",
             )
-        return Contents(sums, answer.blocks, answer.has_room)
+        return NamespaceDigest(sums, answer.blocks, answer.has_room)
 
     async def _outline(self, namespace: NamespaceId, ask: SketchRequest) -> bytes:
         buckets = {slot % BUCKETS for slot in ask.slots}
@@ -249,7 +249,7 @@ class DeleteAuditor:
             return
         for _ in range(PAGES_MAX):
             start = self._starts.pop(namespace, 0)
-            page = await self._driver.tell(AskPage(namespace, unlike, start))
+            page = await self._driver.tell(ListBlocks(namespace, unlike, start))
             if page.following:  # advance first, so that a failing page does not block the rest
                 self._starts[namespace] = page.following
             if page.blocks:
@@ -279,7 +279,7 @@ class DeleteAuditor:
 
     async def _check(
         self, namespace: NamespaceId, blocks: Sequence[Replicate], groups: Sequence[int]
-    ) -> Findings:
+    ) -> ClaimResults:
         claims = [
             Claim(block.key, block.slot, group, block.clock, block.overwrite)
             for block, group in zip(blocks, groups, strict=True)

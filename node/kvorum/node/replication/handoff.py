@@ -25,9 +25,9 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BUCKETS,
-    AskDigest,
-    AskMissing,
     DropBlocks,
+    FindMissing,
+    GetDigest,
     NamespaceId,
     NamespaceRecord,
     Replicate,
@@ -151,7 +151,7 @@ class Handoff:
             KvorumError: an engine request or an RPC failed.
         """
         slots = self._foreign(record)
-        contents = await driver.tell(AskDigest(record.id))
+        contents = await driver.tell(GetDigest(record.id))
         left = deque([[slot for slot in slots if contents.sums[slot % BUCKETS]]])
         kept = list[Replicate]()
         gone = 0
@@ -160,7 +160,7 @@ class Handoff:
             if not some:
                 continue
             try:
-                event = AskMissing(record.id, tuple(some), _SKETCH_OF_NONE, aged=True)
+                event = FindMissing(record.id, tuple(some), _SKETCH_OF_NONE, aged=True)
                 found = await driver.tell(event) or ()
             except TooLargeError:
                 half = len(some) // 2

@@ -27,15 +27,15 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     DropCold,
     Effect,
-    KeepTombstone,
     NamespaceId,
+    PersistTombstone,
     Refetch,
     Replicate,
     ReplicateTombstone,
     SegmentEvicted,
     Stat,
 )
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.placement import ClusterMap, Member
@@ -258,7 +258,7 @@ class Replicator:
         A block goes to its slot's replicas and their substitutes. A delete goes to every member of
         the shard, because any of them may have accepted the store.
         """
-        if isinstance(effect, DropCold | KeepTombstone | SegmentEvicted):
+        if isinstance(effect, DropCold | PersistTombstone | SegmentEvicted):
             return  # local effects
         if isinstance(effect, Refetch):
             (self._spreading if effect.is_extra else self._refetching).offer(effect)
@@ -363,9 +363,9 @@ class Replicator:
         return reports
 
 
-def pipe_of(config: NodeConfig) -> Pipe:
+def pipe_of(config: NodeConfig) -> ReplicationQueue:
     """Return an empty replication queue for one peer."""
-    return Pipe(
+    return ReplicationQueue(
         config.pipe_entries_max,
         config.pipe_bytes_max,
         window_entries=min(_WINDOW_ENTRIES, config.pipe_entries_max - 1),

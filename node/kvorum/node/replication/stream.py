@@ -36,7 +36,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Snapshot,
 )
-from kvorum.node.engine.replication_queue import Pipe, PipeEntry
+from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
@@ -132,7 +132,7 @@ class ReplicationEncoder:
         self._coded: dict[int, Coded] = {}
         self._packed: list[int] = []
 
-    async def open(self, entries: Sequence[PipeEntry]) -> None:
+    async def open(self, entries: Sequence[QueueEntry]) -> None:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
         asked = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
@@ -151,7 +151,7 @@ class ReplicationEncoder:
             finally:  # also if compression timed the stream out, so that the next one can skip it
                 self._traffic.compressing_s += time.monotonic() - begun_s
 
-    async def send(self, entry: PipeEntry) -> bool:
+    async def send(self, entry: QueueEntry) -> bool:
         """Send one entry; return False if it was skipped."""
         effect = entry.effect
         if isinstance(effect, ReplicateTombstone):
@@ -181,7 +181,7 @@ class ReplicationEncoder:
         for grant_id in tuple(self._reading):
             self._end(grant_id)
 
-    async def _read(self, entry: PipeEntry) -> Snapshot | Miss:
+    async def _read(self, entry: QueueEntry) -> Snapshot | Miss:
         """Return the entry's verified block, or the miss reason."""
         for _ in range(2):  # a corrupt block may have an intact copy in the cold tier
             if entry.sequence not in self._opened:
@@ -247,7 +247,7 @@ class ReplicationEncoder:
             self._traffic.wire_bytes[block.namespace] += data.nbytes
         self._packed.append(snapshot.grant_id)
 
-    async def _send_tombstone(self, entry: PipeEntry, effect: ReplicateTombstone) -> None:
+    async def _send_tombstone(self, entry: QueueEntry, effect: ReplicateTombstone) -> None:
         message = replication_pb2.ReplicateEntry(
             sequence=entry.sequence,
             tenant=effect.namespace.tenant,
@@ -290,7 +290,7 @@ class ReplicationStream:
     def __init__(
         self,
         peer: Member,
-        pipe: Pipe,
+        pipe: ReplicationQueue,
         channels: PeerChannels,
         driver: AsyncDriver,
         lifecycle: Lifecycle,
@@ -457,7 +457,7 @@ class ReplicationStream:
         )
 
 
-def runs(entries: Sequence[PipeEntry]) -> Iterator[Sequence[PipeEntry]]:
+def runs(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]]:
     """Split entries into batches to open together; small, since an open read pins its block."""
     start, size = 0, 0
     for index, entry in enumerate(entries):

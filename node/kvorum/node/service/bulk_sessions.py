@@ -14,7 +14,7 @@ from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
 from kvorum.node.data.settings import Endpoints
-from kvorum.node.engine.events import AskFilter, NamespaceId
+from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import OpenSession
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
@@ -40,7 +40,7 @@ async def filter_response(
     Raises:
         NamespaceNotFoundError: the namespace does not exist.
     """
-    view = await desk.driver.tell(AskFilter(namespace, version))
+    view = await desk.driver.tell(GetFilter(namespace, version))
     age_ms = max(desk.driver.clock.now_ms() - view.built_ms, 1) if view.version else 0
     return bulk_pb2.FilterResponse(
         answerer=desk.lifecycle.answerer(),

@@ -39,13 +39,13 @@ from kvorum.node.engine.events import (
     CLAIMS_MAX,
     AbortReplica,
     ApplyTombstone,
-    AskDigest,
-    AskOutline,
     BeginReplica,
     CheckClaims,
     Claim,
     CommitReplica,
     Extent,
+    GetDigest,
+    GetSketch,
     NamespaceId,
     Outcome,
     ReplicaBlock,
@@ -467,7 +467,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         """Return the bucket checksums of a namespace."""
         self._desk.gatekeeper.peer(request.context, context)
         name = NamespaceId(request.tenant, request.namespace)
-        held = await self._desk.driver.tell(AskDigest(name))
+        held = await self._desk.driver.tell(GetDigest(name))
         return replication_pb2.DigestResponse(
             sums=held.sums, blocks=held.blocks, has_room=held.has_room
         )
@@ -481,7 +481,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         check_count(request.slots, limits.SLOTS, "slots", low=0)
         slots = [slot for bucket in request.buckets for slot in slots_of(bucket)]
         name = NamespaceId(request.tenant, request.namespace)
-        event = AskOutline(name, (*slots, *request.slots), request.width)
+        event = GetSketch(name, (*slots, *request.slots), request.width)
         return replication_pb2.OutlineResponse(sketch=await self._desk.driver.tell(event))
 
     async def Audit(

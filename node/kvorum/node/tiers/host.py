@@ -39,7 +39,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     RestoreColdBatch,
 )
-from kvorum.node.engine.handlers.reads import Copy
+from kvorum.node.engine.handlers.reads import ColdCopy
 from kvorum.node.tiers.cold.demotion import Copying
 from kvorum.node.tiers.cold.promotion import Promotion
 from kvorum.node.tiers.cold.store import SegmentStore
@@ -130,7 +130,7 @@ class Tiers:
         """Bring cold blocks back into the arena; see `Promotion.promote`."""
         await self._promotion.promote(namespace, keys)
 
-    async def scrub(self, copies: Sequence[Copy]) -> int:
+    async def scrub(self, copies: Sequence[ColdCopy]) -> int:
         """Look whether copies are what they should be; let those go that are not, and count them.
 
         Blocks that have nothing else are asked for at a replica, if there are any.

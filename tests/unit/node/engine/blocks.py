@@ -10,13 +10,13 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
-    KNOWN,
     LIVE,
-    NOTHING,
+    NO_ROW,
     ORPHANED,
     PARKED,
     PINNED,
     REACHABLE,
+    TRACKED,
 )
 from kvorum.node.engine.state import State
 
@@ -51,7 +51,7 @@ class Block:
 
     @property
     def known(self) -> bool:
-        return self.has(KNOWN)
+        return self.has(TRACKED)
 
     @property
     def reachable(self) -> bool:
@@ -92,7 +92,7 @@ class Block:
     @property
     def above(self) -> Block | None:
         above = self.state.rows.above[self.row]
-        return None if above == NOTHING else Block(self.state, above)
+        return None if above == NO_ROW else Block(self.state, above)
 
     @property
     def children(self) -> list[Block]:

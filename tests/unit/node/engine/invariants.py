@@ -6,8 +6,8 @@ from collections import Counter
 
 from kvorum.core import limits
 from kvorum.node.engine import Engine
-from kvorum.node.engine.index.namespaces import Sums
-from kvorum.node.engine.memory.allocator import AWAY, GRANULE_BYTES, LIVE
+from kvorum.node.engine.index.namespaces import BucketSums
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES, LIVE, OFFLOADED
 from tests.unit.node.engine.blocks import Block
 
 
@@ -97,7 +97,7 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
     for block in blocks:
         assert len(block.runs) == block.namespace.parts
         assert all(runs.owner[run] == block.row for run in block.runs)
-        assert all((runs.state[run] == AWAY) == block.cold for run in block.runs)
+        assert all((runs.state[run] == OFFLOADED) == block.cold for run in block.runs)
 
 
 def _check_copies(engine: Engine, blocks: list[Block]) -> None:
@@ -221,7 +221,7 @@ def _check_sums(engine: Engine) -> None:
     """What other nodes compare is what is here."""
     rows = engine._state.rows
     for namespace in engine._state.namespaces.live():
-        fresh = Sums()
+        fresh = BucketSums()
         for key, row in namespace.rows.items():
             fresh.add(key, rows.slot[row], rows.group[row])
         assert namespace.sums.buckets == fresh.buckets

@@ -12,10 +12,10 @@ from kvorum.node.engine.events import (
     Corrupt,
     Delete,
     EndRead,
-    KeepTombstone,
     Lookup,
     Miss,
     NamespaceId,
+    PersistTombstone,
     Pin,
     ReadGrant,
     ReadItem,
@@ -206,7 +206,7 @@ class KeepingRules(Machine):
             if model.blocks[root].clock <= clock:
                 model.drop(root, Miss.INVALIDATED)
         self.handle(ApplyTombstone(NamespaceId("t", name), key_of(word), slot(word), clock))
-        assert all(isinstance(effect, KeepTombstone) for effect in self.effects)
+        assert all(isinstance(effect, PersistTombstone) for effect in self.effects)
 
     @rule(name=NAME, word=WORD)
     def stat(self, name: str, word: str) -> None:

@@ -23,9 +23,9 @@ from kvorum.node.engine.events import (
     CommitReplica,
     CommitWrite,
     Condition,
-    KeepTombstone,
     NamespaceId,
     Outcome,
+    PersistTombstone,
     ReplicaBlock,
     ReplicaGrant,
     Replicate,
@@ -258,7 +258,7 @@ class ReplicaRules(WriteRules):
         answer = self.handle(CommitReplica(grant_id))
         # A delete of the block before it, which came meanwhile, is noted for this one, too.
         assert settled or not self.effects
-        assert all(isinstance(one, KeepTombstone) for one in self.effects)
+        assert all(isinstance(one, PersistTombstone) for one in self.effects)
         if not live:
             assert isinstance(answer, NamespaceNotFoundError)
         elif settled:

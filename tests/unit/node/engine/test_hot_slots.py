@@ -15,7 +15,7 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
-from kvorum.node.engine.hot_slots import FADE_MS, SlotReads
+from kvorum.node.engine.hot_slots import HALF_LIFE_MS, SlotReadCounter
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put
 
@@ -76,15 +76,20 @@ def test_counts_are_halved_every_minute() -> None:
     one.handle(Tick(), 1)
     for _ in range(8):
         read(one, "a")
-    for now_ms, reads in ((FADE_MS, 8), (FADE_MS + 1, 4), (2 * FADE_MS, 4), (3 * FADE_MS + 1, 1)):
+    for now_ms, reads in (
+        (HALF_LIFE_MS, 8),
+        (HALF_LIFE_MS + 1, 4),
+        (2 * HALF_LIFE_MS, 4),
+        (3 * HALF_LIFE_MS + 1, 1),
+    ):
         one.handle(Tick(), now_ms)
         assert one.status().hot_slots == ((slot("a"), reads),)
-    one.handle(Tick(), 1_000 * FADE_MS)
+    one.handle(Tick(), 1_000 * HALF_LIFE_MS)
     assert one.status().hot_slots == ()
 
 
 def test_only_the_hottest_are_told() -> None:
-    reads = SlotReads()
+    reads = SlotReadCounter()
     for number in range(1, 2 * HOT_MAX + 1):
         reads.add_many(np.full(number, number, np.uint16))
     assert reads.hottest() == tuple((n, n) for n in range(2 * HOT_MAX, HOT_MAX, -1))

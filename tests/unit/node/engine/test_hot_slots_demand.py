@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.node.engine import Engine, EngineSettings, hot_slots
-from kvorum.node.engine.events import Effect, Lookup, NamespaceId, Policy, Refetch, SetHot
+from kvorum.node.engine.events import Effect, Lookup, NamespaceId, Policy, Refetch, SetHotSlots
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot, words
 from tests.unit.node.engine.steps import define, put
 
@@ -16,7 +16,7 @@ def engine(policy: Policy | None = None) -> Engine:
     """Return an engine for which the slot of the prompt "a" is hot."""
     made = Engine(EngineSettings(capacity_bytes=64 * PAGE))
     define(made, "chat", policy)
-    made.handle(SetHot((slot("a"),)), 0)
+    made.handle(SetHotSlots((slot("a"),)), 0)
     return made
 
 
@@ -58,9 +58,9 @@ def test_segments_whose_slot_is_not_hot_or_another_shards_are_none_of_its_busine
 def test_once_nothing_is_hot_nothing_is_asked_for_or_remembered() -> None:
     one = engine()
     asked(one, "a")
-    one.handle(SetHot(()), 1)
+    one.handle(SetHotSlots(()), 1)
     assert asked(one, "a") == []
-    one.handle(SetHot((slot("a"),)), 1)
+    one.handle(SetHotSlots((slot("a"),)), 1)
     assert asked(one, "a") == []
 
 

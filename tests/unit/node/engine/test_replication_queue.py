@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
-from kvorum.node.engine.replication_queue import Pipe, PipeEntry, PipeLag
+from kvorum.node.engine.replication_queue import QueueEntry, QueueLag, ReplicationQueue
 
 SPACE = NamespaceId("t", "n")
 
@@ -21,7 +21,7 @@ def tombstone(key: int) -> ReplicateTombstone:
     return ReplicateTombstone(SPACE, bytes([key]), 0, 2, 1)
 
 
-def sequences(entries: tuple[PipeEntry, ...]) -> list[int]:
+def sequences(entries: tuple[QueueEntry, ...]) -> list[int]:
     return [entry.sequence for entry in entries]
 
 
@@ -96,7 +96,7 @@ class NaivePipe:
 @given(STEPS)
 def test_random_use_agrees_with_a_naive_list(steps: list[tuple[str, int, int]]) -> None:
     """Goal: nothing is lost but what is counted, nothing is out of order, bounds hold."""
-    pipe, naive = Pipe(8, 120, window_entries=3, window_bytes=60), NaivePipe()
+    pipe, naive = ReplicationQueue(8, 120, window_entries=3, window_bytes=60), NaivePipe()
     for step, key, number in steps:
         if step in {"push", "bury"}:
             effect = store(key, number) if step == "push" else tombstone(key)
@@ -117,7 +117,7 @@ def test_random_use_agrees_with_a_naive_list(steps: list[tuple[str, int, int]]) 
 
 
 def test_what_was_not_acknowledged_is_sent_again_in_its_old_place() -> None:
-    pipe = Pipe(8, 1_000, window_entries=2)
+    pipe = ReplicationQueue(8, 1_000, window_entries=2)
     for key in range(4):
         pipe.push(store(key), key)
     assert sequences(pipe.take()) == [1, 2]
@@ -128,7 +128,7 @@ def test_what_was_not_acknowledged_is_sent_again_in_its_old_place() -> None:
 
 
 def test_overflow_drops_the_oldest_that_is_not_under_way_and_counts_it() -> None:
-    pipe = Pipe(3, 1_000, window_entries=1)
+    pipe = ReplicationQueue(3, 1_000, window_entries=1)
     for key in range(3):
         pipe.push(store(key), 0)
     assert sequences(pipe.take()) == [1]
@@ -140,7 +140,7 @@ def test_overflow_drops_the_oldest_that_is_not_under_way_and_counts_it() -> None
 
 def test_overflow_drops_no_delete_while_there_is_a_block_to_drop() -> None:
     """Goal: no peer that was away for long keeps what was deleted meanwhile."""
-    pipe = Pipe(10, 100)
+    pipe = ReplicationQueue(10, 100)
     pipe.push(tombstone(1), 0)
     for key in range(2, 20):
         pipe.push(store(key, 30), 0)
@@ -149,7 +149,7 @@ def test_overflow_drops_no_delete_while_there_is_a_block_to_drop() -> None:
 
 
 def test_a_block_that_waits_twice_is_sent_once_but_its_tombstone_stays() -> None:
-    pipe = Pipe(8, 1_000)
+    pipe = ReplicationQueue(8, 1_000)
     pipe.push(store(1), 0)
     pipe.push(tombstone(1), 0)
     pipe.push(store(1), 0)
@@ -159,7 +159,7 @@ def test_a_block_that_waits_twice_is_sent_once_but_its_tombstone_stays() -> None
 
 
 def test_a_block_larger_than_the_window_goes_alone() -> None:
-    pipe = Pipe(8, 1_000, window_bytes=50)
+    pipe = ReplicationQueue(8, 1_000, window_bytes=50)
     pipe.push(store(1, 200), 0)
     pipe.push(store(2, 10), 0)
     assert sequences(pipe.take()) == [1]
@@ -169,18 +169,18 @@ def test_a_block_larger_than_the_window_goes_alone() -> None:
 
 
 def test_lag_is_what_the_peer_lacks_and_how_old_the_oldest_is() -> None:
-    pipe = Pipe(8, 1_000, window_entries=1)
-    assert pipe.lag(5) == PipeLag(0, 0, 0)
+    pipe = ReplicationQueue(8, 1_000, window_entries=1)
+    assert pipe.lag(5) == QueueLag(0, 0, 0)
     pipe.push(store(1, 7), 100)
     pipe.push(store(2, 8), 200)
     pipe.take()
-    assert pipe.lag(250) == PipeLag(2, 15, 150)
+    assert pipe.lag(250) == QueueLag(2, 15, 150)
     pipe.acknowledge(1)
-    assert pipe.lag(250) == PipeLag(1, 8, 50)
+    assert pipe.lag(250) == QueueLag(1, 8, 50)
 
 
 def test_refused_entries_are_counted_once_and_only_if_they_were_sent() -> None:
-    pipe = Pipe(8, 1_000)
+    pipe = ReplicationQueue(8, 1_000)
     for key in range(3):
         pipe.push(store(key), 0)
     pipe.take()
@@ -191,7 +191,7 @@ def test_refused_entries_are_counted_once_and_only_if_they_were_sent() -> None:
 
 
 def test_a_late_acknowledgement_spares_sending_again() -> None:
-    pipe = Pipe(8, 1_000)
+    pipe = ReplicationQueue(8, 1_000)
     for key in range(3):
         pipe.push(store(key), 0)
     pipe.take()
@@ -202,7 +202,7 @@ def test_a_late_acknowledgement_spares_sending_again() -> None:
 
 
 def test_an_acknowledgement_of_what_was_never_sent_is_refused() -> None:
-    pipe = Pipe(8, 1_000, window_entries=1)
+    pipe = ReplicationQueue(8, 1_000, window_entries=1)
     pipe.push(store(1), 0)
     pipe.push(store(2), 0)
     pipe.take()
@@ -214,4 +214,4 @@ def test_an_acknowledgement_of_what_was_never_sent_is_refused() -> None:
 @pytest.mark.parametrize(("entries", "size_bytes", "window"), [(4, 0, 1), (4, 100, 0), (0, 100, 1)])
 def test_bounds_that_make_no_sense_are_refused(entries: int, size_bytes: int, window: int) -> None:
     with pytest.raises(InvalidArgumentError):
-        Pipe(entries, size_bytes, window_entries=window)
+        ReplicationQueue(entries, size_bytes, window_entries=window)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.engine.timers import Schedule
+from kvorum.node.engine.timers import TimerHeap
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(["set", "discard", "pop"]), st.integers(0, 8), st.integers(0, 20)),
@@ -15,7 +15,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_the_least_due_member_comes_first(steps: list[tuple[str, int, int]]) -> None:
-    schedule: Schedule[int] = Schedule()
+    schedule: TimerHeap[int] = TimerHeap()
     model: dict[int, int] = {}
     for step, member, due in steps:
         if step == "set":
@@ -40,7 +40,7 @@ def test_the_least_due_member_comes_first(steps: list[tuple[str, int, int]]) -> 
 
 
 def test_equals_come_in_the_order_in_which_they_came() -> None:
-    schedule: Schedule[str] = Schedule()
+    schedule: TimerHeap[str] = TimerHeap()
     for member in "cab":
         schedule.set(member, 5)
     assert [schedule.pop_due(5) for _ in range(3)] == ["c", "a", "b"]
@@ -48,7 +48,7 @@ def test_equals_come_in_the_order_in_which_they_came() -> None:
 
 def test_putting_off_and_taking_out_leaves_no_garbage() -> None:
     """Goal: memory follows the members, whatever was done with them before."""
-    schedule: Schedule[int] = Schedule()
+    schedule: TimerHeap[int] = TimerHeap()
     for step in range(10_000):
         schedule.set(step % 10, 100_000 - step)  # ever earlier: each needs a new place
         schedule.discard((step + 5) % 10)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.engine.timers import Deadlines
+from kvorum.node.engine.timers import RowTimerHeap
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(["set", "discard", "pop"]), st.integers(0, 8), st.integers(0, 20)),
@@ -17,7 +17,7 @@ STEPS = st.lists(
 def test_a_row_comes_up_at_the_earliest_time_that_it_was_put_in_for(
     steps: list[tuple[str, int, int]],
 ) -> None:
-    deadlines = Deadlines()
+    deadlines = RowTimerHeap()
     model: dict[int, int] = {}
     for step, row, due_ms in steps:
         if step == "set":
@@ -38,7 +38,7 @@ def test_a_row_comes_up_at_the_earliest_time_that_it_was_put_in_for(
 
 
 def test_what_is_put_in_and_taken_out_leaves_no_garbage() -> None:
-    deadlines = Deadlines()
+    deadlines = RowTimerHeap()
     for step in range(10_000):
         deadlines.set(step % 10, 100_000 - step)  # ever earlier: each needs a new place
         deadlines.discard((step + 5) % 10)

@@ -11,7 +11,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.migration import executor
 from kvorum.node.migration.executor import (
     Backfill,
@@ -105,7 +105,7 @@ class Full:
     def __init__(self) -> None:
         self.taken: list[object] = []
         self.offer = self.taken.append
-        self.pipe = Pipe(100, 100)  # what goes in is out again at once
+        self.pipe = ReplicationQueue(100, 100)  # what goes in is out again at once
 
     async def missing(self, *_: object, for_good: bool) -> AsyncIterator[tuple[Replicate, ...]]:
         assert for_good

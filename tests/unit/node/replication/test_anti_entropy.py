@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.node.cluster.membership import HotSlots
 from kvorum.node.engine.events import NamespaceId, Policy, Replicate
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import anti_entropy
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.placement import ClusterMap, Member, SlotMap
@@ -38,7 +38,7 @@ async def repairing(
     repair_s: float, look: Callable[[], frozenset[str]]
 ) -> AsyncIterator[asyncio.Queue[Replicate]]:
     """Repair at a node that owns the lower slots and serves all; yield what its peer is offered."""
-    link = SimpleNamespace(peer=MEMBERS[1], connected=True, pipe=Pipe(100, 1 << 20))
+    link = SimpleNamespace(peer=MEMBERS[1], connected=True, pipe=ReplicationQueue(100, 1 << 20))
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
     link.offer = offered.put_nowait
     record = SimpleNamespace(id=None, deleted=False, policy=Policy(2))

@@ -7,18 +7,18 @@ import random
 import pytest
 
 from kvorum.core import limits
-from kvorum.node.engine.events import BUCKETS, COMPARED_MAX, Contents
+from kvorum.node.engine.events import BUCKETS, COMPARED_MAX, NamespaceDigest
 from kvorum.node.replication.comparison import plan_sketches
 
 SLOTS = range(limits.SLOTS)
 
 
-def contents(numbers: dict[int, int], blocks: int = 0) -> Contents:
+def contents(numbers: dict[int, int], blocks: int = 0) -> NamespaceDigest:
     """Sums of blocks given as slot by number."""
     sums = [0] * BUCKETS
     for number, slot in numbers.items():
         sums[slot % BUCKETS] += number
-    return Contents(tuple(sums), blocks or len(numbers), has_room=True)
+    return NamespaceDigest(tuple(sums), blocks or len(numbers), has_room=True)
 
 
 def test_nothing_is_asked_about_equal_nodes() -> None:

@@ -9,17 +9,17 @@ import pytest
 
 from kvorum.node.engine import Engine
 from kvorum.node.engine.events import (
-    AskPage,
     CheckClaims,
     Claim,
+    ClaimResults,
     Condition,
     Delete,
     Event,
-    Findings,
+    ListBlocks,
     NamespaceId,
 )
 from kvorum.node.engine.handlers import anti_entropy
-from kvorum.node.engine.index.tombstones import RecallTombstones
+from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.replication import comparison
 from tests.unit.node.engine.handlers.test_anti_entropy import ALL_SLOTS, CHAT, engine, lacking
 from tests.unit.node.engine.prompts import fingerprint, item, key_of, record
@@ -40,7 +40,7 @@ class Pair:
     async def unlike(self, _: NamespaceId, slots: tuple[int, ...]) -> tuple[int, ...]:
         return slots
 
-    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> Findings:
+    async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
         self.claimed += [claim.key for claim in claims]
         return self.there.handle(CheckClaims(namespace, tuple(claims)), 0)[0]
 
@@ -86,6 +86,6 @@ async def test_a_forgotten_delete_casts_doubt_only_on_older_blocks_that_the_othe
     pair = Pair(engine("a", "b", "d"), engine("b"))
     put(pair.here, "chat", "c", now_ms=6)
     delete(pair.there, "d", 5)
-    pair.there.handle(RecallTombstones(CHAT, (), [(item(word).slot, 99) for word in "abc"]), 0)
-    page = await pair.tell(AskPage(CHAT, ALL_SLOTS, 0))
+    pair.there.handle(RestoreTombstones(CHAT, (), [(item(word).slot, 99) for word in "abc"]), 0)
+    page = await pair.tell(ListBlocks(CHAT, ALL_SLOTS, 0))
     assert await pair.auditor.suspect(record("chat"), page.blocks) == {key_of("a"), key_of("d")}

@@ -16,7 +16,7 @@ from kvorum.core.codecs import Codec, FrameShape
 from kvorum.core.codecs.lossless import encode
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.engine.events import Miss, Replicate, Stat
-from kvorum.node.engine.replication_queue import Pipe, PipeEntry
+from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.replication.compression import Compressor
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
@@ -72,7 +72,7 @@ async def store(
 
 async def send(made: Stand, compressor: Compressor) -> Sent:
     """Send all that a node has to tell, compressed where that pays."""
-    sent, pipe = Sent(), Pipe(1_000, 1 << 30, window_bytes=1 << 30)
+    sent, pipe = Sent(), ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
         assert isinstance(effect, Replicate)
         pipe.push(effect, 0)
@@ -269,7 +269,7 @@ async def test_the_time_of_a_compression_that_was_given_up_counts() -> None:
     writer.compressor = AsyncMock(Compressor)
     writer.compressor.compress.side_effect = asyncio.CancelledError
     with pytest.raises(asyncio.CancelledError):
-        await writer.open([PipeEntry(1, effect, 0)])
+        await writer.open([QueueEntry(1, effect, 0)])
     assert traffic.compressing_s > 0
     writer.close()
     assert source.open_grants == 0

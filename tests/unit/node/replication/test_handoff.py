@@ -15,14 +15,14 @@ import pytest
 
 from kvorum.node.engine.events import (
     BUCKETS,
-    AskDigest,
-    AskMissing,
     DropBlocks,
+    FindMissing,
+    GetDigest,
     NamespaceId,
     Policy,
     Replicate,
 )
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
 from kvorum.node.replication.stream import BackfillThrottle
 from kvorum.placement import ClusterMap, Member, SlotMap
@@ -59,7 +59,7 @@ class Home:
     def __init__(self, peer: Member, refuses: set[bytes]) -> None:
         self.peer = peer
         self.blocks = set[bytes]()
-        self.pipe = Pipe(100, 1 << 20)
+        self.pipe = ReplicationQueue(100, 1 << 20)
         self.refuses = refuses
         self.offers = Counter[bytes]()
         self.life = 1
@@ -93,9 +93,9 @@ class Engine:
 
     async def tell(self, event: object) -> Any:
         match event:
-            case AskDigest():
+            case GetDigest():
                 return SimpleNamespace(sums=[1] * BUCKETS)
-            case AskMissing():
+            case FindMissing():
                 return tuple(self.blocks.values())
             case DropBlocks():
                 for block in event.blocks:

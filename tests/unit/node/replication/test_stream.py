@@ -12,7 +12,7 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import Replicate
-from kvorum.node.engine.replication_queue import Pipe, PipeEntry
+from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication import stream as module
 from kvorum.node.replication.stream import ReplicationStream, runs
@@ -31,7 +31,7 @@ async def link() -> AsyncIterator[ReplicationStream]:
     membership = Membership(FILE.map, own.name, clock, 3_000)
     lifecycle = Lifecycle(NodeIdentity(own, 1, FILE.digest()), clock)
     made = ReplicationStream(
-        peer, Pipe(100, 1 << 20), channels, stand().near, lifecycle, membership
+        peer, ReplicationQueue(100, 1 << 20), channels, stand().near, lifecycle, membership
     )
     for number in range(6):
         made.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
@@ -88,7 +88,7 @@ def test_entries_are_opened_in_runs_of_a_bounded_size(monkeypatch: pytest.Monkey
     monkeypatch.setattr(module, "_RUN_BYTES", 10)
     sizes = [1, 1, 1, 1, 20, 5, 5, 5]
     entries = tuple(
-        PipeEntry(n, Replicate(SPACE, bytes(64), 0, 2, 1, size, overwrite=False), 0)
+        QueueEntry(n, Replicate(SPACE, bytes(64), 0, 2, 1, size, overwrite=False), 0)
         for n, size in enumerate(sizes)
     )
     cut = [[entry.size_bytes for entry in run] for run in runs(entries)]

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, Replicate
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import stream
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from tests.unit.client import virtual
@@ -22,7 +22,7 @@ def block(number: int) -> Replicate:
 
 def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
     """Else whoever brings it something does nothing for the others any more."""
-    pipe = Pipe(8, 1 << 20)
+    pipe = ReplicationQueue(8, 1 << 20)
     link = SimpleNamespace(
         pipe=pipe,
         peer=SimpleNamespace(name="gone"),
@@ -51,7 +51,7 @@ async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.Mon
     late = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
     monkeypatch.setattr(stream, "asyncio", late)
     config: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
-    link: Any = SimpleNamespace(pipe=Pipe(100, 1 << 20), offer=lambda _: None)
+    link: Any = SimpleNamespace(pipe=ReplicationQueue(100, 1 << 20), offer=lambda _: None)
     made = stream.BackfillThrottle(config, 1_000)
     for _ in range(250):
         await made.offer(link, Replicate(NamespaceId("t", "n"), b"k", 0, 2, 0, 4, overwrite=False))

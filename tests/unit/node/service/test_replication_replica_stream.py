@@ -16,13 +16,13 @@ from kvorum.node.engine.events import (
     Delete,
     DropCold,
     Event,
-    KeepTombstone,
     Miss,
+    PersistTombstone,
     Refetch,
     Replicate,
     Stat,
 )
-from kvorum.node.engine.replication_queue import Pipe
+from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
@@ -55,9 +55,9 @@ async def stored(made: Stand, data: bytes, *sizes: int) -> cache_pb2.PutItem:
 
 async def history(made: Stand, *, passed_over: int = 0, lost: int = 0) -> Messages:
     """Return everything that `made` has to tell, as messages; all payload is counted."""
-    pipe = Pipe(1_000, 1 << 30, window_bytes=1 << 30)
+    pipe = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
-        assert not isinstance(effect, DropCold | KeepTombstone | Refetch)
+        assert not isinstance(effect, DropCold | PersistTombstone | Refetch)
         pipe.push(effect, 0)
     made.effects.clear()
     wire = Wire()
@@ -94,7 +94,7 @@ async def test_blocks_and_deletes_arrive_as_they_were() -> None:
     [frame] = await history(source)
     await ReplicaStream(target.near).take(frame)
     assert blocks(target, doomed) == [(Miss.INVALIDATED, 0, 0)]
-    assert all(isinstance(one, KeepTombstone) for one in target.effects), "it replicates nothing"
+    assert all(isinstance(one, PersistTombstone) for one in target.effects), "it replicates nothing"
 
 
 async def test_what_is_gone_or_broken_when_its_turn_comes_is_passed_over() -> None:
@@ -165,7 +165,7 @@ async def test_a_refusal_is_told_along_with_the_acknowledgement() -> None:
     """
     source, target = stand(memory=16 * MIB), stand(memory=MIB)
     await stored(source, DATA)
-    pipe = Pipe(10, 1 << 30)
+    pipe = ReplicationQueue(10, 1 << 30)
     [effect] = source.effects
     assert isinstance(effect, Replicate)
     pipe.push(effect, 0)

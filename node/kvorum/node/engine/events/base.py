@@ -234,7 +234,7 @@ class ReplicateTombstone(NamedTuple):
     clock: int
 
 
-class KeepTombstone(NamedTuple):
+class PersistTombstone(NamedTuple):
     """Effect: persist a delete received from a peer."""
 
     namespace: NamespaceId
@@ -273,5 +273,5 @@ class DropCold:
 
 
 Effect: TypeAlias = (
-    Replicate | ReplicateTombstone | KeepTombstone | Refetch | DropCold | SegmentEvicted
+    Replicate | ReplicateTombstone | PersistTombstone | Refetch | DropCold | SegmentEvicted
 )

@@ -80,7 +80,7 @@ class CorruptPart(Event[bool]):
 
 
 @dataclass(frozen=True, slots=True)
-class MakeRoom(Event["int | None"]):
+class EvictAhead(Event["int | None"]):
     """Evict one bounded step ahead of a large write, so that no single event runs long.
 
     The driver repeats this event and yields in between. `parts` holds the key and size of each
@@ -372,7 +372,7 @@ class Stat(Event["tuple[BlockInfo, ...]"]):
 
 
 @dataclass(frozen=True, slots=True)
-class AskFilter(Event[FilterView]):
+class GetFilter(Event[FilterView]):
     """Return a namespace's Bloom filter and keep rebuilding it for a while."""
 
     namespace: NamespaceId

@@ -43,7 +43,7 @@ def slots_of(bucket: int) -> range:
     return range(bucket, limits.SLOTS, BUCKETS)
 
 
-class Contents(NamedTuple):
+class NamespaceDigest(NamedTuple):
     """Summary of a node's blocks in one namespace.
 
     Attributes:
@@ -59,14 +59,14 @@ class Contents(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class AskDigest(Event[Contents]):
+class GetDigest(Event[NamespaceDigest]):
     """Return the digest of a namespace."""
 
     namespace: NamespaceId
 
 
 @dataclass(frozen=True, slots=True)
-class AskOutline(Event[bytes]):
+class GetSketch(Event[bytes]):
     """Encode the blocks of some slots as a `kvorum.core.set_sketch`.
 
     Raises:
@@ -79,7 +79,7 @@ class AskOutline(Event[bytes]):
 
 
 @dataclass(frozen=True, slots=True)
-class AskMissing(Event["tuple[Replicate, ...] | None"]):
+class FindMissing(Event["tuple[Replicate, ...] | None"]):
     """Return the local blocks that a peer's sketch lacks, or None if the sketch is too narrow.
 
     Blocks older than the tombstone TTL are omitted unless `aged` is set, as it is for migration.
@@ -104,7 +104,7 @@ class Claim(NamedTuple):
     overwrite: bool
 
 
-class Findings(NamedTuple):
+class ClaimResults(NamedTuple):
     """Claims that conflict with local state, identified by position.
 
     Attributes:
@@ -127,7 +127,7 @@ class Page(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class AskPage(Event[Page]):
+class ListBlocks(Event[Page]):
     """Return a page of the blocks in some slots. A block present throughout is never skipped."""
 
     namespace: NamespaceId
@@ -136,7 +136,7 @@ class AskPage(Event[Page]):
 
 
 @dataclass(frozen=True, slots=True)
-class CheckClaims(Event[Findings]):
+class CheckClaims(Event[ClaimResults]):
     """Compare a peer's claims with local blocks and tombstones, without counting an access."""
 
     namespace: NamespaceId
@@ -144,7 +144,7 @@ class CheckClaims(Event[Findings]):
 
 
 @dataclass(frozen=True, slots=True)
-class AskDeletes(Event["tuple[ReplicateTombstone, ...]"]):
+class ListTombstones(Event["tuple[ReplicateTombstone, ...]"]):
     """Return the tombstones of some slots in all namespaces."""
 
     slots: tuple[int, ...]
@@ -162,7 +162,7 @@ class DropBlocks(Event[int]):
 
 
 @dataclass(frozen=True, slots=True)
-class AskHeld(Event["tuple[int, ...]"]):
+class ListOccupiedSlots(Event["tuple[int, ...]"]):
     """Return those of the slots that contain blocks."""
 
     slots: tuple[int, ...]
@@ -180,7 +180,7 @@ class DropSlots(Event[int]):
 
 
 @dataclass(frozen=True, slots=True)
-class SetHot(Event[None]):
+class SetHotSlots(Event[None]):
     """Replace the set of hot slots."""
 
     slots: tuple[int, ...]

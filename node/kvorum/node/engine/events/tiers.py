@@ -44,7 +44,7 @@ class DemotionBatch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Demotable(Event[DemotionBatch]):
+class BeginDemote(Event[DemotionBatch]):
     """Open a read of the next eviction victims that have no cold copy, parents first.
 
     Returns at most `blocks_max` blocks and `bytes_max` arena bytes, but at least one block. Does

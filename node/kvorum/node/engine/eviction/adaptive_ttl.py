@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import NOTHING, Rows
+from kvorum.node.engine.index.table import NO_ROW, BlockTable
 
 STATES: Final = 4
 """Never reused, or reused late, soon or immediately, relative to the idle TTL."""
@@ -30,7 +30,7 @@ _NAMESPACES_MIN: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class TtlBounds:
     """A namespace's minimum idle TTL and absolute TTL; 0 disables either."""
 
     idle_ms: int
@@ -38,7 +38,7 @@ class Bounds:
 
 
 @dataclass(frozen=True, slots=True)
-class Habit:
+class AccessPattern:
     """Access history of one block.
 
     Attributes:
@@ -52,25 +52,25 @@ class Habit:
     related: float = 0.0
 
 
-class Lifetimes:
+class TtlPredictor:
     """Transition counts of the Markov chain, and the TTLs derived from them."""
 
     def __init__(self) -> None:
         self._used = [_PRIOR / 2] * STATES
         self._seen = [_PRIOR] * STATES
 
-    def used(self, habit: Habit, pause_ms: int, bounds: Bounds) -> Habit:
+    def used(self, habit: AccessPattern, pause_ms: int, bounds: TtlBounds) -> AccessPattern:
         """Record a reuse after `pause_ms`; return the block's updated pattern."""
         if pause_ms * _SAME_SHARE < bounds.idle_ms:
             return habit
         self._count(habit.state, 1.0)
-        return Habit(_state(pause_ms, bounds.idle_ms), habit.uses + 1, habit.related)
+        return AccessPattern(_state(pause_ms, bounds.idle_ms), habit.uses + 1, habit.related)
 
-    def ended(self, habit: Habit) -> None:
+    def ended(self, habit: AccessPattern) -> None:
         """Record that a block expired without reuse."""
         self._count(habit.state, 0.0)
 
-    def idle_ms(self, habit: Habit, bounds: Bounds) -> int:
+    def idle_ms(self, habit: AccessPattern, bounds: TtlBounds) -> int:
         """Return the predicted idle TTL, 0 for none.
 
         The state's reuse probability is raised for frequent use and for recently used ancestors.
@@ -83,7 +83,7 @@ class Lifetimes:
         more = max(bounds.absolute_ms - bounds.idle_ms, 0)
         return bounds.idle_ms + int(more * min(1.0, chance))
 
-    def ends_ms(self, habit: Habit, bounds: Bounds, stored_ms: int, used_ms: int) -> int:
+    def ends_ms(self, habit: AccessPattern, bounds: TtlBounds, stored_ms: int, used_ms: int) -> int:
         """Return the expiry time if the block is not used again; 0 for never."""
         idle_ms = self.idle_ms(habit, bounds)
         ends = []
@@ -107,14 +107,14 @@ def _state(pause_ms: int, idle_ms: int) -> int:
     return 2 if pause_ms <= idle_ms else 1
 
 
-class Lifespans:
+class AdaptiveTtl:
     """Predicted idle TTL per row; `namespaces` maps namespace numbers to their predictors."""
 
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: BlockTable) -> None:
         self._rows = rows
         self._habits = bytearray()
         self._spans_ms = array("I")
-        self.spaces: dict[int, tuple[Namespace, Lifetimes]] = {}
+        self.spaces: dict[int, tuple[Namespace, TtlPredictor]] = {}
 
     def ends_ms(self, namespace: Namespace, row: int) -> int:
         """Return the expiry time if the block is not used again."""
@@ -133,9 +133,9 @@ class Lifespans:
             return
         bounds, used_ms = _bounds(namespace), self._rows.used_ms
         above = self._rows.above[row]
-        related = float(above != NOTHING and used_ms[above] > used_ms[row])
+        related = float(above != NO_ROW and used_ms[above] > used_ms[row])
         habit = lifetimes.used(self._habit(row), now_ms - used_ms[row], bounds)
-        self._choose(namespace, row, Habit(habit.state, habit.uses, related), bounds)
+        self._choose(namespace, row, AccessPattern(habit.state, habit.uses, related), bounds)
 
     def end(self, row: int, now_ms: int, *, is_over: bool) -> None:
         """Reset the row of a dropped block; `is_over` if it expired."""
@@ -147,11 +147,13 @@ class Lifespans:
                 known[1].ended(self._habit(row))
         self._spans_ms[row] = self._habits[row] = 0
 
-    def _habit(self, row: int) -> Habit:
+    def _habit(self, row: int) -> AccessPattern:
         packed = self._habits[row] if row < len(self._habits) else 0
-        return Habit(packed & _STATE_MASK, packed >> _STATE_BITS)
+        return AccessPattern(packed & _STATE_MASK, packed >> _STATE_BITS)
 
-    def _choose(self, namespace: Namespace, row: int, habit: Habit, bounds: Bounds) -> int:
+    def _choose(
+        self, namespace: Namespace, row: int, habit: AccessPattern, bounds: TtlBounds
+    ) -> int:
         if row >= len(self._habits):
             more = max(row + 1 - len(self._habits), row >> 4, 256)
             self._habits.extend(bytes(more))
@@ -161,11 +163,11 @@ class Lifespans:
         self._spans_ms[row] = span_ms
         return span_ms
 
-    def _predictor(self, namespace: Namespace) -> Lifetimes:
+    def _predictor(self, namespace: Namespace) -> TtlPredictor:
         known = self.spaces.get(namespace.number)
         if known is None:
             self._forget_gone()
-            known = self.spaces[namespace.number] = namespace, Lifetimes()
+            known = self.spaces[namespace.number] = namespace, TtlPredictor()
         return known[1]
 
     def _forget_gone(self) -> None:
@@ -174,6 +176,6 @@ class Lifespans:
                 del self.spaces[number]
 
 
-def _bounds(namespace: Namespace) -> Bounds:
+def _bounds(namespace: Namespace) -> TtlBounds:
     policy = namespace.record.policy
-    return Bounds(policy.idle_ttl_ms, policy.ttl_ms)
+    return TtlBounds(policy.idle_ttl_ms, policy.ttl_ms)

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvorum.node.engine.eviction.policy import NOTHING, Lineage
+from kvorum.node.engine.eviction.policy import NO_ROW, UsageTree
 
 _SLACK: Final = 64
 
@@ -28,7 +28,7 @@ class OrderedPolicy(ABC):
     """
 
     def __init__(self) -> None:
-        self.lineage = Lineage()
+        self.lineage = UsageTree()
         self._orders: dict[int, Order] = {}
         self._heap: list[tuple[Order, int]] = []
 
@@ -176,7 +176,7 @@ class S3Fifo:
     """
 
     def __init__(self) -> None:
-        self._lineage = Lineage()
+        self._lineage = UsageTree()
         self._key = array("Q")
         self._frequency = bytearray()
         self._is_main = bytearray()
@@ -203,7 +203,7 @@ class S3Fifo:
         self._key.frombytes(bytes(more * self._key.itemsize))
         self._frequency.extend(bytes(more))
         self._is_main.extend(bytes(more))
-        is_main = above != NOTHING and bool(self._is_main[above])
+        is_main = above != NO_ROW and bool(self._is_main[above])
         for row, key in zip(rows, keys, strict=True):
             self._key[row] = key
             self._frequency[row] = 0
@@ -237,7 +237,7 @@ class S3Fifo:
             while len(self._ghosts) > max(_GHOSTS_MIN, len(self)):
                 self._ghosts.popitem(last=False)
         above = self._lineage.above[row]
-        if above != NOTHING:
+        if above != NO_ROW:
             self._frequency[above] = max(self._frequency[above], self._frequency[row])
         self._lineage.drop(row)
 

@@ -23,20 +23,20 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.node.engine.eviction.policy import NOTHING, USES_MAX, Lineage
+from kvorum.node.engine.eviction.policy import NO_ROW, USES_MAX, UsageTree
 from kvorum.node.engine.eviction.reuse_model import (
     AGES,
     FINE_AFTER,
     NO_PACE,
-    Returns,
-    States,
-    Worths,
+    GittinsTable,
+    ReuseSampler,
+    StateRegistry,
     fine_ages,
-    paced,
+    update_pace,
 )
 
-_FORKS_OPENING: Final = 8
-_LOOK_MAX: Final = 8_192
+_SHARED_PREFIX_FORKS: Final = 8
+_WINDOW_MAX: Final = 8_192
 _QUEUE_SHIFT: Final = 4
 _QUEUE_MIN: Final = 32
 # A queue stays valid for one request per 8 sampled rows, which amortises the sampling, and then
@@ -50,16 +50,16 @@ _EQUALS_SHIFT: Final = 2
 _ROW_BITS: Final = 31
 _SPAN_MAX_MS: Final = (1 << 32) - 1
 
-Place = tuple[float, int, int]
+_Entry = tuple[float, int, int]
 """Sort key of a queued row: Gittins index, last access time, row number."""
-_BEFORE_ALL: Final[Place] = (-inf, 0, 0)
+_BEFORE_ALL: Final[_Entry] = (-inf, 0, 0)
 # The training interval doubles up to 1,024 requests, then grows as a quarter of the total.
 _LEARN_FIRST: Final = 32
 _LEARN_EVERY: Final = 1_024
 _LEARN_EVERY_MAX: Final = 4_096
 _HALF_LIFE_REQUESTS: Final = 32_768
 _SAMPLE_MAX: Final = 16_384
-_MEMORY_MAX: Final = 16_384
+_GHOSTS_MAX: Final = 16_384
 # Recent rows are protected up to 1/32 of all blocks, or 1/8 for a single row.
 _FRESH_SHIFT: Final = 5
 _FIRST_SHIFT: Final = 3
@@ -86,13 +86,13 @@ class Conversations:
     def store(self, above: int, rows: Sequence[int]) -> int:
         """Record a chain of new rows below `parent_row`; return the abandoned row or `NO_ROW`."""
         places = self._place
-        if above == NOTHING:
-            number, place, tip = rows[0], 0, NOTHING
+        if above == NO_ROW:
+            number, place, tip = rows[0], 0, NO_ROW
         else:
             number, place = self._of[above], places[above]
             tip = self._tips[number]
             if tip != above and self._is_opening(number, above):
-                number, tip = rows[0], NOTHING
+                number, tip = rows[0], NO_ROW
             place += 1
         for row in rows:
             if row >= len(places):
@@ -102,24 +102,24 @@ class Conversations:
             places[row] = place
             place += 1
         self._tips[number] = rows[-1]
-        return NOTHING if tip == above else tip
+        return NO_ROW if tip == above else tip
 
     def use(self, row: int) -> int:
         """Record that a prompt ended at `row`; return the abandoned row or `NO_ROW`."""
         number = self._of[row]
         tip = self._tips[number]
         if tip == row or self._place[row] <= self._opening.get(number, 0):
-            return NOTHING
+            return NO_ROW
         self._tips[number] = row
         return tip
 
     def drop(self, row: int, above: int) -> bool:
         """Forget a row; return whether its parent is in the same conversation."""
         number = self._of[row]
-        is_same = above != NOTHING and self._of[above] == number
+        is_same = above != NO_ROW and self._of[above] == number
         if self._tips[number] == row:
-            self._tips[number] = above if is_same else NOTHING
-        if above == NOTHING:
+            self._tips[number] = above if is_same else NO_ROW
+        if above == NO_ROW:
             self._opening.pop(number, None)
         return is_same
 
@@ -130,7 +130,7 @@ class Conversations:
         if self._place[row] <= self._opening.get(number, 0):
             return True
         self._forks[row] += 1
-        if self._forks[row] < _FORKS_OPENING:
+        if self._forks[row] < _SHARED_PREFIX_FORKS:
             return False
         self._opening[number] = self._place[row]
         return True
@@ -156,16 +156,16 @@ class _Queue:
     __slots__ = ("at", "bar", "places", "until_ms", "until_request")
 
     def __init__(self) -> None:
-        self.places: list[Place] = []
+        self.places: list[_Entry] = []
         self.bar = _BEFORE_ALL
         self.until_request = 0
         self.until_ms = 0
         self.at = 0
 
-    def join(self, place: Place) -> None:
+    def join(self, place: _Entry) -> None:
         """Add an entry; reset the queue if it grows without evictions."""
         heappush(self.places, place)
-        if len(self.places) > _LOOK_MAX:
+        if len(self.places) > _WINDOW_MAX:
             self.clear()
 
     def clear(self) -> None:
@@ -174,7 +174,7 @@ class _Queue:
         self.bar = _BEFORE_ALL
 
 
-class Pool:
+class CandidatePool:
     """Unordered candidates per namespace, with victim selection by sampling.
 
     The index changes with age, so no total order is kept. Up to 8,192 candidates are sampled and
@@ -182,7 +182,7 @@ class Pool:
     independent of the number of candidates.
     """
 
-    def __init__(self, lineage: Lineage, worths: array[float]) -> None:
+    def __init__(self, lineage: UsageTree, worths: array[float]) -> None:
         self._lineage = lineage
         self._used_ms = lineage.used_ms
         self._space = lineage.space
@@ -201,7 +201,7 @@ class Pool:
 
     def grow(self, more: int) -> None:
         """Extend the columns by `more` rows."""
-        self._at += array("i", [NOTHING]) * more
+        self._at += array("i", [NO_ROW]) * more
         self._first.frombytes(bytes(more * self._first.itemsize))
 
     def put(self, row: int, state: int, now_ms: int) -> None:
@@ -230,7 +230,7 @@ class Pool:
         elif not rows:
             del self._rows[space]
             self._queues.pop(space, None)
-        at[row] = NOTHING
+        at[row] = NO_ROW
 
     def reconsider(self) -> None:
         """Clear the queues after the index table changed."""
@@ -265,10 +265,10 @@ class Pool:
             (rows,) = self._rows.values()
         else:
             rows = array("I", b"".join(self._rows.values()))
-        if len(rows) <= _LOOK_MAX:
+        if len(rows) <= _WINDOW_MAX:
             return rows
         start = queue.at % len(rows)
-        queue.at = start + _LOOK_MAX
+        queue.at = start + _WINDOW_MAX
         return rows[start : queue.at]
 
     def _refill(self, queue: _Queue, rows: array[int], now_ms: int) -> None:
@@ -279,7 +279,7 @@ class Pool:
         queue.until_request = self._lineage.now + 1 + (len(rows) >> _STALE_SHIFT)
         queue.until_ms = now_ms + ((now_ms - places[0][1]) >> _OLDER_SHIFT)
 
-    def _places(self, rows: array[int], now_ms: int) -> list[Place]:
+    def _places(self, rows: array[int], now_ms: int) -> list[_Entry]:
         """Return the queue entries of all `rows`."""
         used, first, worths = self._used_ms, self._first, self._worths
         return [
@@ -287,7 +287,7 @@ class Pool:
             for row in rows
         ]
 
-    def _least_places(self, many: array[int], now_ms: int) -> list[Place]:
+    def _least_places(self, many: array[int], now_ms: int) -> list[_Entry]:
         """Return the queue entries of the rows with the lowest index."""
         rows = np.array(many, np.int64)
         count = max(_QUEUE_MIN, len(rows) >> _QUEUE_SHIFT)
@@ -315,15 +315,15 @@ def _least(
     return np.concatenate([below, equal])
 
 
-class Learned:
+class LearnedPolicy:
     """The `EvictionPolicy` described in the module docstring."""
 
     def __init__(self) -> None:
-        self._lineage = Lineage()
+        self._lineage = UsageTree()
         self._conversations = Conversations()
-        self._returns = Returns(0, _SAMPLE_MAX)
-        self._worths = Worths(self._returns)
-        self._states = States(self._worths.add)
+        self._returns = ReuseSampler(0, _SAMPLE_MAX)
+        self._worths = GittinsTable(self._returns)
+        self._states = StateRegistry(self._worths.add)
         self._key = array("Q")
         self._passed = bytearray()
         self._pace = array("H")
@@ -334,7 +334,7 @@ class Learned:
         self._fresh: OrderedDict[int, int] = OrderedDict()
         self._fresh_blocks = 0
         self._blocks = 0
-        self._pool = Pool(self._lineage, self._worths.values)
+        self._pool = CandidatePool(self._lineage, self._worths.values)
         self._learn_at = _LEARN_FIRST
         self._learning: Iterator[bool] | None = None
 
@@ -353,23 +353,23 @@ class Learned:
     ) -> None:
         """Record new rows, restoring the state of any found in the ghost tables."""
         lineage, pace = self._lineage, NO_PACE
-        if above != NOTHING and lineage.heir[above] == NOTHING:
+        if above != NO_ROW and lineage.heir[above] == NO_ROW:
             pace = self._pace[above]
             self._returns.cancel(self._key[above])
         lineage.store(now_ms, space, above, rows)
         if len(self._key) < len(lineage.above):
             self._grow(len(lineage.above) - len(self._key))
-        if above == NOTHING and lineage.now >= self._learn_at:
+        if above == NO_ROW and lineage.now >= self._learn_at:
             self._learn(now_ms)
         over = self._conversations.store(above, rows)
-        if over != NOTHING:
+        if over != NO_ROW:
             self._pass_over(over)
         for at, row in enumerate(rows):
             key = self._key[row] = keys[at]
             self._returns.use(key, now_ms)
             if remembered := self._memory.pop(key, None) or self._faded.pop(key, None):
                 used_ms, uses, pace = remembered
-                pace = paced(pace, now_ms - used_ms)
+                pace = update_pace(pace, now_ms - used_ms)
                 lineage.uses[row] = lineage.known[row] = uses + 1 if uses < USES_MAX else uses
             self._pace[row] = pace
             self._passed[row] = False
@@ -378,13 +378,13 @@ class Learned:
         """Attach a segment, which joins the conversation before it, or detach it."""
         lineage = self._lineage
         chain = lineage.chain(row)
-        if above != NOTHING and lineage.heir[above] == NOTHING:
+        if above != NO_ROW and lineage.heir[above] == NO_ROW:
             self._returns.cancel(self._key[above])
             for one in chain:
                 self._pace[one] = self._pace[above] or self._pace[one]
         lineage.link(row, above)
         over = self._conversations.store(above, chain)
-        if over != NOTHING:
+        if over != NO_ROW:
             self._pass_over(over)
         if chain[-1] in self._pool:
             self._returns.cancel(self._key[chain[-1]])
@@ -395,16 +395,16 @@ class Learned:
         """Record an access; a different previous tip of its conversation becomes abandoned."""
         lineage = self._lineage
         self._returns.use(self._key[row], now_ms)
-        is_tip = lineage.heir[row] == NOTHING
+        is_tip = lineage.heir[row] == NO_ROW
         if is_tip:
-            self._pace[row] = paced(self._pace[row], now_ms - lineage.used_ms[row])
+            self._pace[row] = update_pace(self._pace[row], now_ms - lineage.used_ms[row])
         lineage.use(now_ms, row)
         if lineage.now >= self._learn_at:
             self._learn(now_ms)
         self._passed[row] = False
         if is_end or is_tip:
             over = self._conversations.use(row)
-            if over != NOTHING:
+            if over != NO_ROW:
                 self._pass_over(over)
 
     def insert(self, row: int, depth: int) -> None:
@@ -437,7 +437,7 @@ class Learned:
         """Add the row to the ghost table and pass its state to its parent."""
         lineage = self._lineage
         self._memory[self._key[row]] = lineage.used_ms[row], lineage.uses[row], self._pace[row]
-        if len(self._memory) >= _MEMORY_MAX:
+        if len(self._memory) >= _GHOSTS_MAX:
             self._faded, self._memory = self._memory, {}
         above = lineage.above[row]
         if self._conversations.drop(row, above) and lineage.stamp[row] >= lineage.stamp[above]:

@@ -7,8 +7,8 @@ from array import array
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvorum.node.engine.eviction.policy import NOTHING
-from kvorum.node.engine.timers import Schedule
+from kvorum.node.engine.eviction.policy import NO_ROW
+from kvorum.node.engine.timers import TimerHeap
 
 _ROW_BITS: Final = 32
 _ROW_MASK: Final = (1 << _ROW_BITS) - 1
@@ -28,8 +28,8 @@ class _Queue:
     __slots__ = ("count", "head", "heap", "late", "tail")
 
     def __init__(self) -> None:
-        self.head = NOTHING
-        self.tail = NOTHING
+        self.head = NO_ROW
+        self.tail = NO_ROW
         self.heap: list[int] = []
         self.late = 0
         self.count = 0
@@ -51,7 +51,7 @@ class RadixLru:
         self._newer = array("i")
         self._where = bytearray()
         self._queues: dict[int, _Queue] = {}
-        self._heads: Schedule[int] = Schedule()
+        self._heads: TimerHeap[int] = TimerHeap()
         self._now = 0
         self._count = 0
 
@@ -102,7 +102,7 @@ class RadixLru:
         tail = queue.tail
         queue.count += 1
         self._count += 1
-        if tail != NOTHING and self._stamp[tail] > stamp:
+        if tail != NO_ROW and self._stamp[tail] > stamp:
             self._where[row] = _LATE
             queue.late += 1
             heapq.heappush(queue.heap, stamp << _ROW_BITS | row)
@@ -112,9 +112,9 @@ class RadixLru:
                 self._heads.set(space, stamp)
         else:
             self._where[row] = _LISTED
-            self._older[row], self._newer[row] = tail, NOTHING
+            self._older[row], self._newer[row] = tail, NO_ROW
             queue.tail = row
-            if tail == NOTHING:
+            if tail == NO_ROW:
                 queue.head = row
                 self._heads.set(space, self._stamp[self._first(queue)])
             else:
@@ -130,11 +130,11 @@ class RadixLru:
             queue.late -= 1
         else:
             older, newer = self._older[row], self._newer[row]
-            if older == NOTHING:
+            if older == NO_ROW:
                 queue.head = newer
             else:
                 self._newer[older] = newer
-            if newer == NOTHING:
+            if newer == NO_ROW:
                 queue.tail = older
             else:
                 self._older[newer] = older
@@ -146,7 +146,7 @@ class RadixLru:
     def drop(self, row: int) -> None:
         """Pass the row's access time to its parent."""
         above = self._above[row]
-        if above != NOTHING and self._stamp[row] > self._stamp[above]:
+        if above != NO_ROW and self._stamp[row] > self._stamp[above]:
             self._stamp[above] = self._stamp[row]
 
     def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
@@ -177,7 +177,7 @@ class RadixLru:
         while heap:
             stamp, row = heap[0] >> _ROW_BITS, heap[0] & _ROW_MASK
             if self._where[row] == _LATE and self._stamp[row] == stamp:
-                if head == NOTHING or stamp <= self._stamp[head]:
+                if head == NO_ROW or stamp <= self._stamp[head]:
                     return row
                 break
             heapq.heappop(heap)

@@ -15,7 +15,7 @@ from array import array
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
-NOTHING: Final = -1
+NO_ROW: Final = -1
 """The null row."""
 USES_MAX: Final = 65_535
 
@@ -72,7 +72,7 @@ class EvictionPolicy(Protocol):
         """
 
 
-class Lineage:
+class UsageTree:
     """Per-row usage, propagated to the parent when a row is dropped.
 
     Attributes:
@@ -100,9 +100,9 @@ class Lineage:
         """Record new rows."""
         self.now_ms = now_ms
         uses = 1
-        if above == NOTHING:
+        if above == NO_ROW:
             self.now += 1
-        elif self.heir[above] == NOTHING:
+        elif self.heir[above] == NO_ROW:
             uses = self.uses[above]
         for row in rows:
             if row >= len(self.above):
@@ -112,20 +112,20 @@ class Lineage:
             self.used_ms[row] = now_ms
             self.stamp[row] = self.now
             self.uses[row] = self.known[row] = uses
-            self.heir[row] = NOTHING
-            if above != NOTHING:
+            self.heir[row] = NO_ROW
+            if above != NO_ROW:
                 self.heir[above] = row
             above = row
 
     def link(self, row: int, above: int) -> None:
-        """Attach the root `row` below `above`; detach it with `NOTHING`."""
-        if above == NOTHING:
+        """Attach the root `row` below `above`; detach it with `NO_ROW`."""
+        if above == NO_ROW:
             for one in reversed(self.chain(row)):
                 self._pass_up(one)
             if self.heir[self.above[row]] == row:
-                self.heir[self.above[row]] = NOTHING
+                self.heir[self.above[row]] = NO_ROW
         else:
-            if self.heir[above] == NOTHING:
+            if self.heir[above] == NO_ROW:
                 for one in self.chain(row):
                     self.uses[one] = self.known[one] = max(self.uses[one], self.uses[above])
             self.heir[above] = row
@@ -134,7 +134,7 @@ class Lineage:
     def chain(self, row: int) -> list[int]:
         """Return `row` and its youngest descendants, down to a leaf."""
         rows = [row]
-        while (row := self.heir[row]) != NOTHING:
+        while (row := self.heir[row]) != NO_ROW:
             rows.append(row)
         return rows
 
@@ -150,11 +150,11 @@ class Lineage:
     def drop(self, row: int) -> None:
         """Pass the row's usage to its parent."""
         above = self.above[row]
-        if above == NOTHING:
+        if above == NO_ROW:
             return
         self._pass_up(row)
         if self.heir[above] == row:
-            self.heir[above] = NOTHING
+            self.heir[above] = NO_ROW
 
     def _pass_up(self, row: int) -> None:
         above = self.above[row]

@@ -10,14 +10,14 @@ from types import MappingProxyType
 from typing import Final
 
 from kvorum.node.engine.eviction.baselines import Hybrid, Lfu, LruK, S3Fifo
-from kvorum.node.engine.eviction.learned import Learned
+from kvorum.node.engine.eviction.learned import LearnedPolicy
 from kvorum.node.engine.eviction.lru import RadixLru
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.settings import DEFAULT_EVICTION
 
 POLICIES: Final[Mapping[str, Callable[[], EvictionPolicy]]] = MappingProxyType(
     {
-        DEFAULT_EVICTION: Learned,
+        DEFAULT_EVICTION: LearnedPolicy,
         "radix-lru": RadixLru,
         "prefix-lru": RadixLru,
         "lfu": Lfu,
@@ -26,5 +26,5 @@ POLICIES: Final[Mapping[str, Callable[[], EvictionPolicy]]] = MappingProxyType(
         "s3-fifo": S3Fifo,
     }
 )
-FORMER: Final = frozenset({"prefix-lru"})
+DEPRECATED_NAMES: Final = frozenset({"prefix-lru"})
 """Deprecated aliases that settings still accept."""

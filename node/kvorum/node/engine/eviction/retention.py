@@ -18,24 +18,24 @@ from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, InvalidArgumentError, OverloadedError
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.eviction.segment_links import SegmentLinks
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
-    KNOWN,
     LINKED,
     LIVE,
-    NOTHING,
+    NO_ROW,
     ORPHANED,
     PARKED,
     PINNED,
     REACHABLE,
-    Rows,
+    TRACKED,
+    BlockTable,
 )
-from kvorum.node.engine.timers import Deadlines
+from kvorum.node.engine.timers import RowTimerHeap
 
 _END: Final = 1 << 32
 LEASE_MS_END: Final = _END >> 1
@@ -51,7 +51,7 @@ class Leases:
     The base is moved, in one vectorised step, when offsets would overflow (every few weeks).
     """
 
-    def __init__(self, rows: Rows, clock: Clock) -> None:
+    def __init__(self, rows: BlockTable, clock: Clock) -> None:
         self._rows = rows
         self._ends = rows.leased  # stable across growth; see `ColumnTable`
         self._clock = clock
@@ -114,7 +114,9 @@ class Retention:
         orphans: number of candidates that no lookup can reach.
     """
 
-    def __init__(self, ground: Ground, policy: EvictionPolicy, pinned_bytes_max: int) -> None:
+    def __init__(
+        self, ground: EngineContext, policy: EvictionPolicy, pinned_bytes_max: int
+    ) -> None:
         self._rows = ground.rows
         self._parts = ground.parts
         self._namespaces = ground.namespaces
@@ -125,7 +127,7 @@ class Retention:
         self._pinned_bytes_max = pinned_bytes_max
         self.leases = Leases(ground.rows, ground.clock)
         self.links = SegmentLinks(ground.rows, policy, self.hold, self.release)
-        self._parked = Deadlines()
+        self._parked = RowTimerHeap()
         self._loose: dict[int, Namespace] = {}
         self.orphans = 0
         self.pinned_bytes = 0
@@ -146,7 +148,7 @@ class Retention:
             return False
         spans = self._lifespans if rows.space[row] in self._lifespans.spaces else None
         # The ancestors of a row stamped in this event are stamped already.
-        while row != NOTHING and stamps[row] != stamp:
+        while row != NO_ROW and stamps[row] != stamp:
             stamps[row] = stamp
             if spans is not None:
                 spans.use(row, now_ms)
@@ -172,7 +174,7 @@ class Retention:
         if is_read:
             is_fresh &= self.leases.are_over(rows)
         for row in above[heads].tolist():
-            if row != NOTHING:
+            if row != NO_ROW:
                 self.touch(row)
         spaces = self._lifespans.spaces
         if spaces and len(rows) and table.space[rows[0]] in spaces:
@@ -206,7 +208,7 @@ class Retention:
         remove, use, insert = self.policy.remove, self.policy.use, self.policy.insert
         for row in rows:
             known = flags[row]
-            if known & KNOWN:
+            if known & TRACKED:
                 if known & CANDIDATE:
                     remove(row)
                     use(now_ms, row, is_end=is_end)
@@ -217,7 +219,7 @@ class Retention:
     def tell(self, row: int, *, is_end: bool) -> None:
         """Report an access to the policy, reinserting a candidate so that it is reordered."""
         flags = self._rows.flags[row]
-        if not flags & KNOWN:
+        if not flags & TRACKED:
             return
         policy = self.policy
         if flags & CANDIDATE:
@@ -241,12 +243,12 @@ class Retention:
         """Register a chain of blocks with the policy."""
         rows = self._rows
         above = rows.above[chain[0]]
-        if above != NOTHING and not rows.flags[above] & KNOWN:
-            above = NOTHING
+        if above != NO_ROW and not rows.flags[above] & TRACKED:
+            above = NO_ROW
         key = rows.key
         names = [int.from_bytes(key[row][:_NAME_BYTES], "little") for row in chain]
         for row in chain:
-            rows.flags[row] |= KNOWN
+            rows.flags[row] |= TRACKED
         self.policy.store(self._clock.now_ms, namespace.number, above, chain, names)
         self.links.arrived(namespace, chain)
 
@@ -370,7 +372,7 @@ class Retention:
 
     def _offer(self, row: int) -> None:
         rows = self._rows
-        if rows.flags[row] & KNOWN:
+        if rows.flags[row] & TRACKED:
             rows.flags[row] |= CANDIDATE
             self.policy.insert(row, rows.index[row] + 1)
             return
@@ -439,16 +441,16 @@ class Retention:
         flags = rows.flags[row]
         if flags & PARKED:
             self._parked.discard(row)
-        rows.flags[row] = flags & ~(LIVE | KNOWN | PARKED | REACHABLE)
+        rows.flags[row] = flags & ~(LIVE | TRACKED | PARKED | REACHABLE)
 
     def chill(self, row: int) -> None:
         """Remove a block from the eviction policy; it stays visible."""
         self._withdraw(row)
         rows = self._rows
         flags = rows.flags[row]
-        if not flags & KNOWN:
+        if not flags & TRACKED:
             return
-        rows.flags[row] = flags & ~KNOWN
+        rows.flags[row] = flags & ~TRACKED
         if flags & LINKED:
             rows.holds[row] += 1  # losing its last link must not make it a candidate
             self.links.drop(row)

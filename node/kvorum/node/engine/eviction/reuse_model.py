@@ -40,7 +40,7 @@ WIDTHS_MS: Final = np.diff(np.array(STARTS_MS, np.float64))
 """Width of each age bin, float64 [BINS]."""
 _ENDS_MS: Final = np.array(STARTS_MS[1:], np.int64)
 Floats = NDArray[np.float64]
-Whole = NDArray[np.int64]
+Ints = NDArray[np.int64]
 
 # The weights of priors are given as numbers of pseudo-observations.
 _PRIOR_HAZARD: Final = 0.4
@@ -154,7 +154,7 @@ class Feature:
         by_age: whether the effect is corrected per age bin.
     """
 
-    level: Whole
+    level: Ints
     memory_ms: int = _THINKING_MS
     by_age: bool = False
 
@@ -165,7 +165,7 @@ class Feature:
         return spread
 
 
-def hazards(exposed: Floats, used: Floats, kind: Whole, features: Sequence[Feature]) -> Floats:
+def hazards(exposed: Floats, used: Floats, kind: Ints, features: Sequence[Feature]) -> Floats:
     """Estimate the probability of reuse within each age bin, float64 [states, BINS].
 
     Args:
@@ -185,7 +185,7 @@ def hazards(exposed: Floats, used: Floats, kind: Whole, features: Sequence[Featu
 
 
 def estimate(
-    exposed: Floats, used: Floats, kind: Whole, features: Sequence[Feature]
+    exposed: Floats, used: Floats, kind: Ints, features: Sequence[Feature]
 ) -> Generator[int, None, Floats]:
     """Incremental `hazards`; yields the cost of each step, in cells, before running it."""
     yield _BASES_CELLS
@@ -216,7 +216,7 @@ def _effects(
     return effects
 
 
-def _by_age(exposed: Floats, used: Floats, model: Floats, level: Whole) -> Floats:
+def _by_age(exposed: Floats, used: Floats, model: Floats, level: Ints) -> Floats:
     """Correct the model per level and age bin with smoothed observations."""
     cells = level[:, None] * BINS + np.arange(BINS)
     count = (int(level.max()) + 1) * BINS
@@ -228,7 +228,7 @@ def _by_age(exposed: Floats, used: Floats, model: Floats, level: Whole) -> Float
     return corrected
 
 
-def _bases(exposed: Floats, used: Floats, kind: Whole) -> Floats:
+def _bases(exposed: Floats, used: Floats, kind: Ints) -> Floats:
     """Return the base hazard per kind and age bin, float64 [kinds, BINS]."""
     common = kind == 0
     base = np.empty((int(kind.max()) + 1, BINS))
@@ -304,7 +304,7 @@ def gittins_of(ahead: Floats, start: int) -> Floats:
     return best
 
 
-class Levels(NamedTuple):
+class StateLevels(NamedTuple):
     """The discretised features of a row.
 
     Attributes:
@@ -330,16 +330,16 @@ _BY_PACE: Final = _levels((NO_PACE, 32, 64, 128, 256, 512, 1_024, 2_048), _PACE_
 _BY_DEPTH_BITS: Final = _levels(tuple(range(4, 13)), 32)
 
 
-def paced(pace: int, pause_ms: int) -> int:
+def update_pace(pace: int, pause_ms: int) -> int:
     """Return the pace after another gap: a moving average with weight 1/2."""
     pause = (pause_ms >> _PACE_SHIFT) + 1 if pause_ms < _PACE_MAX << _PACE_SHIFT else _PACE_MAX
     return pause if pace == NO_PACE else (pace + pause) // 2
 
 
-class States:
+class StateRegistry:
     """Numbers states on first occurrence, using `add`."""
 
-    def __init__(self, add: Callable[[Levels], int]) -> None:
+    def __init__(self, add: Callable[[StateLevels], int]) -> None:
         self._add = add
         self._numbers: dict[tuple[int, int, int, int], int] = {}
 
@@ -354,10 +354,10 @@ class States:
         try:
             return self._numbers[levels]
         except KeyError:
-            return self._numbers.setdefault(levels, self._add(Levels(*levels)))
+            return self._numbers.setdefault(levels, self._add(StateLevels(*levels)))
 
 
-class Returns:
+class ReuseSampler:
     """Counts rows at risk and rows reused, by state and age bin.
 
     Rows are sampled by the low bits of their key; the rate halves whenever the sample is full.
@@ -430,19 +430,19 @@ class Returns:
         """Extend the counts to `states` states."""
         self._states = max(self._states, states)
 
-    def _at_risk(self, slots: Whole, until_ms: Whole | int) -> Floats:
+    def _at_risk(self, slots: Ints, until_ms: Ints | int) -> Floats:
         """Return the exposure of observations per age bin, float64 [states, BINS]."""
         states, since_ms = np.asarray(self._state)[slots], np.asarray(self._since_ms)[slots]
         entered_ms = np.asarray(self._entered_ms)[slots]
         return self._ahead(states, entered_ms - since_ms) - self._ahead(states, until_ms - since_ms)
 
-    def _ahead(self, states: Whole, ages_ms: Whole) -> Floats:
+    def _ahead(self, states: Ints, ages_ms: Ints) -> Floats:
         """Sum the fraction of each age bin that rows have left, float64 [states, BINS]."""
         ages = age_bins(ages_ms)
         here = self._tally(states, ages)
         return here.cumsum(axis=1) - here + self._tally(states, ages, shares_ahead(ages_ms, ages))
 
-    def _tally(self, states: Whole, ages: Whole, weights: Floats | None = None) -> Floats:
+    def _tally(self, states: Ints, ages: Ints, weights: Floats | None = None) -> Floats:
         sums = np.bincount(states * BINS + ages, weights, self._states * BINS)
         return np.asarray(sums, np.float64).reshape(-1, BINS)
 
@@ -482,7 +482,7 @@ class Returns:
 
 
 # Weights of the features in the distance between states; abandonment dominates.
-_DISTANCE: Final = np.array(Levels(passed=100, uses=2, pace=1, depth=1))
+_DISTANCE: Final = np.array(StateLevels(passed=100, uses=2, pace=1, depth=1))
 # Pace predicts reuse within a turn; any effect at greater ages must be learned per age.
 _TURN_MS: Final = 60_000
 # A training step costs at most `_CELLS` cells (0.2 to 0.4 ms). The other constants give the cost of
@@ -495,10 +495,10 @@ _REFINING: Final = 64
 _ROWS: Final = 64
 
 
-class Worths:
+class GittinsTable:
     """The Gittins index in reuses per millisecond, at `values[state * AGES + fine_age]`."""
 
-    def __init__(self, returns: Returns) -> None:
+    def __init__(self, returns: ReuseSampler) -> None:
         self._returns = returns
         self._levels = array("q")
         self._learned = np.empty((0, len(_DISTANCE)), np.int64)
@@ -507,7 +507,7 @@ class Worths:
         self._unknown = array("d", refine(gittins(first)).tobytes())
         self.values = array("d")
 
-    def add(self, levels: Levels) -> int:
+    def add(self, levels: StateLevels) -> int:
         """Add a state and return its number; it copies the nearest state until it is trained."""
         number, values = len(self.values) // AGES, self._unknown
         if len(self._learned):

@@ -24,7 +24,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import KNOWN, LINKED, NOTHING, Rows
+from kvorum.node.engine.index.table import LINKED, NO_ROW, TRACKED, BlockTable
 
 _LINK_BYTES: Final = 400
 _SUCCESSOR_BYTES: Final = 240
@@ -56,7 +56,7 @@ class SegmentLinks:
 
     def __init__(
         self,
-        rows: Rows,
+        rows: BlockTable,
         policy: EvictionPolicy,
         hold: Callable[[int], None],
         release: Callable[[int], None],
@@ -141,7 +141,7 @@ class SegmentLinks:
     def unlink(self, head: int) -> None:
         """Detach a segment from its anchor, if it has one."""
         if head in self.anchors:
-            self._policy.link(head, NOTHING)
+            self._policy.link(head, NO_ROW)
             self._release_anchor(head)
 
     def drop(self, row: int) -> None:
@@ -164,10 +164,10 @@ class SegmentLinks:
         table, current = self._rows, self.anchors.get(head)
         # Strictly increasing positions rule out cycles, whatever keys a client sends.
         after = -1 if current is None else table.index[current]
-        if not after < table.index[anchor] < table.index[head] or table.above[head] != NOTHING:
+        if not after < table.index[anchor] < table.index[head] or table.above[head] != NO_ROW:
             return
         # A pinned segment would keep its anchors in the arena beyond `pinned_bytes_max`.
-        if not table.flags[head] & table.flags[anchor] & KNOWN or table.pins[head]:
+        if not table.flags[head] & table.flags[anchor] & TRACKED or table.pins[head]:
             return
         self.unlink(head)
         self._hold(anchor)

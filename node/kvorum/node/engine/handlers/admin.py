@@ -16,12 +16,12 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.handlers.validation import check_keys, check_range
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import NOTHING
-from kvorum.node.engine.index.tombstones import RecallTombstones
+from kvorum.node.engine.index.table import NO_ROW
+from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.engine.state import State
 
 
-class Keeping:
+class AdminHandler:
     """Handles `Pin`, `Delete`, `Prune`, `ApplyTombstone` and `Stat`."""
 
     def __init__(self, state: State) -> None:
@@ -84,7 +84,7 @@ class Keeping:
                 pending += rows.children(row)
                 pending += self._retention.links.heads.get(row, ())
         for row in sorted(unreachable, key=rows.index.__getitem__, reverse=True):
-            in_use = rows.child[row] != NOTHING or rows.holds[row] or rows.pins[row]
+            in_use = rows.child[row] != NO_ROW or rows.holds[row] or rows.pins[row]
             if not in_use and self._retention.leases.is_over(row):
                 self._store.drop(row, Miss.EVICTED)
                 self._counters.pruned_blocks += 1
@@ -104,7 +104,7 @@ class Keeping:
             if self._rows.clock[one] <= event.clock:
                 self._store.drop(one, Miss.INVALIDATED)
 
-    def recall_tombstones(self, event: RecallTombstones) -> None:
+    def recall_tombstones(self, event: RestoreTombstones) -> None:
         """Load tombstones persisted before the restart."""
         self._tombstones.recall(self._namespaces.get(event.namespace), event)
 

@@ -17,33 +17,33 @@ from kvorum.node.engine.events import (
     COMPARED_MAX,
     DROPPED_MAX,
     SEARCHED_MAX,
-    AskDeletes,
-    AskDigest,
-    AskHeld,
-    AskMissing,
-    AskOutline,
-    AskPage,
     CheckClaims,
-    Contents,
+    ClaimResults,
     DropBlocks,
     DropSlots,
-    Findings,
+    FindMissing,
+    GetDigest,
+    GetSketch,
+    ListBlocks,
+    ListOccupiedSlots,
+    ListTombstones,
     Miss,
+    NamespaceDigest,
     Page,
     Replicate,
     ReplicateTombstone,
 )
 from kvorum.node.engine.handlers.validation import check_range
-from kvorum.node.engine.index.namespaces import Namespace, numbers_of
+from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
-from kvorum.node.engine.index.table import LIVE, NOTHING, OVERWRITE
+from kvorum.node.engine.index.table import LIVE, NO_ROW, OVERWRITE
 from kvorum.node.engine.state import State
 
 _ROOM_PERCENT: Final = 90
 """Arena usage up to which a node accepts repair of missing blocks."""
 
 
-class Departing:
+class MigrationHandler:
     """Lists and drops the contents of slots that move to another node."""
 
     def __init__(self, state: State) -> None:
@@ -54,7 +54,7 @@ class Departing:
         self._tombstones = state.tombstones
         self._leases = state.retention.leases
 
-    def deletes(self, event: AskDeletes) -> tuple[ReplicateTombstone, ...]:
+    def deletes(self, event: ListTombstones) -> tuple[ReplicateTombstone, ...]:
         """Return the tombstones of some slots."""
         found = []
         for number, key, slot, hybrid in self._tombstones.of_slots(frozenset(event.slots)):
@@ -74,20 +74,20 @@ class Departing:
         # later call.
         for row in sorted(found, key=rows.index.__getitem__, reverse=True):
             key = rows.key[row]
-            is_free = rows.child[row] == NOTHING and self._leases.is_over(row)
+            is_free = rows.child[row] == NO_ROW and self._leases.is_over(row)
             if is_free and rows.clock[row] == clocks[key]:
                 self._store.drop(row, Miss.STALE_EPOCH)
                 gone.append(key)
         self._history.forget(namespace, gone)
         return len(gone)
 
-    def held(self, event: AskHeld) -> tuple[int, ...]:
+    def held(self, event: ListOccupiedSlots) -> tuple[int, ...]:
         """Return the slots that have blocks."""
         return tuple(np.unique(self._rows.all_slot[self._find(event.slots)]).tolist())
 
     def _find(self, slots: Sequence[int]) -> NDArray[np.int64]:
         """Return the rows of all blocks of some slots."""
-        is_meant = marked(slots)[self._rows.all_slot]
+        is_meant = slot_mask(slots)[self._rows.all_slot]
         is_meant &= (self._rows.all_flags & LIVE).astype(np.bool_)
         return np.flatnonzero(is_meant)
 
@@ -106,7 +106,7 @@ class Departing:
         return count
 
 
-def marked(slots: Sequence[int]) -> NDArray[np.bool_]:
+def slot_mask(slots: Sequence[int]) -> NDArray[np.bool_]:
     """Return a boolean mask over all slots; raise `InvalidArgumentError` for an invalid slot."""
     if slots and not 0 <= min(slots) <= max(slots) < limits.SLOTS:
         raise InvalidArgumentError(
@@ -119,7 +119,7 @@ def marked(slots: Sequence[int]) -> NDArray[np.bool_]:
     return found
 
 
-class Comparing:
+class AntiEntropyHandler:
     """Computes digests and sketches, and compares them with a peer's."""
 
     def __init__(self, state: State) -> None:
@@ -132,23 +132,23 @@ class Comparing:
         self._capacity_bytes = state.settings.capacity_bytes
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
 
-    def digest(self, event: AskDigest) -> Contents:
+    def digest(self, event: GetDigest) -> NamespaceDigest:
         """Return the digest of a namespace."""
         namespace = self._namespaces.get(event.namespace)
         used = 100 * self._parts.allocator.used_bytes
-        return Contents(
+        return NamespaceDigest(
             tuple(namespace.sums.buckets),
             len(namespace.rows),
             used <= _ROOM_PERCENT * self._capacity_bytes,
         )
 
-    def outline(self, event: AskOutline) -> bytes:
+    def outline(self, event: GetSketch) -> bytes:
         """Return a sketch of some slots."""
         sketch = Sketch(event.width)
         sketch.add(self._find(self._namespaces.get(event.namespace), event.slots)[1])
         return sketch.encode()
 
-    def compare(self, event: AskMissing) -> tuple[Replicate, ...] | None:
+    def compare(self, event: FindMissing) -> tuple[Replicate, ...] | None:
         """Return the local blocks missing from a peer's sketch."""
         theirs = Sketch.decode(event.sketch)
         namespace = self._namespaces.get(event.namespace)
@@ -170,7 +170,7 @@ class Comparing:
             if clock[row] >> COUNTER_BITS >= oldest_ms
         )
 
-    def page(self, event: AskPage) -> Page:
+    def page(self, event: ListBlocks) -> Page:
         """Return the next blocks of some slots, in the order of their rows."""
         namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
         rows = event.start + self._among(namespace, event.slots, slice(event.start, end))
@@ -182,9 +182,9 @@ class Comparing:
             end if end < len(self._rows.all_slot) else 0,
         )
 
-    def check(self, event: CheckClaims) -> Findings:
+    def check(self, event: CheckClaims) -> ClaimResults:
         """Compare a peer's claims with local blocks and tombstones."""
-        namespace, found = self._namespaces.get(event.namespace), Findings({}, [], [])
+        namespace, found = self._namespaces.get(event.namespace), ClaimResults({}, [], [])
         for at, claim in enumerate(event.claims):
             check_range("claims.slot", claim.slot, limits.SLOTS)
             row = namespace.rows.get(claim.key)
@@ -204,7 +204,7 @@ class Comparing:
     def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
         """Return the offsets within `rows` of the blocks in `slots`."""
         table = self._rows
-        is_meant = marked(slots)[table.all_slot[rows]]
+        is_meant = slot_mask(slots)[table.all_slot[rows]]
         is_meant &= table.all_space[rows] == namespace.number
         is_meant &= (table.all_flags[rows] & LIVE).astype(np.bool_)
         return np.flatnonzero(is_meant)
@@ -222,7 +222,7 @@ class Comparing:
                 limit=f"{COMPARED_MAX} blocks",
             )
         keys = [table.key[row] for row in rows.tolist()]
-        return rows, numbers_of(keys, table.all_group[rows])
+        return rows, block_hashes(keys, table.all_group[rows])
 
     def _effect(self, namespace: Namespace, row: int) -> Replicate:
         rows, record = self._rows, namespace.record

@@ -23,7 +23,7 @@ from kvorum.node.engine.events import (
     CommitWrite,
     CommitWriteBatch,
     Condition,
-    MakeRoom,
+    EvictAhead,
     Outcome,
     Replicate,
     WriteBatch,
@@ -32,12 +32,17 @@ from kvorum.node.engine.events import (
     WriteReply,
     WriteSpan,
 )
-from kvorum.node.engine.handlers.validation import Items, are_in_order, are_plain, check_item
-from kvorum.node.engine.handlers.writes import Writes
+from kvorum.node.engine.handlers.validation import (
+    Items,
+    are_in_order,
+    are_valid_single_parts,
+    check_item,
+)
+from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.index.parts import groups_of, packed
-from kvorum.node.engine.index.store import Arrival, Arrivals
-from kvorum.node.engine.index.table import NOTHING
+from kvorum.node.engine.index.store import BatchInserter, InsertBatch
+from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.state import State
 
@@ -65,10 +70,10 @@ class _Batch:
         return bool(self.singles or self.runs)
 
 
-class Batching:
+class BatchWriteHandler:
     """Handles `BeginWriteBatch`, `CommitWriteBatch`, `AbortWriteBatch` and `EvictAhead`."""
 
-    def __init__(self, state: State, writes: Writes) -> None:
+    def __init__(self, state: State, writes: WriteHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -79,7 +84,7 @@ class Batching:
         self._counters = state.counters
         self._effects = state.effects
         self._grant_ids = state.grant_ids
-        self._arrivals = Arrivals(state.ground, state.retention, state.history, state.store)
+        self._arrivals = BatchInserter(state.ground, state.retention, state.history, state.store)
         self._writes = writes
         self._batches: dict[int, _Batch] = {}
 
@@ -102,11 +107,11 @@ class Batching:
         columns = tuple(zip(*items, strict=True))
         checksums = tuple(map(packed, columns[7]))
         columns = (*columns[:7], checksums, *columns[8:])
-        if are_plain(namespace, columns):
+        if are_valid_single_parts(namespace, columns):
             return self._begin_direct(namespace, event, columns)
         return self._begin_single(event)
 
-    def make_room(self, event: MakeRoom) -> int | None:
+    def make_room(self, event: EvictAhead) -> int | None:
         """Evict one step ahead of a large write."""
         namespace = self._namespaces.find(event.namespace)
         if namespace is None:
@@ -305,7 +310,9 @@ class Batching:
         first_clock = self._clock.tick_many(len(keys))
         overwrite = batch.condition is not Condition.IF_ABSENT
         cost = self._room.unstage_many(namespace, runs)
-        arrival = Arrival(keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite)
+        arrival = InsertBatch(
+            keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite
+        )
         self._arrivals.add(namespace, arrival)
         self._counters.stored_blocks += len(keys)
         if self._staging:
@@ -316,7 +323,7 @@ class Batching:
         told = zip(repeat(Outcome.STORED), groups, repeat(replicas))
         return list(map(_NEW_REPLY, told))
 
-    def _replicate(self, namespace: Namespace, arrival: Arrival) -> None:
+    def _replicate(self, namespace: Namespace, arrival: InsertBatch) -> None:
         record, count = namespace.record, len(arrival.keys)
         lengths = self._parts.runs.all_length[np.array(arrival.runs)].tolist()
         clocks = range(arrival.first_clock, arrival.first_clock + count)
@@ -340,8 +347,8 @@ class Batching:
         part_id = batch.singles.pop(position, None)
         if part_id is not None:
             return self._writes.commit(CommitWrite(part_id))
-        run = batch.runs.pop(position, NOTHING)
-        if run == NOTHING or batch.namespace is None:
+        run = batch.runs.pop(position, NO_ROW)
+        if run == NO_ROW or batch.namespace is None:
             return InternalError(f"batch position {position} is not open")
         namespace, item = batch.namespace, batch.items[position]
         if namespace.gone:
@@ -362,8 +369,8 @@ class Batching:
         if part_id is not None:
             self._writes.abort(AbortWrite(part_id, is_corrupt))
             return
-        run = batch.runs.pop(position, NOTHING)
-        if run == NOTHING or batch.namespace is None:
+        run = batch.runs.pop(position, NO_ROW)
+        if run == NO_ROW or batch.namespace is None:
             raise InternalError(f"batch position {position} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += is_corrupt
@@ -399,7 +406,7 @@ class Ending:
     Replication stops with the node, so a block committed now would be acknowledged and then lost.
     """
 
-    def __init__(self, writes: Writes, batching: Batching) -> None:
+    def __init__(self, writes: WriteHandler, batching: BatchWriteHandler) -> None:
         self._writes = writes
         self._batching = batching
 

@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD, LIVE, REACHABLE, Rows
+from kvorum.node.engine.index.table import COLD, LIVE, REACHABLE, BlockTable
 from kvorum.node.engine.state import State
 
 _ABSENT: Final = {reason: BlockView(reason) for reason in Miss}
@@ -39,9 +39,9 @@ _MANY: Final = 12
 _PEEK: Final = LookupMode.PEEK
 FILTERS_MAX: Final = 64
 """Namespaces with a filter at one time; the least recently requested is discarded."""
-WANTED_MS: Final = 60_000
+FILTER_IDLE_MS: Final = 60_000
 """How long a filter keeps being rebuilt after it was last requested."""
-REST_MS: Final = 1_000
+REBUILD_PAUSE_MS: Final = 1_000
 """Pause between rebuilds."""
 _HEADROOM_PERCENT: Final = 125
 _VISIBLE: Final = LIVE | REACHABLE
@@ -50,7 +50,7 @@ _VISIBLE: Final = LIVE | REACHABLE
 _NO_FILTER: Final = FilterView(0, HASHES, b"", 0)
 
 
-class Lookups:
+class LookupHandler:
     """Handles `Lookup` and `Touch`."""
 
     def __init__(self, state: State) -> None:
@@ -273,22 +273,22 @@ class Lookups:
 
 
 @dataclass(slots=True)
-class _Wanted:
+class _Subscription:
     asked_ms: int
     view: FilterView = _NO_FILTER
 
 
-class Filters:
+class FilterBuilder:
     """Rebuilds Bloom filters incrementally for recently requested namespaces.
 
     Each round scans the block table a few rows per tick. Writes and drops never update a filter, so
     a client with a stale filter sees newer blocks as misses.
     """
 
-    def __init__(self, rows: Rows, clock: Clock) -> None:
+    def __init__(self, rows: BlockTable, clock: Clock) -> None:
         self._rows = rows
         self._clock = clock
-        self._wanted: dict[int, _Wanted] = {}
+        self._wanted: dict[int, _Subscription] = {}
         self._building: dict[int, Bloom] = {}
         self._next_row = 0
         self._began_ms = 0
@@ -296,7 +296,7 @@ class Filters:
 
     def ask(self, namespace: Namespace, version: int) -> FilterView:
         """Return a namespace's filter and schedule rebuilds for it."""
-        wanted = self._wanted.pop(namespace.number, None) or _Wanted(0)
+        wanted = self._wanted.pop(namespace.number, None) or _Subscription(0)
         wanted.asked_ms = self._clock.now_ms
         self._wanted[namespace.number] = wanted
         while len(self._wanted) > FILTERS_MAX:
@@ -330,7 +330,7 @@ class Filters:
         if now_ms < self._rests_until_ms:
             return False
         for space, one in tuple(self._wanted.items()):
-            if one.asked_ms + WANTED_MS <= now_ms:
+            if one.asked_ms + FILTER_IDLE_MS <= now_ms:
                 del self._wanted[space]
         if not self._wanted:
             return False
@@ -349,4 +349,4 @@ class Filters:
                 version = wanted.view.version + 1
                 wanted.view = FilterView(version, bloom.hashes, bytes(bloom.bits), self._began_ms)
         self._building = {}
-        self._rests_until_ms = self._clock.now_ms + REST_MS
+        self._rests_until_ms = self._clock.now_ms + REBUILD_PAUSE_MS

@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import CANDIDATE, COLD, COPIED, LIVE, OVERWRITE, PARKED
+from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, OVERWRITE, PARKED
 from kvorum.node.engine.state import State
 
 # From this many rows on, NumPy is faster than a loop.
@@ -44,7 +44,7 @@ class _Ticket:
     hits: int  # added to `read_hits` at the end; 0 for internal reads
 
 
-class Reads:
+class ReadHandler:
     """Opens and ends read grants."""
 
     def __init__(self, state: State) -> None:
@@ -325,14 +325,14 @@ def _differ(wanted: int, stored: int) -> bool:
     return wanted not in (0, stored)
 
 
-class Copy(NamedTuple):
+class ColdCopy(NamedTuple):
     """A block's copy in the cold tier."""
 
     handle: int
     block: ReplicaBlock
 
 
-class Scrub(NamedTuple):
+class ScrubBatch(NamedTuple):
     """Blocks to verify.
 
     Attributes:
@@ -345,11 +345,11 @@ class Scrub(NamedTuple):
     grant_id: int
     position: int
     hot: tuple[tuple[Extent, ...], ...]
-    copies: tuple[Copy, ...]
+    copies: tuple[ColdCopy, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class BeginScrub(Event[Scrub]):
+class BeginScrub(Event[ScrubBatch]):
     """Open a read of the next `bytes_max` bytes, at least one block, without counting an access."""
 
     position: int
@@ -364,10 +364,10 @@ class EndScrub(Event[None]):
     wrong: Sequence[int] = ()
 
 
-class Scrubbing:
+class ScrubHandler:
     """Handles `BeginScrub` and `EndScrub`."""
 
-    def __init__(self, state: State, reads: Reads) -> None:
+    def __init__(self, state: State, reads: ReadHandler) -> None:
         self._rows = state.rows
         self._parts = state.parts
         self._namespaces = state.namespaces
@@ -375,7 +375,7 @@ class Scrubbing:
         self._counters = state.counters
         self._reads = reads
 
-    def begin(self, event: BeginScrub) -> Scrub:
+    def begin(self, event: BeginScrub) -> ScrubBatch:
         """Open a read of the next blocks."""
         rows, position = self._next(event)
         self._counters.scrubbed_blocks += len(rows)
@@ -384,8 +384,8 @@ class Scrubbing:
         extents = tuple(
             tuple(map(self._parts.extent, self._parts.of(self._rows.run[row]))) for row in hot
         )
-        copies = tuple(self._copy(row) for row in rows if flags[row] & COPIED)
-        return Scrub(self._reads.open_held(hot) if hot else 0, position, extents, copies)
+        copies = tuple(self._copy(row) for row in rows if flags[row] & HAS_COPY)
+        return ScrubBatch(self._reads.open_held(hot) if hot else 0, position, extents, copies)
 
     def end(self, event: EndScrub) -> None:
         """Discard corrupt blocks and release the grant."""
@@ -405,6 +405,6 @@ class Scrubbing:
             left -= size
         return chosen, end if end < len(flags) else 0
 
-    def _copy(self, row: int) -> Copy:
+    def _copy(self, row: int) -> ColdCopy:
         namespace = self._namespaces.numbered(self._rows.space[row])
-        return Copy(self._copies.handle(row), self._reads.block(namespace, row))
+        return ColdCopy(self._copies.handle(row), self._reads.block(namespace, row))

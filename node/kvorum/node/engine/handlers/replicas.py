@@ -34,7 +34,7 @@ class _Ticket:
     held: tuple[int, ...]
 
 
-class Replicas:
+class ReplicaHandler:
     """Handles `BeginReplica`, `CommitReplica` and `AbortReplica`."""
 
     def __init__(self, state: State) -> None:
@@ -213,7 +213,7 @@ class Replicas:
             self._retention.release(row)
 
 
-class Restamping:
+class ClockSkewHandler:
     """Restamps blocks and tombstones written while the local clock was far ahead.
 
     Peers reject such timestamps. Once the clock is corrected, these entries get the current time

@@ -14,12 +14,12 @@ from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError,
 from kvorum.node.engine.events import (
     AbortPromote,
     AbortRecode,
+    BeginDemote,
     BeginPromote,
     BeginRecode,
     ColdRows,
     CommitPromote,
     CommitRecode,
-    Demotable,
     Demotion,
     DemotionBatch,
     EndRead,
@@ -33,13 +33,21 @@ from kvorum.node.engine.events import (
     SetCold,
     StageRecode,
 )
-from kvorum.node.engine.handlers.reads import Reads
-from kvorum.node.engine.handlers.replicas import Replicas
-from kvorum.node.engine.handlers.validation import are_plain, check_replica
+from kvorum.node.engine.handlers.reads import ReadHandler
+from kvorum.node.engine.handlers.replicas import ReplicaHandler
+from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import packed
 from kvorum.node.engine.index.store import Payload
-from kvorum.node.engine.index.table import COLD, COPIED, FUTILE, LIVE, NOTHING, OVERWRITE, REACHABLE
+from kvorum.node.engine.index.table import (
+    COLD,
+    HAS_COPY,
+    LIVE,
+    NO_RECODE,
+    NO_ROW,
+    OVERWRITE,
+    REACHABLE,
+)
 from kvorum.node.engine.state import State
 
 HANDLE_END: Final = 1 << 63
@@ -62,10 +70,10 @@ class _Ticket:
     runs: tuple[int, ...]
 
 
-class Tiering:
+class ColdTierHandler:
     """Handles demotion, promotion and the registry of cold copies."""
 
-    def __init__(self, state: State, reads: Reads, replicas: Replicas) -> None:
+    def __init__(self, state: State, reads: ReadHandler, replicas: ReplicaHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -85,7 +93,7 @@ class Tiering:
     def __len__(self) -> int:
         return len(self._tickets)
 
-    def demotable(self, event: Demotable) -> DemotionBatch:
+    def demotable(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
         rows = self._rows
         chosen: dict[int, None] = {}
@@ -93,7 +101,7 @@ class Tiering:
         for leaf in self._retention.coldest(_LOOKED_AT_MAX):
             # Ancestors first: a block is lost if its parent is evicted without a copy.
             for row in reversed(tuple(rows.line(leaf))):
-                if rows.flags[row] & (COLD | COPIED) or row in chosen:
+                if rows.flags[row] & (COLD | HAS_COPY) or row in chosen:
                     continue
                 arena_bytes = self._store.arena_bytes(row)
                 if len(chosen) >= event.blocks_max or (chosen and arena_bytes > left):
@@ -238,10 +246,10 @@ class Tiering:
         self._retention.release(ticket.row)
 
 
-class Restoring:
+class ColdRestoreHandler:
     """Handles `RestoreColdBatch`, a vectorised `ColdTierHandler.restore`."""
 
-    def __init__(self, state: State, replicas: Replicas, tiering: Tiering) -> None:
+    def __init__(self, state: State, replicas: ReplicaHandler, tiering: ColdTierHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -320,7 +328,7 @@ class Restoring:
             ones,
             tuple(one[0] for one in rows.codecs),
         )
-        return are_plain(namespace, columns)
+        return are_valid_single_parts(namespace, columns)
 
     def _wanted(self, namespace: Namespace, rows: ColdRows) -> list[bool]:
         """Return a mask of the blocks that are not present, deleted or expired."""
@@ -346,7 +354,7 @@ class Restoring:
         for name in _ZEROS:
             getattr(table, "all_" + name)[rows] = 0
         for name in _NOTHINGS:
-            getattr(table, "all_" + name)[rows] = NOTHING
+            getattr(table, "all_" + name)[rows] = NO_ROW
         table.all_space[rows] = namespace.number
         table.all_index[rows] = wanted.indexes
         table.all_slot[rows] = wanted.slots
@@ -356,7 +364,7 @@ class Restoring:
         table.all_group[rows] = np.array(wanted.groups, np.uint64)
         table.all_clock[rows] = np.array(wanted.clocks, np.uint64)
         replaced = np.array(wanted.overwrites, np.bool_)
-        table.all_flags[rows] = np.where(replaced, OVERWRITE, 0) | (LIVE | COLD | COPIED)
+        table.all_flags[rows] = np.where(replaced, OVERWRITE, 0) | (LIVE | COLD | HAS_COPY)
         table.all_run[rows] = self._parts.away_many(
             frames,
             [one[0] for one in wanted.frame_crc32c],
@@ -435,10 +443,10 @@ class _RecodeTicket:
     runs: list[int] = field(default_factory=list)
 
 
-class Recoding:
+class RecodeHandler:
     """Handles the warm tier's recode events; a recode's id is that of its read grant."""
 
-    def __init__(self, state: State, reads: Reads) -> None:
+    def __init__(self, state: State, reads: ReadHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -514,7 +522,7 @@ class Recoding:
         self._retention.grow(row, after - before)
         self._close(event.id)
         self._rows.run[row] = new
-        self._rows.flags[row] |= FUTILE  # recode once, even after an overwrite
+        self._rows.flags[row] |= NO_RECODE  # recode once, even after an overwrite
         parts.free(old)
         self._counters.recoded_blocks += 1
         return True
@@ -524,7 +532,7 @@ class Recoding:
         ticket = self._ticket(event.id)
         self._give_back(ticket)
         if event.is_futile and self._is_current(ticket):
-            self._rows.flags[ticket.row] |= FUTILE
+            self._rows.flags[ticket.row] |= NO_RECODE
         self._close(event.id)
 
     def _candidates(self, spaces: set[int]) -> list[int]:
@@ -534,7 +542,7 @@ class Recoding:
             if rows.space[leaf] not in spaces:
                 continue
             for row in rows.line(leaf):
-                is_out = rows.flags[row] & (COLD | COPIED | FUTILE) or rows.readers[row]
+                is_out = rows.flags[row] & (COLD | HAS_COPY | NO_RECODE) or rows.readers[row]
                 if not is_out and not any(
                     runs.codec[part] for part in self._parts.of(rows.run[row])
                 ):
@@ -559,7 +567,7 @@ class Recoding:
         """Whether the encoded parts can still replace the block's payload."""
         if ticket.namespace.gone or not self._is_current(ticket):
             return False
-        is_copied = self._rows.flags[ticket.row] & COPIED
+        is_copied = self._rows.flags[ticket.row] & HAS_COPY
         return not is_copied and self._rows.readers[ticket.row] == 1
 
     def _ticket(self, identity: int) -> _RecodeTicket:

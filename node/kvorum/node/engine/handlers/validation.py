@@ -15,7 +15,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 
 CODECS_END: Final = 256
 """Exclusive upper bound of codec numbers, which are stored in one byte."""
-ENCODED_REST_BYTES_MAX: Final = 64
+ENCODING_OVERHEAD_BYTES_MAX: Final = 64
 """Bytes by which an encoded frame may exceed its raw size."""
 Items: TypeAlias = "tuple[tuple[Any, ...], ...]"
 """Columns of `WriteItem`s, the checksums packed."""
@@ -43,7 +43,7 @@ def check_item(namespace: Namespace, item: WriteItem) -> None:
     _check_frames(namespace, item.frame_sizes, item.frame_crc32c, item.codec)
 
 
-def are_plain(namespace: Namespace, items: Items) -> bool:
+def are_valid_single_parts(namespace: Namespace, items: Items) -> bool:
     """Vectorised `check_item`: return whether all items are valid, distinct and single-part."""
     keys, parents, indexes, slots, numbers, parts, frames, checksums, _, codecs = items
     wrong_keys = len(set(keys)) < len(keys) or {*map(len, keys), *map(len, parents)} != _KEY_LENGTH
@@ -212,4 +212,4 @@ def _is_shape(sizes: tuple[int, ...], want: tuple[int, ...], codec: int) -> bool
     """Whether raw frames match the layout exactly, or encoded frames are not much larger."""
     if not codec:
         return sizes == want
-    return len(sizes) == len(want) and max(sizes) <= want[0] + ENCODED_REST_BYTES_MAX
+    return len(sizes) == len(want) and max(sizes) <= want[0] + ENCODING_OVERHEAD_BYTES_MAX

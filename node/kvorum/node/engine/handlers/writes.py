@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.handlers.validation import check_item
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.parts import group_of, packed, shape_name, writer_name
+from kvorum.node.engine.index.parts import encode_shape, encode_writer, group_of, packed
 from kvorum.node.engine.index.store import Payload
 from kvorum.node.engine.memory.staging import StagedGroup
 from kvorum.node.engine.state import State
@@ -39,7 +39,7 @@ class _Ticket:
     run: int
 
 
-class Writes:
+class WriteHandler:
     """Handles `BeginWrite`, `CommitWrite` and `AbortWrite`."""
 
     def __init__(self, state: State) -> None:
@@ -309,4 +309,4 @@ class Writes:
 @lru_cache(maxsize=256)
 def _group_head(writer: str, frame_sizes: tuple[int, ...]) -> bytes:
     """Return the bytes that `group_of` hashes between the key and the checksums."""
-    return writer_name(writer) + shape_name(frame_sizes)
+    return encode_writer(writer) + encode_shape(frame_sizes)

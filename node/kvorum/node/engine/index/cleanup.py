@@ -6,18 +6,18 @@ from collections import deque
 from collections.abc import Iterator
 
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Effect, Miss, Refetch
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
-from kvorum.node.engine.index.store import Store
-from kvorum.node.engine.index.table import COLD, COPIED, LIVE, REACHABLE
+from kvorum.node.engine.index.store import BlockStore
+from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, REACHABLE
 
 
-class Sweeps:
+class Sweeper:
     """Drops expired blocks and those of deleted namespaces, a bounded number per call."""
 
-    def __init__(self, store: Store, namespaces: Namespaces, clock: Clock) -> None:
+    def __init__(self, store: BlockStore, namespaces: Namespaces, clock: Clock) -> None:
         self._store = store
         self._namespaces = namespaces
         self._clock = clock
@@ -78,7 +78,7 @@ class Sweeps:
         return count
 
 
-class Damage:
+class CorruptionHandler:
     """Discards corrupt data and nothing else.
 
     A block with a cold copy falls back to it. A block without one is dropped alone and refetched
@@ -86,7 +86,7 @@ class Damage:
     """
 
     def __init__(
-        self, ground: Ground, retention: Retention, store: Store, effects: list[Effect]
+        self, ground: EngineContext, retention: Retention, store: BlockStore, effects: list[Effect]
     ) -> None:
         self._rows = ground.rows
         self._parts = ground.parts
@@ -98,7 +98,7 @@ class Damage:
 
     def spoil(self, row: int) -> None:
         """Discard the corrupt arena bytes of a resident block."""
-        if not self._rows.flags[row] & COPIED:
+        if not self._rows.flags[row] & HAS_COPY:
             self.lose(row)
             return
         self._counters.mended_blocks += 1

@@ -31,7 +31,7 @@ EVENTUAL: Final = 1
 _DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
 
 
-class Sums:
+class BucketSums:
     """Order-independent digest of a namespace: the sum of block hashes per bucket of slots.
 
     An update takes 0.5 µs. The hash covers key and group and is not cryptographic: a writer could
@@ -58,11 +58,11 @@ class Sums:
 
     def add_many(self, keys: Sequence[bytes], slots: Sequence[int], groups: Sequence[int]) -> None:
         """Add many blocks."""
-        numbers = numbers_of(keys, np.array(groups, np.uint64))
+        numbers = block_hashes(keys, np.array(groups, np.uint64))
         np.add.at(self._all, np.array(slots) % BUCKETS, numbers)
 
 
-def numbers_of(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return the 64-bit hash of each block."""
     words = np.frombuffer(b"".join([key[_START:_END] for key in keys]), "<u8")
     mixed = (words ^ groups) * np.uint64(_FACTOR)
@@ -120,7 +120,7 @@ class Namespace:
         self.blocks_per_segment = blocks_per_segment(record.fingerprint.block_tokens)
         self.frame_sizes = _expected_frames(record)
         self.rows: dict[bytes, int] = {}
-        self.sums = Sums()
+        self.sums = BucketSums()
         self.orphans: dict[bytes, dict[int, None]] = {}
         self.loose: deque[int] = deque()
         self.root = b""

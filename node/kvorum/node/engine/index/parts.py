@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from kvorum.core.checksum import crc32c
 from kvorum.node.engine.events import Extent, PartSpan
-from kvorum.node.engine.index.table import NOTHING
-from kvorum.node.engine.memory.allocator import AWAY, GRANULE_BYTES, SPARE, Allocator
+from kvorum.node.engine.index.table import NO_ROW
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED, UNUSED, Allocator
 
 NO_SHAPE: Final = 0
 _FRAMES_MAX: Final = 65_536
@@ -31,7 +31,7 @@ _CRC_BYTES: Final = 4
 _NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # twice as fast as `PartSpan(...)`
 
 
-class Shapes:
+class ShapeTable:
     """Interns tuples of frame sizes as numbers from 1.
 
     All raw parts of a model share one shape. Encoded parts differ, so the table is bounded and
@@ -65,7 +65,7 @@ def index_bytes(frames: int, *, is_shared: bool = True) -> int:
     return _PART_BYTES + (more if frames > 1 else 0) + (0 if is_shared else more)
 
 
-class Parts:
+class PartTable:
     """Part metadata by run.
 
     Attributes:
@@ -76,14 +76,14 @@ class Parts:
         self.allocator = allocator
         self.runs = allocator.runs
         self.origins: dict[int, int] = {}
-        self.shapes = Shapes()
+        self.shapes = ShapeTable()
 
     def describe(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> None:
         """Set the metadata of a run."""
         runs = self.runs
         runs.length[run] = sum(frames)
         runs.codec[run] = codec
-        runs.owner[run] = runs.next[run] = NOTHING
+        runs.owner[run] = runs.next[run] = NO_ROW
         self._shape(run, frames, self.shapes.number(frames))
         self.set_checksums(run, checksums)
 
@@ -122,12 +122,12 @@ class Parts:
         runs = self.runs
         for index, run in enumerate(parts):
             runs.owner[run] = owner
-            runs.next[run] = parts[index + 1] if index + 1 < len(parts) else NOTHING
+            runs.next[run] = parts[index + 1] if index + 1 < len(parts) else NO_ROW
         return parts[0]
 
     def of(self, first: int) -> Iterator[int]:
         """Yield the runs of a block's parts, in order."""
-        while first != NOTHING:
+        while first != NO_ROW:
             yield first
             first = self.runs.next[first]
 
@@ -140,9 +140,9 @@ class Parts:
     def arena_bytes(self, first: int) -> int:
         """Return what a block's parts occupy in the arena, rounded up to the granule."""
         sizes, states = self.runs.size, self.runs.state
-        if self.runs.next[first] == NOTHING:
-            return 0 if states[first] == AWAY else sizes[first] * GRANULE_BYTES
-        return sum(sizes[run] for run in self.of(first) if states[run] != AWAY) * GRANULE_BYTES
+        if self.runs.next[first] == NO_ROW:
+            return 0 if states[first] == OFFLOADED else sizes[first] * GRANULE_BYTES
+        return sum(sizes[run] for run in self.of(first) if states[run] != OFFLOADED) * GRANULE_BYTES
 
     def size_bytes(self, first: int) -> int:
         """Return the bytes of a block's parts together."""
@@ -150,7 +150,7 @@ class Parts:
 
     def index_bytes(self, first: int) -> int:
         """Return the index memory of a block's parts."""
-        if self.runs.next[first] == NOTHING:
+        if self.runs.next[first] == NO_ROW:
             return self.cost_of(first)
         return sum(self.cost_of(run) for run in self.of(first))
 
@@ -182,7 +182,7 @@ class Parts:
         table.all_length[many] = [sizes[one][0] for one in frames]
         table.all_shape[many] = [sizes[one][1] for one in frames]
         table.all_codec[many] = codecs
-        table.all_newer[many] = table.all_older[many] = NOTHING  # neither owner nor next part
+        table.all_newer[many] = table.all_older[many] = NO_ROW  # neither owner nor next part
         if any(number == NO_SHAPE for _, number in sizes.values()):
             for run, one in zip(runs, frames, strict=True):
                 self._shape(run, one, sizes[one][1])
@@ -200,7 +200,7 @@ class Parts:
     def extent(self, run: int) -> Extent:
         """Return a part as an `Extent`; a cold part has offset 0."""
         runs = self.runs
-        offset = 0 if runs.state[run] == AWAY else runs.start[run] * GRANULE_BYTES
+        offset = 0 if runs.state[run] == OFFLOADED else runs.start[run] * GRANULE_BYTES
         sizes, checksums = self.frame_sizes(run), unpacked(self.checksums(run))
         return Extent(offset, sizes, checksums, runs.codec[run])
 
@@ -253,7 +253,7 @@ class Parts:
         away = []
         for run in self.of(first):
             one = runs.take()
-            runs.state[one], runs.size[one] = AWAY, 0
+            runs.state[one], runs.size[one] = OFFLOADED, 0
             for column in (runs.length, runs.crc, runs.codec, runs.shape):
                 column[one] = column[run]
             for beside in (runs.packed, runs.crcs):
@@ -283,7 +283,7 @@ class Parts:
         made = []
         for sizes, crcs, codec in zip(frames, checksums, codecs, strict=True):
             run = self.runs.take()
-            self.runs.state[run], self.runs.size[run] = AWAY, 0
+            self.runs.state[run], self.runs.size[run] = OFFLOADED, 0
             self.describe(run, sizes, crcs, codec)
             made.append(run)
         return made
@@ -297,7 +297,7 @@ class Parts:
     ) -> NDArray[np.int64]:
         """Vectorised `new_offloaded` for single-part blocks."""
         made = self.runs.take_many(len(frames))
-        self.runs.all_state[made], self.runs.all_size[made] = AWAY, 0
+        self.runs.all_state[made], self.runs.all_size[made] = OFFLOADED, 0
         self.describe_many(made.tolist(), frames, checksums, codecs)
         self.runs.all_newer[made] = owners
         return made
@@ -307,10 +307,10 @@ class Parts:
         runs = self.runs
         if self.origins:
             self.origins.pop(first, None)
-        while first != NOTHING:
+        while first != NO_ROW:
             after = runs.next[first]
-            if runs.state[first] == AWAY:
-                runs.state[first] = SPARE
+            if runs.state[first] == OFFLOADED:
+                runs.state[first] = UNUSED
                 runs.give(first)
             else:
                 self.allocator.free(first)
@@ -327,13 +327,13 @@ def rank(group: int, clock: int, *, overwrite: bool) -> tuple[bool, int, int]:
     return overwrite, sign * clock, sign * group
 
 
-def writer_name(writer: str) -> bytes:
+def encode_writer(writer: str) -> bytes:
     """Encode a writer for `group_of`."""
     name = writer.encode()
     return struct.pack("<I", len(name)) + name
 
 
-def shape_name(frames: tuple[int, ...]) -> bytes:
+def encode_shape(frames: tuple[int, ...]) -> bytes:
     """Encode frame sizes for `group_of`."""
     return struct.pack("<I", len(frames)) + packed(frames)
 
@@ -343,9 +343,9 @@ def group_of(key: bytes, writer: str, parts: Iterable[tuple[tuple[int, ...], byt
 
     `parts` yields (frame sizes, packed checksums) in order.
     """
-    told = [key, writer_name(writer)]
+    told = [key, encode_writer(writer)]
     for frames, checksums in parts:
-        told += (shape_name(frames), checksums)
+        told += (encode_shape(frames), checksums)
     digest = hashlib.sha3_256(b"".join(told)).digest()
     return int.from_bytes(digest[:8], "little") or 1
 
@@ -357,8 +357,8 @@ def groups_of(
     checksums: Iterable[bytes],
 ) -> list[int]:
     """Return `group_of` for many blocks of one part by one writer."""
-    told = writer_name(writer)
-    heads = {one: told + shape_name(one) for one in set(frames)}
+    told = encode_writer(writer)
+    heads = {one: told + encode_shape(one) for one in set(frames)}
     digests = [
         hashlib.sha3_256(key + heads[one] + crcs).digest()[:8]
         for key, one, crcs in zip(keys, frames, checksums, strict=True)

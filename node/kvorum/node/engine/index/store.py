@@ -16,24 +16,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import limits
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import BlockView, DropCold, Effect, Miss, SegmentEvicted
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
-    COPIED,
-    KNOWN,
+    HAS_COPY,
     LINKED,
     LIVE,
-    NOTHING,
+    NO_ROW,
     OVERWRITE,
     REACHABLE,
-    Rows,
+    TRACKED,
+    BlockTable,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
-from kvorum.node.engine.timers import Deadlines
+from kvorum.node.engine.timers import RowTimerHeap
 
 _SLACK: Final = 64
 _REASON_BITS: Final = 8
@@ -44,10 +44,10 @@ _NOTHINGS: Final = ("above", "child", "next", "before")
 _STAMP_MASK: Final = 0xFFFF_FFFF
 
 
-class Copies:
+class ColdCopies:
     """Maps rows to cold-copy handles, and keeps cold-only rows in the order of their eviction."""
 
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: BlockTable) -> None:
         self._rows = rows
         self._by_handle: dict[int, int] = {}
         self._by_row: dict[int, int] = {}
@@ -73,7 +73,7 @@ class Copies:
         """Register a block's copy."""
         self._by_row[row] = handle
         self._by_handle[handle] = row
-        self._rows.flags[row] |= COPIED
+        self._rows.flags[row] |= HAS_COPY
 
     def set_chilled(self, rows: Sequence[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
@@ -84,7 +84,7 @@ class Copies:
 
     def lose(self, row: int) -> int:
         """Unregister a block's copy and return its handle."""
-        self._rows.flags[row] &= ~COPIED
+        self._rows.flags[row] &= ~HAS_COPY
         handle = self._by_row.pop(row)
         del self._by_handle[handle]
         return handle
@@ -112,13 +112,13 @@ class Copies:
             if not rows.flags[row] & COLD:
                 queue.popleft()
                 continue
-            while rows.child[leaf] != NOTHING:  # descendants are dropped first
+            while rows.child[leaf] != NO_ROW:  # descendants are dropped first
                 leaf = rows.child[leaf]
             return leaf if rows.flags[leaf] & COLD else None
         return None
 
 
-class History:
+class MissHistory:
     """Miss reasons of the last `blocks_max` dropped blocks.
 
     A key is queued once per drop and only its last entry counts. Serial number and reason share one
@@ -178,7 +178,7 @@ class _Drain:
     arena_bytes: int
 
 
-class Store:
+class BlockStore:
     """Adds, finds, replaces and drops blocks.
 
     Attributes:
@@ -188,7 +188,11 @@ class Store:
     """
 
     def __init__(
-        self, ground: Ground, retention: Retention, history: History, effects: list[Effect]
+        self,
+        ground: EngineContext,
+        retention: Retention,
+        history: MissHistory,
+        effects: list[Effect],
     ) -> None:
         self.rows = ground.rows
         self.parts = ground.parts
@@ -199,9 +203,9 @@ class Store:
         self._retention = retention
         self._history = history
         self._effects = effects
-        self.expiry = Deadlines()
+        self.expiry = RowTimerHeap()
         self._drains: dict[int, _Drain] = {}
-        self.copies = Copies(ground.rows)
+        self.copies = ColdCopies(ground.rows)
         self.blocks = 0
         self.draining_bytes = 0
         self.index_bytes = 0
@@ -346,7 +350,7 @@ class Store:
 
     def evict(self, row: int) -> None:
         """Free a block's arena memory; it becomes cold if it has a copy, else it is dropped."""
-        if not self.rows.flags[row] & COPIED:
+        if not self.rows.flags[row] & HAS_COPY:
             self.drop(row, Miss.EVICTED)
             return
         self._counters.chilled_blocks += 1
@@ -363,7 +367,7 @@ class Store:
         self._let_go(row, old, arena_bytes)
         self.copies.chill(row)
         above = rows.above[row]
-        if above != NOTHING:
+        if above != NO_ROW:
             rows.hot[above] -= 1
             self._retention.settle(above)
 
@@ -384,7 +388,7 @@ class Store:
 
     def drop_copy(self, row: int) -> None:
         """Emit `DropCold` for a block's copy, if it has one."""
-        if self.rows.flags[row] & COPIED:
+        if self.rows.flags[row] & HAS_COPY:
             self._effects.append(DropCold(self.copies.lose(row)))
 
     # Reads
@@ -431,7 +435,7 @@ class Store:
         self.copies.warm(row)
         if not rows.holds[row]:
             rows.close(row)
-        if above != NOTHING and not is_cold:
+        if above != NO_ROW and not is_cold:
             rows.hot[above] -= 1
             self._retention.settle(above)
 
@@ -440,7 +444,7 @@ class Store:
         rows = self.rows
         self.copies.warm(row)
         above = rows.above[row]
-        if above != NOTHING:
+        if above != NO_ROW:
             rows.hot[above] += 1
             self._retention.settle(above)
         if rows.flags[row] & REACHABLE:
@@ -495,7 +499,7 @@ class Store:
 
     def _unlink(self, namespace: Namespace, row: int) -> None:
         rows = self.rows
-        if rows.above[row] != NOTHING:
+        if rows.above[row] != NO_ROW:
             rows.unlink(row)
             return
         parent = rows.parent[row]
@@ -526,7 +530,7 @@ class Store:
     def _detach(self, namespace: Namespace, row: int) -> None:
         rows = self.rows
         run, arena_bytes = rows.run[row], self.arena_bytes(row)
-        rows.run[row] = NOTHING
+        rows.run[row] = NO_ROW
         namespace.used_bytes -= arena_bytes
         namespace.sums.take(rows.key[row], rows.slot[row], rows.group[row])
         self._let_go(row, run, arena_bytes)
@@ -537,7 +541,7 @@ class Store:
         if readers:
             self.rows.readers[row] = 0
             for part in self.parts.of(run):
-                self.parts.runs.owner[part] = NOTHING
+                self.parts.runs.owner[part] = NO_ROW
             self._drains[run] = _Drain(readers, arena_bytes)
             self.draining_bytes += arena_bytes
         else:
@@ -548,7 +552,7 @@ class Store:
         self.parts.free(run)
 
 
-class Arrival(NamedTuple):
+class InsertBatch(NamedTuple):
     """New, distinct single-part blocks in columnar form."""
 
     keys: Sequence[bytes]
@@ -562,11 +566,11 @@ class Arrival(NamedTuple):
     overwrite: bool
 
 
-class Arrivals:
+class BatchInserter:
     """Vectorised `BlockStore.add`."""
 
     def __init__(
-        self, ground: Ground, retention: Retention, history: History, store: Store
+        self, ground: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
     ) -> None:
         self._rows = ground.rows
         self._parts = ground.parts
@@ -576,7 +580,7 @@ class Arrivals:
         self._history = history
         self._store = store
 
-    def add(self, namespace: Namespace, arrival: Arrival) -> None:
+    def add(self, namespace: Namespace, arrival: InsertBatch) -> None:
         """Insert and link the blocks. The namespace must have no orphans that wait for them."""
         rows = self._rows.take_many(len(arrival.keys))
         chosen: list[int] = rows.tolist()
@@ -596,12 +600,12 @@ class Arrivals:
             for row in chosen:
                 self._store.watch(namespace, row)
 
-    def _fill(self, namespace: Namespace, arrival: Arrival, rows: NDArray[np.int64]) -> None:
+    def _fill(self, namespace: Namespace, arrival: InsertBatch, rows: NDArray[np.int64]) -> None:
         table, now_ms = self._rows, self._clock.now_ms
         for name in _ZEROS:
             getattr(table, "all_" + name)[rows] = 0
         for name in _NOTHINGS:
-            getattr(table, "all_" + name)[rows] = NOTHING
+            getattr(table, "all_" + name)[rows] = NO_ROW
         table.all_space[rows] = namespace.number
         table.all_index[rows] = arrival.indexes
         table.all_slot[rows] = arrival.slots
@@ -615,16 +619,16 @@ class Arrivals:
         runs = np.array(arrival.runs)
         table.all_run[rows] = runs
         self._parts.runs.all_newer[runs] = rows  # the `owner` column
-        self._parts.runs.all_older[runs] = NOTHING  # the `next` column
+        self._parts.runs.all_older[runs] = NO_ROW  # the `next` column
 
-    def _weigh(self, namespace: Namespace, arrival: Arrival) -> None:
+    def _weigh(self, namespace: Namespace, arrival: InsertBatch) -> None:
         sizes = self._parts.runs.all_size[np.array(arrival.runs)]
         namespace.used_bytes += int(sizes.sum()) * GRANULE_BYTES
         self._store.index_bytes += arrival.index_bytes
         self._store.blocks += len(arrival.keys)
 
     def _link(
-        self, namespace: Namespace, arrival: Arrival, rows: NDArray[np.int64], chosen: list[int]
+        self, namespace: Namespace, arrival: InsertBatch, rows: NDArray[np.int64], chosen: list[int]
     ) -> None:
         """Split the blocks into chains and link each chain to its parent."""
         keys, parents, indexes = arrival.keys, arrival.parents, arrival.indexes
@@ -680,12 +684,12 @@ class Arrivals:
         self, namespace: Namespace, rows: NDArray[np.int64], chosen: list[int], names: list[int]
     ) -> None:
         """Register blocks that each start a segment and have no children with the policy."""
-        self._rows.all_flags[rows] |= KNOWN | REACHABLE | CANDIDATE
+        self._rows.all_flags[rows] |= TRACKED | REACHABLE | CANDIDATE
         store, insert = self._retention.policy.store, self._retention.policy.insert
         index = self._rows.index
         now_ms, number = self._clock.now_ms, namespace.number
         for row, name in zip(chosen, names, strict=True):
-            store(now_ms, number, NOTHING, (row,), (name,))
+            store(now_ms, number, NO_ROW, (row,), (name,))
             insert(row, index[row] + 1)
 
     def _meet(
@@ -693,10 +697,10 @@ class Arrivals:
     ) -> None:
         """Register a reachable chain with the policy; its last block becomes a candidate."""
         flags, above = self._rows.flags, self._rows.above[chain[0]]
-        if begins or (above != NOTHING and flags[above] & REACHABLE):
-            known = above if above != NOTHING and flags[above] & KNOWN else NOTHING
+        if begins or (above != NO_ROW and flags[above] & REACHABLE):
+            known = above if above != NO_ROW and flags[above] & TRACKED else NO_ROW
             for row in chain:
-                flags[row] |= KNOWN | REACHABLE
+                flags[row] |= TRACKED | REACHABLE
             policy = self._retention.policy
             policy.store(self._clock.now_ms, namespace.number, known, chain, names)
             if not self._rows.hot[chain[-1]]:

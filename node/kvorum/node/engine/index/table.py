@@ -14,10 +14,10 @@ from typing import Any, ClassVar, Final
 import numpy as np
 from numpy.typing import NDArray
 
-NOTHING: Final = -1
+NO_ROW: Final = -1
 """The null row."""
 
-_FEWEST: Final = 256
+_ROWS_MIN: Final = 256
 _GROWTH_SHIFT: Final = 4
 _DTYPES: Final = {
     "B": np.uint8,
@@ -33,7 +33,7 @@ CANDIDATE: Final = 2
 """The block is in the eviction policy's candidate set or in the orphan queue."""
 ORPHANED: Final = 4
 """The block is in the orphan queue."""
-KNOWN: Final = 8
+TRACKED: Final = 8
 """The block is registered with the eviction policy."""
 REACHABLE: Final = 16
 """All of the block's ancestors in its segment are visible, so lookups can find it."""
@@ -45,15 +45,15 @@ OVERWRITE: Final = 128
 """The block was written as an overwrite."""
 COLD: Final = 256
 """The block is not in the arena."""
-COPIED: Final = 512
+HAS_COPY: Final = 512
 """The block has a copy in the cold tier."""
-FUTILE: Final = 1_024
+NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048
 """`SegmentLinks` may have entries for it."""
 
 
-class Columns:
+class ColumnTable:
     """A table whose columns subclasses declare in `numbers` and `objects`.
 
     A numeric column `x` is an `array`, fast for one row; `all_x` is a NumPy view of it, fast for
@@ -73,7 +73,7 @@ class Columns:
         self._spare = array("i")
         self._next = 0
         self._rows = 0
-        self._grow(_FEWEST)
+        self._grow(_ROWS_MIN)
 
     def __len__(self) -> int:
         """Return the number of rows in use."""
@@ -111,7 +111,7 @@ class Columns:
         self._spare.append(row)
 
     def _grow(self, more: int) -> None:
-        more = max(more, self._rows >> _GROWTH_SHIFT, _FEWEST)
+        more = max(more, self._rows >> _GROWTH_SHIFT, _ROWS_MIN)
         for name, code in self.numbers.items():
             column: array[Any] = getattr(self, name)
             setattr(self, "all_" + name, None)
@@ -122,7 +122,7 @@ class Columns:
         self._rows += more
 
 
-class Rows(Columns):
+class BlockTable(ColumnTable):
     """One row per block; the blocks of a segment form a tree.
 
     Attributes:
@@ -218,41 +218,41 @@ class Rows(Columns):
         row = self.take()
         self.key[row], self.parent[row] = key, parent
         self.space[row], self.index[row], self.slot[row] = space, index, slot
-        self.above[row] = self.child[row] = self.next[row] = self.before[row] = NOTHING
+        self.above[row] = self.child[row] = self.next[row] = self.before[row] = NO_ROW
         self.hot[row] = self.pins[row] = self.holds[row] = self.readers[row] = 0
         self.stamp[row] = self.used_ms[row] = self.leased[row] = self.flags[row] = 0
-        self.run[row] = NOTHING
+        self.run[row] = NO_ROW
         return row
 
     def close(self, row: int) -> None:
         """Free the row of a dropped block that has no holds."""
-        self.run[row] = NOTHING
+        self.run[row] = NO_ROW
         self.give(row)
 
     def line(self, row: int) -> Iterator[int]:
         """Yield a block and its visible ancestors in the segment."""
-        while row != NOTHING:
+        while row != NO_ROW:
             yield row
             row = self.above[row]
 
     def top(self, row: int) -> int:
         """Return the block's topmost visible ancestor in the segment."""
-        while (above := self.above[row]) != NOTHING:
+        while (above := self.above[row]) != NO_ROW:
             row = above
         return row
 
     def children(self, row: int) -> Iterator[int]:
         """Yield the block's children."""
         child = self.child[row]
-        while child != NOTHING:
+        while child != NO_ROW:
             yield child
             child = self.next[child]
 
     def link(self, row: int, above: int) -> None:
         """Make a block the first child of another."""
         first = self.child[above]
-        self.above[row], self.next[row], self.before[row] = above, first, NOTHING
-        if first != NOTHING:
+        self.above[row], self.next[row], self.before[row] = above, first, NO_ROW
+        if first != NO_ROW:
             self.before[first] = row
         self.child[above] = row
         # Share the key object to save memory.
@@ -261,10 +261,10 @@ class Rows(Columns):
     def unlink(self, row: int) -> None:
         """Remove a block from its parent's children."""
         before, after = self.before[row], self.next[row]
-        if before == NOTHING:
+        if before == NO_ROW:
             self.child[self.above[row]] = after
         else:
             self.next[before] = after
-        if after != NOTHING:
+        if after != NO_ROW:
             self.before[after] = before
-        self.above[row] = self.next[row] = self.before[row] = NOTHING
+        self.above[row] = self.next[row] = self.before[row] = NO_ROW

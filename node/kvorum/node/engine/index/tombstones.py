@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.events import Effect, Event, KeepTombstone, NamespaceId
+from kvorum.node.engine.events import Effect, Event, NamespaceId, PersistTombstone
 from kvorum.node.engine.index.namespaces import Namespace
 
 _TAG_BYTES: Final = 8
@@ -32,7 +32,7 @@ class Tombstone(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class RecallTombstones(Event[None]):
+class RestoreTombstones(Event[None]):
     """Load a namespace's persisted tombstones; `forgotten` holds (slot, HLC) watermarks."""
 
     namespace: NamespaceId
@@ -64,10 +64,10 @@ class Tombstones:
     def learn(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
         """Record a peer's delete and emit `PersistTombstone` if it is new."""
         if hybrid > self.latest(namespace, key):
-            self._effects.append(KeepTombstone(namespace.record.id, key, slot, hybrid))
+            self._effects.append(PersistTombstone(namespace.record.id, key, slot, hybrid))
         self.record(namespace, key, slot, hybrid)
 
-    def recall(self, namespace: Namespace, event: RecallTombstones) -> None:
+    def recall(self, namespace: Namespace, event: RestoreTombstones) -> None:
         """Load persisted tombstones and watermarks."""
         for slot, hybrid in event.forgotten:
             self._forget(slot, hybrid)

@@ -16,13 +16,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, InvalidArgumentError
-from kvorum.node.engine.index.table import NOTHING, Columns
+from kvorum.node.engine.index.table import NO_ROW, ColumnTable
 
-SPARE: Final = 0
+UNUSED: Final = 0
 """State of an unused row."""
 FREE: Final = 1
 LIVE: Final = 2
-AWAY: Final = 3
+OFFLOADED: Final = 3
 """State of a cold block's part, which has no arena memory."""
 GRANULE_BYTES: Final = 512
 """Allocation unit; small, so that a 1 KiB block does not occupy a whole page."""
@@ -38,10 +38,10 @@ _ENTRY_MAX: Final = (1 << 32) - 1
 _SPREAD: Final = 0x9E37_79B1  # Fibonacci hashing, because block offsets are evenly spaced
 
 
-Ledger: TypeAlias = "list[int] | memoryview[int]"
+GenerationTable: TypeAlias = "list[int] | memoryview[int]"
 
 
-class Runs(Columns):
+class RunTable(ColumnTable):
     """One row per free or allocated extent of the arena, and per part of a cold block.
 
     Attributes:
@@ -123,7 +123,7 @@ def granule_bytes(size_bytes: int) -> int:
     return -(-size_bytes // GRANULE_BYTES) * GRANULE_BYTES
 
 
-def entry_of(offset: int, entries: int) -> int:
+def generation_index(offset: int, entries: int) -> int:
     """Return the index of an offset's counter in a generation table of size `entries`."""
     return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries
 
@@ -162,18 +162,18 @@ class Allocator:
                 limit=f"a multiple of {GRANULE_BYTES} bytes from 1 to {_CAPACITY_BYTES_MAX} bytes",
             )
         self.capacity_bytes = capacity_bytes
-        self.runs = runs = Runs()
-        self.ledger: Ledger = [1]
+        self.runs = runs = RunTable()
+        self.ledger: GenerationTable = [1]
         granules = capacity_bytes // GRANULE_BYTES
         levels = _class_fitting(granules) // _SPLITS + 1
-        self._heads = [NOTHING] * (levels * _SPLITS)
+        self._heads = [NO_ROW] * (levels * _SPLITS)
         self._levels = 0
         self._splits = [0] * levels
         self._used = 0
         # The first run is always row 0, because splits and merges keep the lower run's row.
         lowest = runs.take()
         runs.start[lowest], runs.size[lowest] = 0, granules
-        runs.below[lowest] = runs.above[lowest] = NOTHING
+        runs.below[lowest] = runs.above[lowest] = NO_ROW
         self._put(lowest)
 
     @property
@@ -194,7 +194,7 @@ class Allocator:
         level = self._levels.bit_length() - 1
         run = self._heads[level * _SPLITS + self._splits[level].bit_length() - 1]
         largest = 0
-        while run != NOTHING:
+        while run != NO_ROW:
             largest = max(largest, self.runs.size[run])
             run = self.runs.older[run]
         return largest * GRANULE_BYTES
@@ -209,7 +209,7 @@ class Allocator:
             raise InternalError(f"allocation size must be positive, got {size_bytes}")
         size = -(-size_bytes // GRANULE_BYTES)
         run = self._find(size)
-        if run == NOTHING:
+        if run == NO_ROW:
             return None
         self._take(run)
         if self.runs.size[run] > size:
@@ -219,13 +219,13 @@ class Allocator:
 
     def fits(self, size_bytes: int) -> bool:
         """Return whether `allocate` would find a run now."""
-        return self._find(-(-size_bytes // GRANULE_BYTES)) != NOTHING
+        return self._find(-(-size_bytes // GRANULE_BYTES)) != NO_ROW
 
     def allocate_many(self, sizes: Sequence[int]) -> list[int]:
         """Allocate runs of `sizes` granules, contiguously if possible; stop when memory ends."""
         total = sum(sizes)
         run = self._find(total)
-        if run == NOTHING:
+        if run == NO_ROW:
             if len(sizes) == 1:
                 return []
             half = len(sizes) // 2
@@ -244,7 +244,7 @@ class Allocator:
         positives are possible.
         """
         ledger = self.ledger
-        entry = entry_of(self.offset(run), len(ledger))
+        entry = generation_index(self.offset(run), len(ledger))
         ledger[entry] = ledger[entry] % _ENTRY_MAX + 1  # never 0
 
     def free(self, run: int) -> int:
@@ -257,11 +257,11 @@ class Allocator:
         self._used -= size
         runs.strip(run)
         above = runs.above[run]
-        if above != NOTHING and runs.state[above] == FREE:
+        if above != NO_ROW and runs.state[above] == FREE:
             self._take(above)
             self._absorb(run, above)
         below = runs.below[run]
-        if below != NOTHING and runs.state[below] == FREE:
+        if below != NO_ROW and runs.state[below] == FREE:
             self._take(below)
             self._absorb(below, run)
             run = below
@@ -273,16 +273,16 @@ class Allocator:
         runs = self.runs
         below, above = runs.below[run], runs.above[run]
         # Free runs merge, so there is at most one on either side.
-        if below != NOTHING and runs.state[below] == FREE:
+        if below != NO_ROW and runs.state[below] == FREE:
             below = runs.below[below]
-        if above != NOTHING and runs.state[above] == FREE:
+        if above != NO_ROW and runs.state[above] == FREE:
             above = runs.above[above]
         return below, above
 
     def extents(self) -> Iterator[tuple[int, int, bool]]:
         """Yield (offset, bytes, whether it is free) of every run, in order of offset."""
         runs, run = self.runs, _LOWEST
-        while run != NOTHING:
+        while run != NO_ROW:
             size = runs.size[run] * GRANULE_BYTES
             yield self.offset(run), size, runs.state[run] == FREE
             run = runs.above[run]
@@ -294,7 +294,7 @@ class Allocator:
         runs.start[rest] = runs.start[run] + size
         runs.size[rest] = runs.size[run] - size
         runs.below[rest], runs.above[rest] = run, above
-        if above != NOTHING:
+        if above != NO_ROW:
             runs.below[above] = rest
         runs.above[run] = rest
         runs.size[run] = size
@@ -315,7 +315,7 @@ class Allocator:
         runs.all_state[rows] = LIVE
         made: list[int] = rows.tolist()
         runs.above[made[-1]] = above
-        if above != NOTHING:
+        if above != NO_ROW:
             runs.below[above] = made[-1]
         return made
 
@@ -333,20 +333,20 @@ class Allocator:
 
     def _find_in_own_class(self, size: int) -> int:
         runs, own = self.runs, _class_holding(size)
-        run = self._heads[own] if own < len(self._heads) else NOTHING
+        run = self._heads[own] if own < len(self._heads) else NO_ROW
         for _ in range(_OWN_CLASS_TRIES):
-            if run == NOTHING or runs.size[run] >= size:
+            if run == NO_ROW or runs.size[run] >= size:
                 return run
             run = runs.older[run]
-        return run if run != NOTHING and runs.size[run] >= size else NOTHING
+        return run if run != NO_ROW and runs.size[run] >= size else NO_ROW
 
     def _put(self, run: int) -> None:
         runs = self.runs
         index = _class_holding(runs.size[run])
         head = self._heads[index]
         runs.state[run] = FREE
-        runs.newer[run], runs.older[run] = NOTHING, head
-        if head != NOTHING:
+        runs.newer[run], runs.older[run] = NO_ROW, head
+        if head != NO_ROW:
             runs.newer[head] = run
         self._heads[index] = run
         level, split = divmod(index, _SPLITS)
@@ -358,25 +358,25 @@ class Allocator:
         runs = self.runs
         runs.state[run] = LIVE
         newer, older = runs.newer[run], runs.older[run]
-        if older != NOTHING:
+        if older != NO_ROW:
             runs.newer[older] = newer
-        if newer != NOTHING:
+        if newer != NO_ROW:
             runs.older[newer] = older
         else:
             index = _class_holding(runs.size[run])
             self._heads[index] = older
-            if older == NOTHING:
+            if older == NO_ROW:
                 level, split = divmod(index, _SPLITS)
                 self._splits[level] &= ~(1 << split)
                 if not self._splits[level]:
                     self._levels &= ~(1 << level)
-        runs.newer[run] = runs.older[run] = NOTHING
+        runs.newer[run] = runs.older[run] = NO_ROW
 
     def _absorb(self, run: int, above: int) -> None:
         runs = self.runs
         runs.size[run] += runs.size[above]
         beyond = runs.above[run] = runs.above[above]
-        if beyond != NOTHING:
+        if beyond != NO_ROW:
             runs.below[beyond] = run
-        runs.state[above] = SPARE
+        runs.state[above] = UNUSED
         runs.give(above)

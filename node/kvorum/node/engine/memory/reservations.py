@@ -21,29 +21,29 @@ from kvorum.core.errors import (
     QuotaError,
     TooLargeError,
 )
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Miss, SetQuota
 from kvorum.node.engine.eviction.retention import Retention
-from kvorum.node.engine.index.cleanup import Sweeps
+from kvorum.node.engine.index.cleanup import Sweeper
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
-from kvorum.node.engine.index.store import History, Store
+from kvorum.node.engine.index.store import BlockStore, MissHistory
 from kvorum.node.engine.index.table import (
     CANDIDATE,
-    COPIED,
-    KNOWN,
+    HAS_COPY,
     LIVE,
-    NOTHING,
+    NO_ROW,
     ORPHANED,
     OVERWRITE,
     REACHABLE,
-    Rows,
+    TRACKED,
+    BlockTable,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.settings import EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
 _PASSED_MAX: Final = 8
-_PLAIN: Final = LIVE | CANDIDATE | KNOWN | REACHABLE
+_PLAIN: Final = LIVE | CANDIDATE | TRACKED | REACHABLE
 _BELOW: Final = 0
 _ABOVE: Final = 1
 _RECLAIM_STEP: Final = 64
@@ -115,14 +115,16 @@ class Quotas:
         return found
 
 
-def copied_first(retention: Retention, rows: Rows, namespace: Namespace | None) -> Iterator[int]:
+def copied_first(
+    retention: Retention, rows: BlockTable, namespace: Namespace | None
+) -> Iterator[int]:
     """Like `Retention.victims`, but prefer a block with a cold copy among the next few.
 
     Otherwise writes that outpace demotion would evict blocks that cannot be read back.
     """
     passed: list[int] = []
     for row in retention.victims(namespace):
-        is_kept = not rows.flags[row] & (COPIED | ORPHANED)
+        is_kept = not rows.flags[row] & (HAS_COPY | ORPHANED)
         if is_kept:
             retention.hold(row)
             passed.append(row)
@@ -140,7 +142,7 @@ def copied_first(retention: Retention, rows: Rows, namespace: Namespace | None) 
             yield one
 
 
-class Turnover:
+class RunReuse:
     """Eviction fast path that hands the victim's run directly to the new part.
 
     A full cache mostly replaces blocks with blocks of the same size. Skipping free, merge, search
@@ -148,7 +150,7 @@ class Turnover:
     """
 
     def __init__(
-        self, ground: Ground, retention: Retention, history: History, store: Store
+        self, ground: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
     ) -> None:
         self._rows = ground.rows
         self._parts = ground.parts
@@ -167,13 +169,13 @@ class Turnover:
         """
         rows, runs = self._rows, self._parts.runs
         flags, run = rows.flags[row], rows.run[row]
-        if flags & ~OVERWRITE != _PLAIN or runs.size[run] != size or runs.next[run] != NOTHING:
-            return NOTHING
-        if rows.child[row] != NOTHING or rows.holds[row]:
-            return NOTHING
+        if flags & ~OVERWRITE != _PLAIN or runs.size[run] != size or runs.next[run] != NO_ROW:
+            return NO_ROW
+        if rows.child[row] != NO_ROW or rows.holds[row]:
+            return NO_ROW
         namespace, store = self._namespaces.numbered(rows.space[row]), self._store
         if namespace.gone:
-            return NOTHING
+            return NO_ROW
         self._parts.allocator.renounce(run)
         key, above = rows.key[row], rows.above[row]
         del namespace.rows[key]
@@ -193,16 +195,16 @@ class Turnover:
         if runs.crcs or runs.packed:
             runs.strip(run)
         self._history.record(namespace, key, Miss.EVICTED)
-        if above != NOTHING:
+        if above != NO_ROW:
             rows.unlink(row)
             rows.hot[above] -= 1
         rows.close(row)
-        if above != NOTHING:
+        if above != NO_ROW:
             self._retention.settle(above)
         return run
 
 
-class Room:
+class Reservations:
     """Reserves and releases arena runs for parts being written.
 
     Attributes:
@@ -213,11 +215,11 @@ class Room:
     def __init__(
         self,
         settings: EngineSettings,
-        ground: Ground,
+        ground: EngineContext,
         retention: Retention,
-        store: Store,
-        sweeps: Sweeps,
-        turnover: Turnover,
+        store: BlockStore,
+        sweeps: Sweeper,
+        turnover: RunReuse,
     ) -> None:
         self._settings = settings
         self._parts = ground.parts
@@ -319,7 +321,7 @@ class Room:
                         continue
                     victim, size = next(victims), sizes[len(runs)]
                     run = self._take_over(victim, size)
-                    if run == NOTHING:
+                    if run == NO_ROW:
                         self._evict(victim)
                     else:
                         runs.append(run)
@@ -479,7 +481,7 @@ class Room:
             freed = 0
             for victim in self._victims(None):
                 run = self._take_over(victim, need // GRANULE_BYTES)
-                if run != NOTHING:
+                if run != NO_ROW:
                     return run
                 freed += self._store.arena_bytes(victim)
                 in_a_row = freed > need or self._evicted > self._settings.evictions_max // 4
@@ -511,7 +513,7 @@ class Room:
         self._evict(victim)
         run = self._allocator.allocate(need)
         for side in (_ABOVE, _BELOW) if in_a_row else ():
-            while run is None and (neighbour := self._free_owner(ends[side])) != NOTHING:
+            while run is None and (neighbour := self._free_owner(ends[side])) != NO_ROW:
                 ends[side] = self._beyond(ends[side], side, neighbour)
                 self._evict(neighbour)
                 run = self._allocator.allocate(need)
@@ -519,12 +521,12 @@ class Room:
 
     def _free_owner(self, run: int) -> int:
         """Return the block that owns `run` if it is evictable, else `NO_ROW`."""
-        owner = NOTHING if run == NOTHING else self._parts.runs.owner[run]
-        return owner if owner != NOTHING and self._retention.is_free(owner) else NOTHING
+        owner = NO_ROW if run == NO_ROW else self._parts.runs.owner[run]
+        return owner if owner != NO_ROW and self._retention.is_free(owner) else NO_ROW
 
     def _beyond(self, run: int, side: int, owner: int) -> int:
         """Return the nearest allocated run on one side that does not belong to `owner`."""
-        while run != NOTHING and self._parts.runs.owner[run] == owner:
+        while run != NO_ROW and self._parts.runs.owner[run] == owner:
             run = self._allocator.neighbours(run)[side]
         return run
 
@@ -538,7 +540,7 @@ class Room:
         """Evict `victim` and return its run if the size matches, else `NO_ROW`."""
         self._check_evictions(victim)
         run = self._turnover.take(victim, size)
-        self._evicted += run != NOTHING
+        self._evicted += run != NO_ROW
         return run
 
     def _evict(self, victim: int) -> None:

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from kvorum.node.engine.context import Ground
+from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Condition, WriteItem
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.memory.reservations import Room
-from kvorum.node.engine.timers import Schedule
+from kvorum.node.engine.memory.reservations import Reservations
+from kvorum.node.engine.timers import TimerHeap
 
 BlockName: TypeAlias = "tuple[Namespace, bytes]"
 GroupName: TypeAlias = "tuple[str, Condition, int]"
@@ -56,10 +56,12 @@ class StagedGroup:
         return [self.parts[part] for part in sorted(self.parts)]
 
 
-class Staging:
+class StagingArea:
     """All incomplete groups."""
 
-    def __init__(self, ground: Ground, room: Room, retention: Retention, ttl_ms: int) -> None:
+    def __init__(
+        self, ground: EngineContext, room: Reservations, retention: Retention, ttl_ms: int
+    ) -> None:
         self._parts = ground.parts
         self._clock = ground.clock
         self._counters = ground.counters
@@ -67,7 +69,7 @@ class Staging:
         self._retention = retention
         self._ttl_ms = ttl_ms
         self._blocks: dict[BlockName, dict[GroupName, StagedGroup]] = {}
-        self._waiting: Schedule[StagedGroup] = Schedule()
+        self._waiting: TimerHeap[StagedGroup] = TimerHeap()
 
     def __iter__(self) -> Iterator[StagedGroup]:
         for groups in self._blocks.values():

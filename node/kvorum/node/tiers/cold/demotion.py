@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
+    BeginDemote,
     CorruptPart,
-    Demotable,
     Demotion,
     EndRead,
     Extent,
@@ -67,7 +67,7 @@ class Copying:
         """
         if not is_forced and not self._is_full():
             return 0
-        batch = self._driver.tell(Demotable(self._settings.demote_bytes_max))
+        batch = self._driver.tell(BeginDemote(self._settings.demote_bytes_max))
         if not batch.grant_id:
             return 0
         copied, failure = 0, None

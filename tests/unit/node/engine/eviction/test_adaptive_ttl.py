@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
-from kvorum.node.engine.eviction.adaptive_ttl import Lifespans
+from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import Rows
+from kvorum.node.engine.index.table import BlockTable
 from tests.unit.node.engine.prompts import fingerprint, key_of
 
 IDLE_MS, TTL_MS = 10_000, 60_000
@@ -15,16 +15,16 @@ POLICY = Policy(1, ttl_ms=TTL_MS, idle_ttl_ms=IDLE_MS, adaptive_ttl=True)
 RECORD = NamespaceRecord(NamespaceId("t", "n"), fingerprint(), POLICY, 1)
 
 
-def stand() -> tuple[Rows, Lifespans, Namespace, int]:
+def stand() -> tuple[BlockTable, AdaptiveTtl, Namespace, int]:
     """Return a table with one block, stored at 0 ms."""
-    rows = Rows()
+    rows = BlockTable()
     namespace = Namespace(RECORD, 1)
     row = rows.open(1, key_of("a"), key_of(""), 0, 0)
     rows.stored_ms[row] = 0
-    return rows, Lifespans(rows), namespace, row
+    return rows, AdaptiveTtl(rows), namespace, row
 
 
-def use(rows: Rows, spans: Lifespans, row: int, now_ms: int) -> None:
+def use(rows: BlockTable, spans: AdaptiveTtl, row: int, now_ms: int) -> None:
     spans.use(row, now_ms)
     rows.used_ms[row] = now_ms
 

@@ -5,51 +5,53 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.engine.eviction.adaptive_ttl import STATES, Bounds, Habit, Lifetimes
+from kvorum.node.engine.eviction.adaptive_ttl import STATES, AccessPattern, TtlBounds, TtlPredictor
 
 HOUR = 3_600_000
-BOUNDS = Bounds(idle_ms=600_000, absolute_ms=HOUR)
+BOUNDS = TtlBounds(idle_ms=600_000, absolute_ms=HOUR)
 
 
 @given(st.integers(0, STATES - 1), st.integers(0, 10**6), st.floats(0, 1), st.integers(0, 2 * HOUR))
 def test_no_life_outlasts_either_clock(state: int, uses: int, related: float, used_ms: int) -> None:
-    habit = Habit(state, uses, related)
-    lifetimes = Lifetimes()
+    habit = AccessPattern(state, uses, related)
+    lifetimes = TtlPredictor()
     assert BOUNDS.idle_ms <= lifetimes.idle_ms(habit, BOUNDS) <= HOUR
     ends_ms = lifetimes.ends_ms(habit, BOUNDS, 0, used_ms)
     assert min(HOUR, used_ms + BOUNDS.idle_ms) <= ends_ms <= HOUR
 
 
 def test_what_comes_back_is_kept_longer_than_what_does_not() -> None:
-    lifetimes = Lifetimes()
+    lifetimes = TtlPredictor()
     for _ in range(100):
-        lifetimes.ended(Habit())
-        lifetimes.used(Habit(state=3), 10_000, BOUNDS)
-    assert lifetimes.idle_ms(Habit(), BOUNDS) < BOUNDS.idle_ms + HOUR // 10
-    assert lifetimes.idle_ms(Habit(state=3), BOUNDS) > HOUR * 9 // 10
+        lifetimes.ended(AccessPattern())
+        lifetimes.used(AccessPattern(state=3), 10_000, BOUNDS)
+    assert lifetimes.idle_ms(AccessPattern(), BOUNDS) < BOUNDS.idle_ms + HOUR // 10
+    assert lifetimes.idle_ms(AccessPattern(state=3), BOUNDS) > HOUR * 9 // 10
 
 
 def test_frequency_and_used_neighbours_speak_for_a_block() -> None:
-    lifetimes = Lifetimes()
-    plain = lifetimes.idle_ms(Habit(), BOUNDS)
-    assert lifetimes.idle_ms(Habit(uses=8), BOUNDS) > plain
-    assert lifetimes.idle_ms(Habit(related=0.5), BOUNDS) > plain
+    lifetimes = TtlPredictor()
+    plain = lifetimes.idle_ms(AccessPattern(), BOUNDS)
+    assert lifetimes.idle_ms(AccessPattern(uses=8), BOUNDS) > plain
+    assert lifetimes.idle_ms(AccessPattern(related=0.5), BOUNDS) > plain
 
 
 def test_a_use_moves_the_chain_by_how_long_the_pause_was() -> None:
-    lifetimes = Lifetimes()
+    lifetimes = TtlPredictor()
     pauses = (10_000, 500_000, 900_000)
-    assert [lifetimes.used(Habit(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
+    assert [lifetimes.used(AccessPattern(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
 
 
 def test_a_lookup_and_its_read_are_one_use() -> None:
-    lifetimes = Lifetimes()
-    before = lifetimes.idle_ms(Habit(state=2), BOUNDS)
-    assert lifetimes.used(Habit(state=2, uses=3), 1_000, BOUNDS) == Habit(state=2, uses=3)
-    assert lifetimes.idle_ms(Habit(state=2), BOUNDS) == before
+    lifetimes = TtlPredictor()
+    before = lifetimes.idle_ms(AccessPattern(state=2), BOUNDS)
+    assert lifetimes.used(AccessPattern(state=2, uses=3), 1_000, BOUNDS) == AccessPattern(
+        state=2, uses=3
+    )
+    assert lifetimes.idle_ms(AccessPattern(state=2), BOUNDS) == before
 
 
 def test_a_clock_that_does_not_run_ends_nothing() -> None:
-    lifetimes = Lifetimes()
-    assert lifetimes.ends_ms(Habit(), Bounds(0, 0), 5, 9) == 0
-    assert lifetimes.ends_ms(Habit(), Bounds(0, HOUR), 5, 9) == HOUR + 5
+    lifetimes = TtlPredictor()
+    assert lifetimes.ends_ms(AccessPattern(), TtlBounds(0, 0), 5, 9) == 0
+    assert lifetimes.ends_ms(AccessPattern(), TtlBounds(0, HOUR), 5, 9) == HOUR + 5

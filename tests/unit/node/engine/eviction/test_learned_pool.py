@@ -8,25 +8,27 @@ from collections.abc import Sequence
 import pytest
 
 from kvorum.node.engine.eviction import learned
-from kvorum.node.engine.eviction.learned import Pool
-from kvorum.node.engine.eviction.policy import NOTHING, Lineage
+from kvorum.node.engine.eviction.learned import CandidatePool
+from kvorum.node.engine.eviction.policy import NO_ROW, UsageTree
 from kvorum.node.engine.eviction.reuse_model import AGES
 
 ROWS = 200  # more than are looked at one by one
 
 
-def filled(worths: Sequence[float] = (1.0,) * AGES, used_ms: Sequence[int] = (0,) * ROWS) -> Pool:
+def filled(
+    worths: Sequence[float] = (1.0,) * AGES, used_ms: Sequence[int] = (0,) * ROWS
+) -> CandidatePool:
     """Return a pool of rows of namespace 1, which have the states of `worths` in turn."""
-    lineage = Lineage()
-    made = Pool(lineage, array("d", worths))
+    lineage = UsageTree()
+    made = CandidatePool(lineage, array("d", worths))
     made.grow(ROWS)
     for row, then_ms in enumerate(used_ms):
-        lineage.store(then_ms, 1, NOTHING, [row])
+        lineage.store(then_ms, 1, NO_ROW, [row])
         made.put(row, row % (len(worths) // AGES), 0)
     return made
 
 
-def drain(rows: Pool, space: int | None = None) -> list[int]:
+def drain(rows: CandidatePool, space: int | None = None) -> list[int]:
     went = []
     while (victim := rows.least(space, 0)) is not None:
         went.append(victim)
@@ -64,11 +66,11 @@ def test_nothing_is_kept_for_a_namespace_without_candidates() -> None:
 def test_the_queue_is_bounded_even_if_every_row_is_worth_less_than_the_one_before() -> None:
     rows = filled()
     assert rows.least(None, 0) is not None
-    for step in range(2 * learned._LOOK_MAX):
+    for step in range(2 * learned._WINDOW_MAX):
         rows.take(0)
         rows._used_ms[0] = -step
         rows.put(0, 0, 0)
-    assert len(rows._all.places) <= learned._LOOK_MAX
+    assert len(rows._all.places) <= learned._WINDOW_MAX
 
 
 def test_the_same_rows_go_whether_few_or_many_are_equal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from kvorum.core.errors import InternalError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.eviction.lru import RadixLru
-from kvorum.node.engine.index.table import NOTHING
+from kvorum.node.engine.index.table import NO_ROW
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, key_of, words
 from tests.unit.node.engine.steps import define, lookup, put
@@ -30,7 +30,7 @@ def test_the_oldest_goes_first_over_all_namespaces_and_in_each(
     policy = RadixLru()
     used = {}
     for row in range(6):
-        policy.store(0, row % 2, NOTHING, [row], [row])
+        policy.store(0, row % 2, NO_ROW, [row], [row])
         used[row] = row
     inside: set[int] = set()
     for stamp, (step, row) in enumerate(steps, start=6):
@@ -57,8 +57,8 @@ def test_the_oldest_goes_first_over_all_namespaces_and_in_each(
 
 def test_what_was_used_by_way_of_a_row_is_known_when_that_row_is_gone() -> None:
     policy = RadixLru()
-    policy.store(0, 1, NOTHING, [0, 1], [0, 1])
-    policy.store(0, 1, NOTHING, [2], [2])
+    policy.store(0, 1, NO_ROW, [0, 1], [0, 1])
+    policy.store(0, 1, NO_ROW, [2], [2])
     policy.insert(1, 1)
     policy.insert(2, 1)
     policy.remove(1)
@@ -74,9 +74,9 @@ def test_what_was_used_by_way_of_a_row_is_known_when_that_row_is_gone() -> None:
 def test_rows_that_come_and_go_leave_no_garbage() -> None:
     """Goal: memory follows the candidates, also of those that come in out of order."""
     policy = RadixLru()
-    policy.store(0, 1, NOTHING, [0], [0])
+    policy.store(0, 1, NO_ROW, [0], [0])
     for row in range(1, 9):
-        policy.store(0, 1, NOTHING, [row], [row])
+        policy.store(0, 1, NO_ROW, [row], [row])
     policy.insert(8, 1)
     for step in range(5_000):
         row = step % 8

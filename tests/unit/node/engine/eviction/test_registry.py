@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from kvorum.node.engine.eviction.policy import NOTHING, EvictionPolicy
-from kvorum.node.engine.eviction.registry import FORMER, POLICIES
+from kvorum.node.engine.eviction.policy import NO_ROW, EvictionPolicy
+from kvorum.node.engine.eviction.registry import DEPRECATED_NAMES, POLICIES
 from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS
 
 
@@ -43,7 +43,7 @@ class Tree:
         for row in rows:
             self.above[row], self.space[row] = above, space
             above = row
-        for row in {*rows, self.above[rows[0]]} - {NOTHING}:
+        for row in {*rows, self.above[rows[0]]} - {NO_ROW}:
             self.settle(row)
 
     def evict(self, row: int) -> None:
@@ -53,7 +53,7 @@ class Tree:
         self.policy.drop(row)
         above = self.above.pop(row)
         self.free.append(row)
-        if above != NOTHING:
+        if above != NO_ROW:
             self.settle(above)
 
 
@@ -66,10 +66,10 @@ def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
         tree.now_ms += dice.randrange(60_000)
         kind = dice.randrange(4)
         if kind < 2 and len(tree.free) > 3:
-            above = dice.choice([NOTHING, *tree.above])
-            if above != NOTHING:
+            above = dice.choice([NO_ROW, *tree.above])
+            if above != NO_ROW:
                 tree.use(above, is_end=False)
-            space = dice.randrange(2) if above == NOTHING else tree.space[above]
+            space = dice.randrange(2) if above == NO_ROW else tree.space[above]
             rows = [tree.free.pop() for _ in range(dice.randrange(1, 4))]
             tree.store(above, space, rows, [dice.randrange(60) for _ in rows])
         elif kind == 2 and tree.above:
@@ -90,7 +90,7 @@ def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
 
 def test_settings_know_every_policy_without_loading_one() -> None:
     assert set(EVICTIONS) == set(POLICIES)
-    assert set(POLICIES) > FORMER
+    assert set(POLICIES) > DEPRECATED_NAMES
 
 
 @pytest.mark.parametrize("name", POLICIES)
@@ -107,7 +107,7 @@ def test_the_same_events_give_the_same_victims(name: str) -> None:
 @pytest.mark.parametrize("name", POLICIES)
 def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(name: str) -> None:
     tree = Tree(POLICIES[name]())
-    tree.store(NOTHING, 0, [1, 2, 3], [11, 12, 13])
+    tree.store(NO_ROW, 0, [1, 2, 3], [11, 12, 13])
     order = []
     for victim in tree.policy.victims(1_000):
         order.append(victim)
@@ -119,10 +119,10 @@ def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(n
 def test_the_default_goes_on_to_what_the_rows_used_last_continued() -> None:
     """Method: a deep candidate of another namespace lets row 2 count among those used last."""
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
-    tree.policy.store(0, 1, NOTHING, [0], [10])
+    tree.policy.store(0, 1, NO_ROW, [0], [10])
     tree.policy.insert(0, 1_000)
-    tree.store(NOTHING, 0, [1, 2], [11, 12])
-    tree.store(NOTHING, 1, [3], [13])
+    tree.store(NO_ROW, 0, [1, 2], [11, 12])
+    tree.store(NO_ROW, 1, [3], [13])
     for victim in tree.policy.victims(0, 0):
         tree.evict(victim)
     assert tree.candidates == {3}
@@ -138,7 +138,7 @@ def test_the_default_is_lru_until_it_learned_something() -> None:
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     for row in range(5):
         tree.now_ms = 100_000 * row
-        tree.store(NOTHING, 0, [row], [row])
+        tree.store(NO_ROW, 0, [row], [row])
     tree.now_ms = 600_000
     order = []
     for victim in tree.policy.victims(tree.now_ms):
@@ -152,7 +152,7 @@ def test_the_default_lets_go_first_what_was_always_passed_over_before() -> None:
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     for turn in range(200):
         base = 3 * (turn % 8)
-        tree.store(NOTHING, 0, [base, base + 1], [2 * turn + 1_000, 2 * turn + 1_001])
+        tree.store(NO_ROW, 0, [base, base + 1], [2 * turn + 1_000, 2 * turn + 1_001])
         tree.now_ms += 5_000
         tree.use(base, is_end=False)
         tree.store(base, 0, [base + 2], [turn + 9_000])
@@ -170,15 +170,15 @@ def test_the_default_keeps_what_was_just_stored_though_all_else_returned_before(
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     tree.free = list(range(200))
     for row in range(100):
-        tree.store(NOTHING, 0, [row], [row])
+        tree.store(NO_ROW, 0, [row], [row])
     for turn in range(2_000):
         tree.now_ms += 50
         tree.use(turn % 100, is_end=True)
         if not turn % 4:
-            tree.store(NOTHING, 0, [100 + turn // 4 % 60], [1_000 + turn])
+            tree.store(NO_ROW, 0, [100 + turn // 4 % 60], [1_000 + turn])
             victim = next(tree.policy.victims(tree.now_ms))
             assert victim != 100 + turn // 4 % 60
             if turn >= 200:
                 tree.evict(victim)
                 if victim < 100:
-                    tree.store(NOTHING, 0, [victim], [victim])
+                    tree.store(NO_ROW, 0, [victim], [victim])

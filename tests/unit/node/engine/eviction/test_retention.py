@@ -8,13 +8,13 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.eviction.retention import LEASE_MS_END, Leases
-from kvorum.node.engine.index.table import Rows
+from kvorum.node.engine.index.table import BlockTable
 
 NOW_MS = 1_764_000_000_000
 
 
-def made(now_ms: int = NOW_MS) -> tuple[Leases, Rows, Clock]:
-    rows, clock = Rows(), Clock(0)
+def made(now_ms: int = NOW_MS) -> tuple[Leases, BlockTable, Clock]:
+    rows, clock = BlockTable(), Clock(0)
     clock.advance(now_ms)
     for _ in range(4):
         rows.open(0, b"", b"", 0, 0)

@@ -12,14 +12,14 @@ from kvorum.node.engine.eviction.reuse_model import (
     AGES,
     BINS,
     Floats,
-    Levels,
-    Returns,
-    Worths,
+    GittinsTable,
+    ReuseSampler,
+    StateLevels,
     gittins_of,
 )
 
 CELLS_MAX = 8_000
-STATES = [Levels(*levels) for levels in product(range(2), range(6), range(9), range(10))]
+STATES = [StateLevels(*levels) for levels in product(range(2), range(6), range(9), range(10))]
 
 
 def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,8 +31,8 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
         return gittins_of(ahead, start)
 
     monkeypatch.setattr(reuse_model, "gittins_of", counted)
-    returns = Returns(0, 64)
-    made = Worths(returns)
+    returns = ReuseSampler(0, 64)
+    made = GittinsTable(returns)
     for levels in STATES:
         made.add(levels)
     for key in range(40):
@@ -50,9 +50,9 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_new_state_is_worth_what_the_nearest_of_its_kind_is() -> None:
     """Goal: what was passed over does not pass for common until the next learning."""
-    made = Worths(Returns(0, 64))
-    common, passed = made.add(Levels(0, 5, 8, 9)), made.add(Levels(1, 0, 0, 0))
+    made = GittinsTable(ReuseSampler(0, 64))
+    common, passed = made.add(StateLevels(0, 5, 8, 9)), made.add(StateLevels(1, 0, 0, 0))
     list(made.learn(0))
-    new = made.add(Levels(1, 5, 8, 9))
+    new = made.add(StateLevels(1, 5, 8, 9))
     values = np.array(made.values).reshape(-1, AGES).tolist()
     assert values[new] == values[passed] != values[common]

@@ -15,7 +15,7 @@ from kvorum.node.engine.eviction.reuse_model import (
     STARTS_MS,
     WIDTHS_MS,
     Feature,
-    Returns,
+    ReuseSampler,
     age_bin,
     age_bins,
     fine_ages,
@@ -89,7 +89,7 @@ def test_fine_ages_of_many_are_those_of_each() -> None:
 
 
 def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_in_part() -> None:
-    returns = Returns(2, 64)
+    returns = ReuseSampler(2, 64)
     returns.enter(7, 1, since_ms=0, now_ms=0)
     returns.enter(8, 1, since_ms=0, now_ms=0)
     returns.use(7, 3_000)
@@ -102,7 +102,7 @@ def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_
 
 
 def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
-    returns = Returns(2, 64)
+    returns = ReuseSampler(2, 64)
     returns.enter(7, 0, since_ms=0, now_ms=1_024)
     returns.enter(7, 1, since_ms=0, now_ms=6_144)
     returns.use(7, 9_000)
@@ -112,7 +112,7 @@ def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
 
 
 def test_every_wait_counts_once_though_its_slot_serves_many() -> None:
-    returns = Returns(1, 64)
+    returns = ReuseSampler(1, 64)
     for key in range(1_000):
         returns.enter(key, 0, 0, 0)
         returns.use(key, 1)
@@ -134,7 +134,7 @@ def test_what_a_level_did_at_one_age_says_something_of_the_next() -> None:
 
 
 def test_a_full_sample_is_halved_and_stays_bounded() -> None:
-    returns = Returns(1, 64)
+    returns = ReuseSampler(1, 64)
     for key in range(5_000):
         returns.enter(key, 0, 0, 0)
     assert 0 < len(returns) <= 64

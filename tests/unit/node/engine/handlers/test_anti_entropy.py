@@ -9,12 +9,12 @@ from kvorum.core.errors import InvalidArgumentError, NamespaceNotFoundError, Too
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     BUCKETS,
-    AskDigest,
-    AskMissing,
-    AskOutline,
     Condition,
-    Contents,
     Delete,
+    FindMissing,
+    GetDigest,
+    GetSketch,
+    NamespaceDigest,
     NamespaceId,
 )
 from kvorum.node.engine.handlers import anti_entropy
@@ -34,14 +34,14 @@ def engine(*prompts: str, pages: int = 64) -> Engine:
     return made
 
 
-def digest(one: Engine) -> Contents:
-    return one.handle(AskDigest(CHAT), 0)[0]
+def digest(one: Engine) -> NamespaceDigest:
+    return one.handle(GetDigest(CHAT), 0)[0]
 
 
 def lacking(one: Engine, other: Engine, slots: tuple[int, ...] = ALL_SLOTS) -> set[bytes]:
     """What `one` has and `other` lacks."""
-    sketch = other.handle(AskOutline(CHAT, slots, 64), 0)[0]
-    found = one.handle(AskMissing(CHAT, slots, sketch), 0)[0]
+    sketch = other.handle(GetSketch(CHAT, slots, 64), 0)[0]
+    found = one.handle(FindMissing(CHAT, slots, sketch), 0)[0]
     assert found is not None
     assert all((effect.namespace, effect.size_bytes) == (CHAT, PAGE) for effect in found)
     return {effect.key for effect in found}
@@ -79,7 +79,7 @@ def test_what_is_older_than_the_memory_of_deletes_is_not_brought() -> None:
     """Goal: a delete that everybody has forgotten is not undone by one who never heard of it."""
     one, later = engine("a"), EngineSettings(capacity_bytes=PAGE).tombstone_ttl_ms + 1
     put(one, "chat", "x", now_ms=1_000)
-    event = AskMissing(CHAT, ALL_SLOTS, bytes(36 * 64))
+    event = FindMissing(CHAT, ALL_SLOTS, bytes(36 * 64))
     assert [effect.key for effect in one.handle(event, later)[0] or ()] == [key_of("x")]
 
 
@@ -91,8 +91,8 @@ def test_only_the_slots_that_were_named_are_compared() -> None:
 
 def test_a_sketch_that_is_too_narrow_says_so() -> None:
     one, other = engine("abcdefgh", "pqrstuvw", "xyz"), engine("m")
-    sketch = other.handle(AskOutline(CHAT, ALL_SLOTS, 4), 0)[0]
-    assert one.handle(AskMissing(CHAT, ALL_SLOTS, sketch), 0)[0] is None
+    sketch = other.handle(GetSketch(CHAT, ALL_SLOTS, 4), 0)[0]
+    assert one.handle(FindMissing(CHAT, ALL_SLOTS, sketch), 0)[0] is None
 
 
 def test_a_node_that_is_about_to_evict_says_so() -> None:
@@ -103,12 +103,12 @@ def test_a_node_that_is_about_to_evict_says_so() -> None:
 def test_an_event_looks_at_a_bounded_number_of_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(anti_entropy, "COMPARED_MAX", 2)
     with pytest.raises(TooLargeError):
-        engine("abc").handle(AskOutline(CHAT, ALL_SLOTS, 64), 0)
+        engine("abc").handle(GetSketch(CHAT, ALL_SLOTS, 64), 0)
 
 
 def test_what_does_not_exist_cannot_be_compared() -> None:
     with pytest.raises(NamespaceNotFoundError):
-        Engine(EngineSettings(capacity_bytes=PAGE)).handle(AskDigest(CHAT), 0)
+        Engine(EngineSettings(capacity_bytes=PAGE)).handle(GetDigest(CHAT), 0)
     for slots in ((-1,), (limits.SLOTS,)):
         with pytest.raises(InvalidArgumentError):
-            engine().handle(AskOutline(CHAT, slots, 64), 0)
+            engine().handle(GetSketch(CHAT, slots, 64), 0)

@@ -9,12 +9,12 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyTombstone,
-    AskDeletes,
-    AskHeld,
-    AskMissing,
     Delete,
     DropBlocks,
     DropSlots,
+    FindMissing,
+    ListOccupiedSlots,
+    ListTombstones,
     Miss,
     NamespaceId,
     Replicate,
@@ -50,12 +50,14 @@ def test_blocks_go_with_their_slots_and_nobody_is_told() -> None:
     one = engine("abc", "xy")
     slots = (slot_of("abc"),)
     every = tuple(range(limits.SLOTS))
-    assert one.handle(AskHeld(every), 1)[0] == tuple(sorted({slot_of("abc"), slot_of("xy")}))
+    assert one.handle(ListOccupiedSlots(every), 1)[0] == tuple(
+        sorted({slot_of("abc"), slot_of("xy")})
+    )
     count, effects = one.handle(DropSlots(slots), 1)
     assert (count, effects) == (3, ())
     assert misses(one, "a", "abc", "xy") == [Miss.NEVER_STORED, Miss.NEVER_STORED, None]
     assert one.handle(DropSlots(slots), 2)[0] == 0
-    assert one.handle(AskHeld(slots), 2)[0] == ()
+    assert one.handle(ListOccupiedSlots(slots), 2)[0] == ()
     assert one.status().counters["departed_blocks"] == 3
     check_invariants(one)
 
@@ -83,7 +85,7 @@ def test_a_copy_that_has_served_stays_as_long_as_it_is_promised() -> None:
 
 def stored(one: Engine, word: str) -> tuple[Replicate, ...]:
     """Store a block; return what peers are told of it."""
-    event = AskMissing(CHAT, (slot_of(word),), bytes(8 * 36), aged=True)
+    event = FindMissing(CHAT, (slot_of(word),), bytes(8 * 36), aged=True)
     put(one, "chat", word)
     return tuple(block for block in one.handle(event, 0)[0] or () if block.key == key_of(word))
 
@@ -92,11 +94,11 @@ def test_whoever_gets_a_slot_learns_of_its_deletes() -> None:
     one, other = engine("ab", "x"), engine()
     event = Delete(CHAT, fingerprint().digest(), (key_of("a"),), (slot_of("a"),))
     one.handle(event, 5)
-    (found,) = one.handle(AskDeletes((slot_of("a"),)), 6)[0][:1]
+    (found,) = one.handle(ListTombstones((slot_of("a"),)), 6)[0][:1]
     assert (found.namespace, found.slot) == (CHAT, slot_of("a"))
-    assert one.handle(AskDeletes((slot_of("x"),)), 6)[0] == ()
+    assert one.handle(ListTombstones((slot_of("x"),)), 6)[0] == ()
     other.handle(ApplyTombstone(found.namespace, found.key, found.slot, found.clock), 7)
-    (again,) = other.handle(AskDeletes((slot_of("a"),)), 8)[0]
+    (again,) = other.handle(ListTombstones((slot_of("a"),)), 8)[0]
     assert again == found
 
 

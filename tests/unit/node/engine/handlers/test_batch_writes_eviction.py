@@ -9,7 +9,7 @@ from kvorum.node.engine.events import (
     BeginWriteBatch,
     CommitWriteBatch,
     Condition,
-    MakeRoom,
+    EvictAhead,
     Miss,
     NamespaceId,
     WriteItem,
@@ -64,7 +64,7 @@ def test_room_for_a_store_over_many_small_blocks_is_made_in_steps(parts: int) ->
     freed: int | None = 0
     steps, before = 0, 0
     while freed is not None:
-        freed, _ = engine.handle(MakeRoom(SPACE, asked, freed), 1)
+        freed, _ = engine.handle(EvictAhead(SPACE, asked, freed), 1)
         gone = engine.status().counters["evicted_blocks"]
         assert gone - before <= 64
         steps, before = steps + 1, gone
@@ -79,6 +79,6 @@ def test_nothing_goes_for_blocks_that_are_here_or_fit_easily() -> None:
     engine, names = full(256)
     here = [(key_of(name), 8 * PAGE) for name in names]
     for asked in (here, [(key_of("a"), 32 * PAGE)], [(key_of("a"), 257 * PAGE)]):
-        assert engine.handle(MakeRoom(SPACE, asked, 0), 1)[0] is None
-    assert engine.handle(MakeRoom(NamespaceId("t", "none"), here, 0), 1)[0] is None
+        assert engine.handle(EvictAhead(SPACE, asked, 0), 1)[0] is None
+    assert engine.handle(EvictAhead(NamespaceId("t", "none"), here, 0), 1)[0] is None
     assert engine.status().counters["evicted_blocks"] == 0

@@ -7,8 +7,8 @@ import pytest
 from kvorum.core.bloom import Bloom
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import AskFilter, FilterView, NamespaceId, Tick
-from kvorum.node.engine.handlers.lookups import REST_MS, WANTED_MS
+from kvorum.node.engine.events import FilterView, GetFilter, NamespaceId, Tick
+from kvorum.node.engine.handlers.lookups import FILTER_IDLE_MS, REBUILD_PAUSE_MS
 from tests.unit.node.engine.prompts import PAGE, key_of, words
 from tests.unit.node.engine.steps import define, put
 
@@ -23,7 +23,7 @@ def engine(tick_items_max: int = 1_024) -> Engine:
 
 
 def ask(one: Engine, now_ms: int, version: int = 0) -> FilterView:
-    return one.handle(AskFilter(CHAT, version), now_ms)[0]
+    return one.handle(GetFilter(CHAT, version), now_ms)[0]
 
 
 def ticks(one: Engine, start_ms: int, count: int) -> None:
@@ -61,8 +61,8 @@ def test_a_tick_looks_at_no_more_rows_than_it_may_and_new_blocks_come_with_the_n
     ticks(one, 5, 20)
     assert ask(one, 30).version == 1
     put(one, "chat", "b", now_ms=31)
-    ticks(one, 32 + REST_MS, 20)
-    view = ask(one, 60 + REST_MS)
+    ticks(one, 32 + REBUILD_PAUSE_MS, 20)
+    view = ask(one, 60 + REBUILD_PAUSE_MS)
     assert view.version == 2
     assert key_of("b") in Bloom(bytearray(view.bits), view.hashes)
 
@@ -70,10 +70,10 @@ def test_a_tick_looks_at_no_more_rows_than_it_may_and_new_blocks_come_with_the_n
 def test_nobody_asked_for_long_so_nothing_is_built() -> None:
     one = engine()
     ask(one, 1)
-    ticks(one, 2 + WANTED_MS, 20)
-    assert ask(one, 100 + WANTED_MS).version == 0
+    ticks(one, 2 + FILTER_IDLE_MS, 20)
+    assert ask(one, 100 + FILTER_IDLE_MS).version == 0
 
 
 def test_an_unknown_namespace_has_no_filter() -> None:
     with pytest.raises(NamespaceNotFoundError):
-        Engine(EngineSettings(capacity_bytes=PAGE)).handle(AskFilter(CHAT, 0), 0)
+        Engine(EngineSettings(capacity_bytes=PAGE)).handle(GetFilter(CHAT, 0), 0)

@@ -9,6 +9,7 @@ from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     AbortPromote,
     ApplyNamespace,
+    BeginDemote,
     BeginPromote,
     BeginRead,
     BeginReadBatch,
@@ -18,7 +19,6 @@ from kvorum.node.engine.events import (
     CommitWriteBatch,
     Condition,
     Delete,
-    Demotable,
     DropCold,
     Effect,
     EndRead,
@@ -60,7 +60,7 @@ def engine_of(pages: int = 4, *, policy: Policy | None = None, index_bytes_max: 
 
 def demote(engine: Engine, bytes_max: int = 1 << 30, first: int = 1) -> dict[str, int]:
     """Let the tier copy what it should; return the handles by the last letter of the block."""
-    batch, _ = engine.handle(Demotable(bytes_max), 0)
+    batch, _ = engine.handle(BeginDemote(bytes_max), 0)
     handles = {}
     for handle, one in enumerate(batch.blocks, start=first):
         event = SetCold(one.block.namespace, one.block.key, one.block.group, handle)
@@ -99,11 +99,11 @@ def test_what_goes_first_is_copied_first_and_after_what_it_continues() -> None:
     engine = engine_of(8)
     for now_ms, word in enumerate(("b", "a", "aa"), start=1):
         put(engine, "chat", word, now_ms=now_ms)
-    batch, _ = engine.handle(Demotable(1 << 30), 5)
+    batch, _ = engine.handle(BeginDemote(1 << 30), 5)
     assert [one.block.key for one in batch.blocks] == [key_of("b"), key_of("a"), key_of("aa")]
     assert [one.extents[0].offset for one in batch.blocks] == [0, PAGE, 2 * PAGE]
     engine.handle(EndRead(batch.grant_id), 5)
-    one, _ = engine.handle(Demotable(1), 5)  # at least one block
+    one, _ = engine.handle(BeginDemote(1), 5)  # at least one block
     assert [demotion.block.key for demotion in one.blocks] == [key_of("b")]
     check_invariants(engine)
 

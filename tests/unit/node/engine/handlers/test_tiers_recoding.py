@@ -8,6 +8,7 @@ from kvorum.core.errors import InternalError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     AbortRecode,
+    BeginDemote,
     BeginPromote,
     BeginRead,
     BeginRecode,
@@ -15,7 +16,6 @@ from kvorum.node.engine.events import (
     CommitRecode,
     Condition,
     Delete,
-    Demotable,
     EndRead,
     NamespaceId,
     ReadItem,
@@ -94,7 +94,7 @@ def test_the_digest_outlives_the_cold_tier() -> None:
     put(engine, "chat", "a", pages=4)
     digest = digest_of(engine, "a")
     recode(engine)
-    batch, _ = engine.handle(Demotable(1 << 30), 0)
+    batch, _ = engine.handle(BeginDemote(1 << 30), 0)
     block = batch.blocks[0].block
     assert block.codecs == (1,)
     assert engine.handle(SetCold(SPACE, block.key, block.group, 7), 0)[0]

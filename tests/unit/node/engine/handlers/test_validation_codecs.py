@@ -14,7 +14,7 @@ import pytest
 from kvorum.core.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError
 from kvorum.node.engine.events import WriteItem
-from kvorum.node.engine.handlers.validation import are_plain, check_item
+from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_item
 from kvorum.node.engine.index.namespaces import Namespace
 from tests.unit.node.engine.prompts import item, record
 
@@ -28,7 +28,7 @@ def under(codec_class: str) -> Namespace:
 def is_plain(namespace: Namespace, one: WriteItem) -> bool:
     packed = struct.pack(f"<{len(one.frame_crc32c)}I", *one.frame_crc32c)
     columns = zip(one._replace(frame_crc32c=packed), strict=True)
-    return are_plain(namespace, tuple((value,) for (value,) in columns))
+    return are_valid_single_parts(namespace, tuple((value,) for (value,) in columns))
 
 
 @pytest.mark.parametrize("codec", range(7))

@@ -18,7 +18,7 @@ from kvorum.node.engine.events import (
     NamespaceId,
     WriteGrant,
 )
-from kvorum.node.engine.index.parts import Parts, group_of, packed
+from kvorum.node.engine.index.parts import PartTable, group_of, packed
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, Allocator
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of
 from tests.unit.node.engine.steps import define
@@ -87,7 +87,9 @@ def test_a_group_is_named_by_block_writer_and_every_checksum() -> None:
     assert len(others - {name}) == 7
 
 
-def made(parts: Parts, frames: tuple[int, ...], checksums: tuple[int, ...], codec: int = 0) -> int:
+def made(
+    parts: PartTable, frames: tuple[int, ...], checksums: tuple[int, ...], codec: int = 0
+) -> int:
     run = parts.allocator.allocate(sum(frames))
     assert run is not None
     parts.describe(run, frames, packed(checksums), codec)
@@ -95,7 +97,7 @@ def made(parts: Parts, frames: tuple[int, ...], checksums: tuple[int, ...], code
 
 
 def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
-    parts = Parts(Allocator(16 * PAGE))
+    parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,), codec=2)], owner=5)
     assert parts.digest(first) == crc32c(bytes([1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0]))
     assert (parts.size_bytes(first), parts.arena_bytes(first)) == (12, 2 * GRANULE_BYTES)
@@ -108,7 +110,7 @@ def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
 
 def test_more_shapes_than_are_shared_come_back_as_they_went_in() -> None:
     """Goal: a flood of shapes costs bounded memory and no part its sizes."""
-    parts = Parts(Allocator(1 << 31))
+    parts = PartTable(Allocator(1 << 31))
     runs = {size: made(parts, (size, 1), (size, 2)) for size in range(1, 40_000)}
     for size, run in runs.items():
         assert parts.frame_sizes(run) == (size, 1)
@@ -117,7 +119,7 @@ def test_more_shapes_than_are_shared_come_back_as_they_went_in() -> None:
 
 
 def test_parts_that_left_the_arena_keep_their_description() -> None:
-    parts = Parts(Allocator(16 * PAGE))
+    parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,))], owner=5)
     away = parts.send_away(first)
     parts.free(first)
@@ -134,7 +136,7 @@ def test_a_run_keeps_nothing_of_the_part_before() -> None:
 
     Method: parts with and without shared shapes, of one frame and of many, follow one another.
     """
-    parts = Parts(Allocator(PAGE))
+    parts = PartTable(Allocator(PAGE))
     parts.shapes.number((1,) * 65_530)  # from now on, only the smallest shapes are shared
     kinds = [((4,), (1,)), (tuple(range(1, 9)), tuple(range(8))), ((3, 1), (5, 6)), ((9,), (7,))]
     for turn, (frames, checksums) in enumerate(kinds * 3):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum.node.engine.events import Miss
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.store import History
+from kvorum.node.engine.index.store import MissHistory
 from tests.unit.node.engine.prompts import key_of, record
 
 SPACE = Namespace(record("chat"), 1)
@@ -12,7 +12,7 @@ OTHER = Namespace(record("other"), 2)
 
 
 def test_the_latest_reason_counts_and_the_oldest_blocks_are_forgotten() -> None:
-    history = History(2)
+    history = MissHistory(2)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     history.record(SPACE, key_of("b"), Miss.EXPIRED)
     history.record(SPACE, key_of("a"), Miss.CHECKSUM)
@@ -23,7 +23,7 @@ def test_the_latest_reason_counts_and_the_oldest_blocks_are_forgotten() -> None:
 
 
 def test_a_reason_belongs_to_one_namespace_and_ends_when_the_block_is_back() -> None:
-    history = History(10)
+    history = MissHistory(10)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     assert history.reason(OTHER, key_of("a")) is Miss.NEVER_STORED
     history.forget(SPACE, [key_of("a")])
@@ -31,6 +31,6 @@ def test_a_reason_belongs_to_one_namespace_and_ends_when_the_block_is_back() -> 
 
 
 def test_no_history_is_kept_when_none_is_asked_for() -> None:
-    history = History(0)
+    history = MissHistory(0)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     assert len(history) == 0

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import InternalError, InvalidArgumentError
-from kvorum.node.engine.index.table import NOTHING
+from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, Allocator, granule_bytes
 
 # Sizes in bytes: below a granule, at its edges, odd ones, and large ones.
@@ -108,8 +108,8 @@ def test_neighbours_skip_free_space() -> None:
     assert third is not None
     assert allocator.neighbours(second) == (first, third)
     allocator.free(second)
-    assert allocator.neighbours(first) == (NOTHING, third)
-    assert allocator.neighbours(third) == (first, NOTHING)
+    assert allocator.neighbours(first) == (NO_ROW, third)
+    assert allocator.neighbours(third) == (first, NO_ROW)
 
 
 def test_what_was_not_handed_out_cannot_come_back() -> None:

@@ -8,11 +8,11 @@ import pytest
 
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
+    BeginDemote,
     BeginPromote,
     BeginReadBatch,
     Cold,
     CommitPromote,
-    Demotable,
     EndRead,
     Miss,
     NamespaceId,
@@ -148,7 +148,7 @@ def test_victims_that_have_a_copy_go_before_others(engine: Engine) -> None:
     put(engine, "chat", "f")  # none of the others has one: the policy's order stands
     check_invariants(engine)
     assert lookup(engine, "chat", "a").present == 0
-    assert len(engine.handle(Demotable(1 << 30), 0)[0].blocks) == 4
+    assert len(engine.handle(BeginDemote(1 << 30), 0)[0].blocks) == 4
 
 
 def test_who_went_as_a_neighbour_is_not_named_again(engine: Engine) -> None:
