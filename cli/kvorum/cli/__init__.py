@@ -1,6 +1,6 @@
-"""The `kvorum` command: builds objects from flags, owns logging, signals and exit codes.
+"""The `kvorum` command, which owns flags, logging, signals and exit codes.
 
-The names below are imported when they are used: every command starts here, and few need them.
+Exports are imported lazily to keep every command's startup fast.
 """
 
 from __future__ import annotations

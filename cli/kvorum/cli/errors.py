@@ -1,7 +1,4 @@
-"""Exit codes of every command, and which failure leads to which. `docs/cli.md` documents them.
-
-What a scenario says that cannot run here.
-"""
+"""The CLI's exit codes and error classes."""
 
 from __future__ import annotations
 
@@ -30,45 +27,33 @@ class ExitCode(enum.IntEnum):
 
 
 MEANING: dict[ExitCode, str] = {
-    ExitCode.OK: "It did what was asked; for `up`, `node`, `status --watch` and "
-    "`named watch`, it was asked to stop.",
-    ExitCode.FAILURE: "A check did not hold, the request was refused for good, or Kvorum has a "
-    "defect.",
-    ExitCode.USAGE: "The command line, a file or a value given to it is not usable as it is.",
-    ExitCode.NOT_FOUND: "What was asked for is not in the cache.",
-    ExitCode.UNAVAILABLE: "The cluster cannot be reached, has no room or is too slow; the same "
-    "command may succeed later.",
-    ExitCode.INTERRUPTED: "Interrupted by Ctrl-C before it was done.",
-    ExitCode.BROKEN_PIPE: "The reader of its output went away.",
+    ExitCode.OK: "Success. For `up`, `node`, `status --watch` and `named watch`: stopped on request.",
+    ExitCode.FAILURE: "A check failed, the request was rejected permanently, or an internal error occurred.",
+    ExitCode.USAGE: "Invalid command line, file or value.",
+    ExitCode.NOT_FOUND: "Not found in the cache.",
+    ExitCode.UNAVAILABLE: "The cluster is unreachable, full or too slow; a retry may succeed.",
+    ExitCode.INTERRUPTED: "Interrupted by Ctrl-C.",
+    ExitCode.BROKEN_PIPE: "The output pipe was closed.",
 }
 """One sentence for each code, as documented."""
 
 
 class CommandError(Exception):
-    """A failure that only the command line knows; `KvorumError` covers the others.
-
-    Attributes:
-        code: short constant name, for programs.
-        exit_code: the exit status that it leads to.
-        field: flag or argument at fault; empty if none.
-        limit: the limit that was broken, as text with its unit; empty if none.
-    """
+    """A CLI error; library errors are `KvorumError`s, which have the same attributes."""
 
     code: ClassVar[str] = "FAILURE"
     exit_code: ClassVar[ExitCode] = ExitCode.FAILURE
 
-    def __init__(self, message: str, *, field: str = "", limit: str = "") -> None:
+    def __init__(self, message: str, *, field: str = "", limit: str = "", hint: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.field = field
         self.limit = limit
+        self.hint = hint
 
 
 class NotFoundError(CommandError):
-    """What was asked for is not in the cache; `reason` is the miss reason.
-
-    `reason` is empty if none is known.
-    """
+    """The data is not in the cache; `reason` is the miss reason, if known."""
 
     code = "NOT_FOUND"
     exit_code = ExitCode.NOT_FOUND
@@ -79,13 +64,13 @@ class NotFoundError(CommandError):
 
 
 class ConflictError(CommandError):
-    """The name, or the tokens, hold something else already."""
+    """The name or token list already holds other data."""
 
     code = "CONFLICT"
 
 
 class UsageError(CommandError):
-    """The command line is not usable as it is."""
+    """The command line is invalid."""
 
     code = ErrorCode.INVALID_ARGUMENT.name
     exit_code = ExitCode.USAGE
@@ -99,7 +84,7 @@ class FileError(CommandError):
 
 
 def exit_code_for(error: KvorumError) -> ExitCode:
-    """Return the exit status that `error` leads to."""
+    """Return the exit code for `error`."""
     if error.retryable:
         return ExitCode.UNAVAILABLE
     match error:

@@ -1,4 +1,4 @@
-"""Entry of the `kvorum` command: finds the command, runs it, and turns errors into exit codes."""
+"""Entry point of `kvorum`: dispatches commands and turns errors into exit codes."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ import click
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.output import report
 
-# Loaded when used: a node must not carry the demo's tensors, nor `version` a gRPC stack.
+# Imported lazily, so that a node does not load torch and `version` does not load gRPC.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
-    "up": ("kvorum.cli.commands.up", "Start a cluster on this machine, one process a node"),
+    "up": ("kvorum.cli.commands.up", "Run a cluster on this machine"),
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
     "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
     "demo": ("kvorum.cli.demo", "Serve a real model's KV from a three-zone cluster"),
     "put": ("kvorum.cli.commands.put", "Store a file under a name or a token list"),
     "get": ("kvorum.cli.commands.get", "Read a file back, verified"),
-    "lookup": ("kvorum.cli.commands.lookup", "Say what is stored under a name or a token list"),
+    "lookup": ("kvorum.cli.commands.lookup", "Show what is stored under a name or a token list"),
     "named": ("kvorum.cli.commands.named", "Read, write and watch named values"),
     "namespace": (
         "kvorum.cli.commands.namespace",
         "List, change, invalidate and delete namespaces",
     ),
-    "quota": ("kvorum.cli.commands.quota", "Show and set what tenants may hold"),
+    "quota": ("kvorum.cli.commands.quota", "Show and set tenant quotas"),
     "shards": ("kvorum.cli.commands.shards", "List shards, and move slots between them"),
     "drain": ("kvorum.cli.commands.drain", "Take a node out of service"),
     "readmit": (
         "kvorum.cli.commands.readmit",
-        "Let a node that lost its disk back into its groups",
+        "Readmit a node that lost its disk",
     ),
-    "bench": ("kvorum.cli.bench", "Measure put, get and lookup next to other systems"),
-    "chaos": ("kvorum.cli.chaos.command", "Hurt a cluster while clients work, and judge it"),
-    "check": ("kvorum.cli.commands.check", "Say whether recorded histories can have happened"),
-    "version": ("kvorum.cli.commands.version", "Show versions of Kvorum and what it runs on"),
+    "bench": ("kvorum.cli.bench", "Compare throughput and latency with other systems"),
+    "chaos": ("kvorum.cli.chaos.command", "Inject faults into a cluster under load"),
+    "check": ("kvorum.cli.commands.check", "Check recorded histories for consistency"),
+    "version": ("kvorum.cli.commands.version", "Show version information"),
 }
-"""Every command: the module that has it as `command`, and its line in the help."""
+"""Each command's module, which defines `command`, and its help line."""
 
 
 class LazyGroup(click.Group):
@@ -57,7 +57,7 @@ class LazyGroup(click.Group):
         module, _ = COMMANDS[cmd_name]
         command = importlib.import_module(module).command
         if not isinstance(command, click.Command):
-            raise TypeError(f"{module}.command is no command")
+            raise TypeError(f"{module}.command is not a click command")
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002  # as click
@@ -84,8 +84,8 @@ def run(args: Sequence[str]) -> int:
         level=logging.DEBUG if debug else logging.ERROR,
     )
     try:
-        # A command returns nothing, or the exit status when it is not the usual one. Click's own
-        # `main` would write to stderr on Ctrl-C.
+        # A command returns None or its exit code. Click's own `main` is avoided because it writes
+        # to stderr on Ctrl-C.
         with group.make_context("kvorum", list(args)) as context:
             status = group.invoke(context)
     except click.exceptions.Exit as done:
@@ -97,10 +97,10 @@ def run(args: Sequence[str]) -> int:
         print("kvorum: interrupted", file=sys.stderr)
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
-        # The reader went away, as `head` does. Nothing more can be said on stdout.
+        # The reader closed the pipe, as `head` does; silence the final flush.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return ExitCode.BROKEN_PIPE
-    except Exception as error:  # the edge: whatever it is, it becomes one line and a status
+    except Exception as error:  # any error becomes one line and an exit code
         if debug:
             raise
         return report(error, as_json=as_json)

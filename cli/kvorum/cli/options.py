@@ -1,9 +1,4 @@
-"""Flags that several commands share, and the connection that they describe.
-
-What the commands of operators share: a client for operators, and the operator's token.
-
-Flags and arguments that are sizes, such as 512MiB.
-"""
+"""Connection, admin and size flags that several commands share."""
 
 from __future__ import annotations
 
@@ -37,7 +32,7 @@ __all__ = [
 
 PORT_DEFAULT: Final = 7411
 ENDPOINTS_DEFAULT: Final = ",".join(f"127.0.0.1:{PORT_DEFAULT + zone}" for zone in range(3))
-"""Where `kvorum up` serves unless told otherwise."""
+"""The default endpoints of `kvorum up`."""
 
 _LISTENS_S: Final = 1.0
 _PATH: Final = click.Path(path_type=Path)
@@ -47,18 +42,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """How to reach a cluster, as the flags of `connection_options` say.
-
-    Attributes:
-        endpoints: host:port of some nodes.
-        token: bearer token of the tenant; None for an open cluster.
-        zone: zone to ask first; None for no preference.
-        timeout_s: seconds that one call may take.
-        tls_ca: path of the authority of the nodes' certificates; with the next two for mutual TLS.
-        tls_cert: path of the own certificate.
-        tls_key: path of its key.
-        history: file to which fetches and stores are written down; None for none.
-    """
+    """The values of the `connection_options` flags."""
 
     endpoints: tuple[str, ...]
     token: str | None = field(repr=False)
@@ -82,11 +66,11 @@ class Connection:
             return Tls.from_files(ca=self.tls_ca, cert=self.tls_cert, key=self.tls_key)
         except OSError as error:
             raise FileError(
-                f"{error.filename} cannot be read: {error.strerror}", field="--tls-ca"
+                f"cannot read {error.filename}: {error.strerror}", field="--tls-ca"
             ) from error
 
     def observer(self) -> Client:
-        """Return a client that asks about nodes and opens no namespace."""
+        """Return a client for status requests, which opens no namespace."""
         return self._client("none", block_format.FINGERPRINT, NamespacePolicy(), create=False)
 
     def files(
@@ -106,8 +90,9 @@ class Connection:
         """Return a connected client of a namespace.
 
         Raises:
-            UnavailableError: no endpoint answers.
-            KvorumError: the namespace is missing, has another fingerprint, or is not the caller's.
+            UnavailableError: no endpoint responds.
+            KvorumError: the namespace is missing, has another fingerprint, or belongs to another
+                tenant.
         """
         client = self._client(namespace, fingerprint, policy or NamespacePolicy(), create=create)
         try:
@@ -142,7 +127,7 @@ _CONNECTION_FLAGS: Final = tuple(
 
 
 def connection_options(function: FunctionT) -> FunctionT:
-    """Add the flags that say where the cluster is, as one argument `connection`."""
+    """Add the connection flags, passed to the command as `connection`."""
 
     @click.option(
         "--endpoint",
@@ -151,10 +136,10 @@ def connection_options(function: FunctionT) -> FunctionT:
         default=ENDPOINTS_DEFAULT,
         show_default=True,
         metavar="HOST:PORT,...",
-        help="Nodes of the cluster; some suffice.",
+        help="One or more nodes of the cluster.",
     )
     @click.option("--token", envvar="KVORUM_TOKEN", help="Bearer token of the tenant.")
-    @click.option("--zone", envvar="KVORUM_ZONE", help="Zone to ask first.")
+    @click.option("--zone", envvar="KVORUM_ZONE", help="Preferred zone.")
     @click.option(
         "--timeout",
         "timeout_s",
@@ -163,16 +148,18 @@ def connection_options(function: FunctionT) -> FunctionT:
         default=10.0,
         show_default=True,
         metavar="SECONDS",
-        help="For one call.",
+        help="Timeout of each call.",
     )
-    @click.option("--tls-ca", envvar="KVORUM_TLS_CA", type=_PATH, help="Authority of the nodes.")
-    @click.option("--tls-cert", envvar="KVORUM_TLS_CERT", type=_PATH, help="Own certificate.")
-    @click.option("--tls-key", envvar="KVORUM_TLS_KEY", type=_PATH, help="Its private key.")
+    @click.option(
+        "--tls-ca", envvar="KVORUM_TLS_CA", type=_PATH, help="CA certificate of the nodes."
+    )
+    @click.option("--tls-cert", envvar="KVORUM_TLS_CERT", type=_PATH, help="Client certificate.")
+    @click.option("--tls-key", envvar="KVORUM_TLS_KEY", type=_PATH, help="Client private key.")
     @click.option(
         "--history",
         envvar="KVORUM_HISTORY",
         type=_PATH,
-        help="File to write fetches and stores to, for kvorum check.",
+        help="Record fetches and stores in this file, for `kvorum check`.",
     )
     @functools.wraps(function)
     def wrapped(endpoints: str, **flags: object) -> object:
@@ -193,7 +180,7 @@ def connection_options(function: FunctionT) -> FunctionT:
 
 
 def _listens(node: str) -> bool:
-    """Return whether anybody takes connections at an address of this machine."""
+    """Return whether a local address accepts connections."""
     host, _, port = node.rpartition(":")
     with socket.socket() as probe:
         probe.settimeout(_LISTENS_S)
@@ -201,11 +188,7 @@ def _listens(node: str) -> bool:
 
 
 def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]) -> T:
-    """Do some work with a client for operators; return what it returns.
-
-    Raises:
-        KvorumError: whatever the work raises.
-    """
+    """Run `work` with an admin client and return its result."""
 
     async def run() -> T:
         async with AsyncAdmin(
@@ -220,15 +203,15 @@ def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any
 
 
 def admin_options(function: FunctionT) -> FunctionT:
-    """Add `--admin-token` and `--cluster`; `connection` then has the operator's token."""
+    """Add `--admin-token` and `--cluster`, which set the token in `connection`."""
 
-    @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The operator's token.")
+    @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The admin token.")
     @click.option(
         "--cluster",
         envvar="KVORUM_CLUSTER",
         type=click.Path(path_type=Path),
         metavar="FILE",
-        help="The cluster file, which has that token.",
+        help="Read the admin token from this cluster file.",
     )
     @functools.wraps(function)
     def wrapped(
@@ -244,33 +227,30 @@ def admin_options(function: FunctionT) -> FunctionT:
 def _token_of(cluster: Path | None) -> str:
     if cluster is None:
         raise UsageError(
-            "this needs the operator's token; --cluster FILE has it, which "
-            "`kvorum up --cluster-file FILE` writes",
+            "this command needs the admin token",
+            hint="pass --admin-token, or --cluster FILE as written by `kvorum up --cluster-file "
+            "FILE`",
             field="--admin-token",
         )
     return read_cluster_file(cluster).admin_token
 
 
 def read_cluster_file(path: Path) -> ClusterFile:
-    """Return what the file that `--cluster` names says.
+    """Read and parse the file named by `--cluster`.
 
     Raises:
         FileError: it cannot be read.
-        InvalidArgumentError: it is no cluster file.
+        InvalidArgumentError: it is not a valid cluster file.
     """
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
-        raise FileError(f"{path} cannot be read: {error.strerror}", field="--cluster") from error
+        raise FileError(f"cannot read {path}: {error.strerror}", field="--cluster") from error
     except UnicodeDecodeError as error:
-        raise FileError(f"{path} is no text in UTF-8", field="--cluster") from error
+        raise FileError(f"{path} is not UTF-8 text", field="--cluster") from error
     return ClusterFile.parse(text)
 
 
 def parse_size_option(_: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    """Return the bytes that a flag names, as its `callback`; None if it was not given.
-
-    Raises:
-        InvalidArgumentError: it is no size.
-    """
+    """Click callback that parses a size such as 512MiB; None if the flag was not given."""
     return None if value is None else parse_size(value, param.opts[0])

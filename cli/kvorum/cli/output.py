@@ -1,16 +1,7 @@
-"""What a command writes: results on stdout, failures and progress on stderr.
+"""Formats results (stdout) and errors (stderr), and defines `--json` and `--debug`.
 
-Three forms: `--json` (one object a line), a terminal (rich tables and progress), and plain text
-otherwise, so that pipes and logs carry no escape codes.
-
-Tables: in colour on a terminal, the same as plain text elsewhere.
-
-Counts as people read them: 512.0 MiB, 1 block, 2 blocks.
-
-Flags that every command has.
-
-Apart from `options`, which needs the client: `kvorum node` runs as long as the node does, and would
-carry it along.
+There are three forms: JSON lines, rich tables on a terminal, and plain text for pipes and logs.
+This module does not import the client, so that `kvorum node` does not load it.
 """
 
 from __future__ import annotations
@@ -33,7 +24,7 @@ if TYPE_CHECKING:
 JsonObject = Mapping[str, Any]
 
 
-_PARTS: Final = ("field", "limit", "reason")
+_PARTS: Final = ("field", "limit", "reason", "hint")
 
 _PADDING = 3
 
@@ -41,12 +32,12 @@ FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
 def print_json(value: JsonObject) -> None:
-    """Write `value` as one line of JSON on stdout, at once."""
+    """Write `value` as one line of JSON on stdout and flush."""
     print(json.dumps(value, ensure_ascii=False, separators=(", ", ": ")), flush=True)
 
 
 def print_result(as_json: bool, value: JsonObject, text: str) -> None:
-    """Write a result as JSON, or as the text for people."""
+    """Write a result as JSON or as text."""
     if as_json:
         print_json(value)
     else:
@@ -59,17 +50,17 @@ def is_terminal() -> bool:
 
 
 def report(error: Exception, *, as_json: bool) -> ExitCode:
-    """Write `error` as one line and return the exit status.
+    """Write `error` as one line and return its exit code.
 
-    As text it goes to stderr, as JSON to stdout, where a program reads results; to stderr after
-    all if stdout takes nothing more, which may be the error itself.
+    JSON goes to stdout unless that fails; text goes to stderr.
     """
     value, exit_code = describe(error)
     if as_json:
         try:
             print_json({"error": value})
         except OSError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # its last flush fails
+            # silence the final flush
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         else:
             return exit_code
     print(_line(value), file=sys.stderr, flush=True)
@@ -77,27 +68,23 @@ def report(error: Exception, *, as_json: bool) -> ExitCode:
 
 
 def describe(error: Exception) -> tuple[dict[str, Any], ExitCode]:
-    """Return `error` as the value of the JSON key "error", and its exit status.
-
-    Of a group, the first error counts: the others are what it caused.
-    """
+    """Return the JSON form of `error`, or of the first error in a group, and its exit code."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     match error:
         case KvorumError():
-            return _value(
-                error.code.name, error.message, error.field, error.limit, error.retryable
-            ), exit_code_for(error)
+            return _value(error.code.name, error, retryable=error.retryable), exit_code_for(error)
         case CommandError():
-            value = _value(error.code, error.message, error.field, error.limit, retryable=False)
+            value = _value(error.code, error)
             if isinstance(error, NotFoundError):
                 value["reason"] = error.reason or None
             return value, error.exit_code
         case click.ClickException():
             return _describe_click(error), ExitCode.USAGE
         case _:
-            text = f"{type(error).__name__}: {error}; --debug shows where"
-            return _value("INTERNAL", text, "", "", retryable=False), ExitCode.FAILURE
+            text = f"{type(error).__name__}: {error}"
+            internal = CommandError(text, hint="--debug shows the traceback")
+            return _value("INTERNAL", internal), ExitCode.FAILURE
 
 
 def _describe_click(error: click.ClickException) -> dict[str, Any]:
@@ -113,17 +100,20 @@ def _describe_click(error: click.ClickException) -> dict[str, Any]:
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is not None:
         if isinstance(error, click.NoSuchOption) and isinstance(context.command, click.Group):
-            message += f" Flags go behind the command: {context.command_path} COMMAND {field}."
+            message += f" Flags go after the command: {context.command_path} COMMAND {field}."
         message += f" See {context.command_path} --help"
-    return _value(UsageError.code, message, field, "", retryable=False)
+    return _value(UsageError.code, UsageError(message, field=field))
 
 
-def _value(code: str, message: str, field: str, limit: str, retryable: bool) -> dict[str, Any]:
+def _value(
+    code: str, error: KvorumError | CommandError, *, retryable: bool = False
+) -> dict[str, Any]:
     return {
         "code": code,
-        "message": message,
-        "field": field or None,
-        "limit": limit or None,
+        "message": error.message,
+        "field": error.field or None,
+        "limit": error.limit or None,
+        "hint": error.hint or None,
         "retryable": retryable,
     }
 
@@ -137,14 +127,7 @@ def _line(value: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table of text.
-
-    Attributes:
-        title: what it shows.
-        columns: names of the columns.
-        rows: as many cells in each as there are columns.
-        left: columns whose cells begin at the left; the others are numbers and end at the right.
-    """
+    """A table of text; the columns in `left` are left-aligned and the others right-aligned."""
 
     title: str
     columns: tuple[str, ...]
@@ -164,10 +147,7 @@ class Table:
         return Table(self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left)
 
     def fitted(self, width: int, dispensable: Collection[str]) -> Table:
-        """Return the table without those dispensable columns that do not fit into `width`.
-
-        They go in the order given.
-        """
+        """Drop `dispensable` columns, in order, until the table fits into `width`."""
         table = self
         for column in dispensable:
             if sum(table.widths) + _PADDING * len(table.columns) + 1 <= width:
@@ -189,7 +169,7 @@ class Table:
         return "\n".join(lines)
 
     def rich(self, styles: Mapping[str, str]) -> rich.table.Table:
-        """Return the table as rich renders it; a cell that `styles` names is drawn so."""
+        """Return a rich table, styling the cells whose text is in `styles`."""
         import rich.box  # noqa: PLC0415  # only a terminal needs rich
         import rich.table  # noqa: PLC0415  # likewise
         import rich.text  # noqa: PLC0415  # likewise
@@ -219,14 +199,14 @@ def format_size(count: float) -> str:
 
 
 def format_count(count: int, word: str) -> str:
-    """Return `count` with its word, which takes an "s" unless there is one."""
+    """Return `count` with `word`, pluralized by "s"."""
     return f"{count} {word}{'' if count == 1 else 's'}"
 
 
 def common_options(function: FunctionT) -> FunctionT:
-    """Add `--json` (as `as_json`), and `--debug`, which `kvorum.cli.main` alone looks at."""
+    """Add `--json` (as `as_json`) and `--debug`, which only `kvorum.cli.main` reads."""
     flags = (
-        click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line."),
+        click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line."),
         click.option(
             "--debug",
             is_flag=True,

@@ -1,4 +1,4 @@
-"""`kvorum bench`: how fast blocks go in and out, next to what else could have been used."""
+"""`kvorum bench`: compares Kvorum's throughput and latency with other systems."""
 
 from kvorum.cli.bench.command import command
 

@@ -1,4 +1,4 @@
-"""`kvorum bench`: measures, shows the tables, and fails if a promise is not kept."""
+"""The `kvorum bench` command."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 @click.option(
     "--system", "systems", multiple=True, type=click.Choice(SYSTEMS), help="Only these systems."
 )
-@click.option("--path", "paths", multiple=True, type=click.Choice(PATHS), help="Only these ways.")
+@click.option(
+    "--path", "paths", multiple=True, type=click.Choice(PATHS), help="Only these transports."
+)
 @click.option(
     "--size",
     "sizes",
@@ -44,7 +46,7 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
     "--clients",
     multiple=True,
     type=click.IntRange(1, CLIENTS_MAX),
-    help="Clients at once.  [default: 1 and 2]",
+    help="Concurrent clients.  [default: 1 and 2]",
 )
 @click.option(
     "--crc",
@@ -58,22 +60,20 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
     type=click.IntRange(1, ROUNDS_MAX),
     default=ROUNDS_DEFAULT,
     show_default=True,
-    help="Rounds that count; one before them does not.",
+    help="Measured rounds, after one warm-up round.",
 )
-@click.option("--quick", is_flag=True, help="A quarter of the calls.")
-@click.option("--shared-cores", is_flag=True, help="Let clients and servers share all cores.")
-@click.option(
-    "--control-load", is_flag=True, help="Keep Kvorum's control plane busy in the meantime."
-)
-@click.option("--check", is_flag=True, help="Exit with 1 if a promise was not kept.")
+@click.option("--quick", is_flag=True, help="Make a quarter of the calls.")
+@click.option("--shared-cores", is_flag=True, help="Do not pin clients and servers to cores.")
+@click.option("--control-load", is_flag=True, help="Keep Kvorum's control plane busy meanwhile.")
+@click.option("--check", is_flag=True, help="Exit with 1 if a performance target is missed.")
 @click.option(
     "--plot",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Draw the rates, as .svg or .png.",
+    help="Plot the throughput, as .svg or .png.",
 )
 @common_options
-def command(  # noqa: PLR0913  # as many flags
+def command(  # noqa: PLR0913  # one per flag
     *,
     systems: tuple[str, ...],
     paths: tuple[str, ...],
@@ -88,11 +88,11 @@ def command(  # noqa: PLR0913  # as many flags
     plot: Path | None,
     as_json: bool,
 ) -> int:
-    """Measure how fast blocks go in and out, next to what else could be used.
+    """Compare Kvorum's throughput and latency with other systems.
 
-    Starts every system on this machine, on loopback: Kvorum over each of its ways, a raw socket,
-    Redis, memcached, Mooncake and plain memcpy. Each round measures every cell with all of them,
-    one after the other; medians are shown. docs/benchmark.md tells what is measured.
+    Starts each system on loopback: Kvorum with each transport, a raw socket, Redis, memcached,
+    Mooncake and memcpy. Rounds are interleaved and medians are shown. See
+    docs/testing/benchmarks.md.
     """
     from kvorum.cli.bench import report as picture  # noqa: PLC0415  # only this command needs it
     from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above

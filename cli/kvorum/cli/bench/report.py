@@ -1,7 +1,4 @@
-"""A run as tables: rates, times of lookups, and whether the promises hold.
-
-A run as a picture: rates of gets and puts of one client, checked by the reader.
-"""
+"""Tables and plots of benchmark results."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ HOLDS: Final = "holds"
 BROKEN: Final = "BROKEN"
 NOT_MEASURED: Final = "not measured"
 OPEN: Final = "open"
-"""There is nothing here to compare with."""
+"""The system to compare with is not installed."""
 DISPENSABLE: Final = ("decided by",)
-"""Columns that a narrow terminal need not show."""
+"""Columns to omit on a narrow terminal."""
 
 _SUBJECT_CHARS: Final = 15
 _CELL_CHARS: Final = 40
@@ -33,7 +30,7 @@ _WIDTH: Final = 0.85
 
 
 def groups(subjects: Sequence[str], width: int) -> list[Sequence[str]]:
-    """Cut subjects into groups that are as many columns as fit beside those that name a cell."""
+    """Split subjects into groups of columns that fit the terminal width."""
     count = max((width - _CELL_CHARS) // (_SUBJECT_CHARS + 3), 1)
     return [subjects[start : start + count] for start in range(0, len(subjects), count)]
 
@@ -74,7 +71,7 @@ def lookups(rows: Sequence[ResultRow]) -> Table:
 
 
 def verdicts(judged: Sequence[TargetResult]) -> Table:
-    """Return what is promised and what was measured."""
+    """Return the targets and their measured values."""
     lines: list[tuple[str, ...]] = [
         (
             verdict.name,
@@ -85,8 +82,8 @@ def verdicts(judged: Sequence[TargetResult]) -> Table:
         )
         for verdict in judged
     ]
-    columns = ("promise", "wanted", "measured", "verdict", "decided by")
-    return Table("promises", columns, lines, left=("promise", "wanted", "verdict", "decided by"))
+    columns = ("target", "wanted", "measured", "verdict", "decided by")
+    return Table("targets", columns, lines, left=("target", "wanted", "verdict", "decided by"))
 
 
 def _word(verdict: TargetResult) -> str:
@@ -111,22 +108,25 @@ def _rate(
 
 
 def check_path(path: Path) -> None:
-    """Find out before a long run whether its picture can be drawn.
+    """Check before a long run that its plot can be drawn.
 
     Raises:
-        UsageError: the ending is neither .svg nor .png, or matplotlib is missing.
+        UsageError: the suffix is not .svg or .png, or matplotlib is missing.
     """
     if path.suffix not in ENDINGS:
-        raise UsageError(f"{path.name} is no picture", field="--plot", limit=", ".join(ENDINGS))
+        raise UsageError(
+            f"unsupported plot format: {path.name}", field="--plot", limit=", ".join(ENDINGS)
+        )
     if importlib.util.find_spec("matplotlib") is None:
         raise UsageError(
-            f"pictures need matplotlib; {install_hint('bench')}",
+            "plots need matplotlib",
+            hint=install_hint("bench"),
             field="--plot",
         )
 
 
 def draw(rows: Sequence[ResultRow], subjects: Sequence[str], path: Path) -> None:
-    """Write the picture.
+    """Plot one client's verified get and put throughput.
 
     Raises:
         FileError: the file cannot be written.
@@ -154,4 +154,4 @@ def draw(rows: Sequence[ResultRow], subjects: Sequence[str], path: Path) -> None
     try:
         figure.savefig(path)
     except OSError as error:
-        raise FileError(f"{path} cannot be written: {error.strerror}", field="--plot") from error
+        raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error

@@ -1,7 +1,4 @@
-"""What was measured: one sample a round, medians over rounds, rows for people and scripts.
-
-Cells of the table: how large a block, how many a call, how many clients, checked or not.
-"""
+"""Benchmark cells (workload shapes), per-round samples, and their medians."""
 
 from __future__ import annotations
 
@@ -18,19 +15,19 @@ MIB: Final = 1 << 20
 
 CLIENTS_MAX: Final = 2
 SOURCE_BYTES: Final = 64 * MIB
-"""What each client puts, and gets again, in one round of one cell, at most."""
+"""The most that one client puts and gets in one round of one cell."""
 CALLS_MAX: Final = 128
 LOOKUPS: Final = 1_000
 _QUICK: Final = 4
 
 
 SHAPES: Final = ((64 * KIB, 1), (64 * KIB, 256), (MIB, 1), (4 * MIB, 1), (16 * MIB, 1))
-"""Block sizes in bytes, and blocks of a call, as measured."""
+"""The measured block sizes and blocks per call."""
 SIZES: Final = tuple(sorted({size for size, _ in SHAPES}))
 
 
 class Op(enum.StrEnum):
-    """What is measured."""
+    """The measured operation."""
 
     GET = "get"
     PUT = "put"
@@ -38,7 +35,7 @@ class Op(enum.StrEnum):
 
 
 class Load(enum.StrEnum):
-    """What else goes on meanwhile."""
+    """The background load."""
 
     NONE = "none"
     BULK = "bulk"
@@ -47,14 +44,14 @@ class Load(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cell:
-    """Blocks of one size, moved so many in a call by so many clients at once.
+    """One workload shape.
 
     Attributes:
-        size_bytes: bytes of each block.
-        count: blocks of one call.
-        clients: clients at once, each with keys of its own.
-        crc: whether the reader checks a CRC-32C, which the writer computed.
-        quick: whether a quarter of the calls will do.
+        size_bytes: size of each block.
+        count: blocks per call.
+        clients: concurrent clients, each with its own keys.
+        crc: whether the reader verifies the writer's CRC-32C.
+        quick: whether to make a quarter of the calls.
     """
 
     size_bytes: int
@@ -70,13 +67,13 @@ class Cell:
 
     @property
     def calls(self) -> int:
-        """Calls of each client in one round, each of other blocks."""
+        """Calls per client and round, each with different blocks."""
         calls = min(SOURCE_BYTES // self.call_bytes, CALLS_MAX)
         return max(calls // _QUICK, 2) if self.quick else calls
 
     @property
     def label(self) -> str:
-        """Name for people, such as "64 KiB x 256"."""
+        """Display name, such as "64 KiB x 256"."""
         return block_label(self.size_bytes, self.count)
 
     def to_json(self) -> dict[str, Any]:
@@ -85,21 +82,21 @@ class Cell:
 
 
 def block_label(size_bytes: int, count: int) -> str:
-    """Return how blocks of one call are named for people."""
+    """Return the display name of a call's shape."""
     unit, name = (MIB, "MiB") if size_bytes >= MIB else (KIB, "KiB")
     size = f"{size_bytes // unit} {name}"
     return f"{size} x {count}" if count > 1 else size
 
 
 PROBE: Final = Cell(size_bytes=64 * KIB, count=1)
-"""What a lookup asks for."""
+"""The shape that lookups are measured with."""
 SATURATION: Final = Cell(size_bytes=16 * MIB, count=1)
-"""What the other client moves when a lookup is measured beside a bulk load."""
+"""The shape of the bulk load beside a lookup."""
 
 
 @dataclass(frozen=True, slots=True)
 class RowKey:
-    """What a row is about; see `docs/benchmark.md`."""
+    """Identifies a result row."""
 
     system: str
     path: str
@@ -118,14 +115,14 @@ class RowKey:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One round of one key.
+    """One round of one row.
 
     Attributes:
-        gb_s: 10⁹ bytes a second of all clients together; None for lookups.
-        p50_us: median of the calls.
-        p99_us: 99th percentile of the calls.
-        client_cpu_us: what one call took of the clients' CPU.
-        server_cpu_us: what it took of the system's own processes.
+        gb_s: 10⁹ bytes per second of all clients together; None for lookups.
+        p50_us: median call latency.
+        p99_us: 99th percentile call latency.
+        client_cpu_us: client CPU time per call.
+        server_cpu_us: server CPU time per call.
     """
 
     gb_s: float | None
@@ -164,18 +161,11 @@ class ResultRow:
 
 
 def sample_of(answers: Sequence[dict[str, Any]], call_bytes: int, server_ns: int = 0) -> Sample:
-    """Return the sample of what clients that began together did.
-
-    Args:
-        answers: nanoseconds of each call, and when the first began and the last ended, and
-            the CPU's, by client.
-        call_bytes: bytes of one call; 0 for lookups.
-        server_ns: nanoseconds of CPU that the system's processes took meanwhile.
-    """
+    """Combine the timings of concurrent workers into a sample; `call_bytes` is 0 for lookups."""
     taken = sorted(ns for answer in answers for ns in answer["taken_ns"])
     seconds = max(a["end_ns"] for a in answers) - min(a["begin_ns"] for a in answers)
     return Sample(
-        gb_s=len(taken) * call_bytes / seconds if call_bytes else None,  # bytes a nanosecond
+        gb_s=len(taken) * call_bytes / seconds if call_bytes else None,  # bytes per nanosecond
         p50_us=percentile(taken, 0.50) / 1e3,
         p99_us=percentile(taken, 0.99) / 1e3,
         client_cpu_us=sum(answer["cpu_ns"] for answer in answers) / len(taken) / 1e3,
@@ -184,7 +174,7 @@ def sample_of(answers: Sequence[dict[str, Any]], call_bytes: int, server_ns: int
 
 
 def percentile(ordered: Sequence[int], share: float) -> int:
-    """Return the smallest value that so large a share of the values does not exceed."""
+    """Return the nearest-rank percentile of sorted values."""
     return ordered[max(math.ceil(len(ordered) * share) - 1, 0)]
 
 
@@ -199,7 +189,7 @@ class Samples:
         self.by_key[key].append(sample)
 
     def clear(self) -> None:
-        """Forget everything: the first round does not count."""
+        """Discard all samples, after the warm-up round."""
         self.by_key.clear()
 
     def drop(self, system: str, path: str) -> None:

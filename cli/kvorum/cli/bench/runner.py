@@ -1,8 +1,7 @@
-"""One run: starts every system and its clients, measures, and ends them all.
+"""Starts the systems and their clients, and measures them in interleaved rounds.
 
-Rounds: every cell with every subject, one after the other, again and again.
-
-A slow moment of the machine hits all subjects alike, and who comes first changes with each round.
+Each round measures every cell with every subject, in rotating order, so that a slow period of the
+machine affects all subjects alike.
 """
 
 from __future__ import annotations
@@ -54,11 +53,11 @@ class BenchPlan:
     """What to measure.
 
     Attributes:
-        cells: cells of puts and gets.
-        lookups: clients at once, for each measurement of lookups.
-        rounds: rounds that count; one before them does not.
-        quick: whether a quarter of the calls will do.
-        load: what goes on meanwhile, all the time.
+        cells: the put and get workloads.
+        lookups: the client counts at which to measure lookups.
+        rounds: measured rounds, after one warm-up round.
+        quick: whether to make a quarter of the calls.
+        load: the constant background load.
     """
 
     cells: Sequence[Cell]
@@ -74,14 +73,7 @@ def measure(
     progress: Callable[[str], None],
     failed: Callable[[Subject, SubjectError], None],
 ) -> Samples:
-    """Measure everything.
-
-    Args:
-        subjects: what is measured; one that fails is taken from the list.
-        plan: what to measure.
-        progress: told what is going on.
-        failed: told of a subject that failed; raises if that ends it all.
-    """
+    """Run the plan. A subject that fails is passed to `failed` and removed from `subjects`."""
     samples = Samples()
     for number in range(plan.rounds + 1):
         for step in _steps(plan):
@@ -158,7 +150,7 @@ def _look(
 ) -> None:
     subject.ask(cell.clients, "open", cell=cell.to_json(), turn=number)
     subject.ask(cell.clients, "put")
-    answers, cpu = subject.timed(cell.clients, "look", times=times)
+    answers, cpu = subject.timed(cell.clients, "lookup", times=times)
     samples.add(_key(subject, Op.LOOKUP, cell, load), sample_of(answers, 0, cpu))
 
 
@@ -175,9 +167,9 @@ def _look_beside_bulk(
     loading.ask("locate")
     loading.order("load", kind="bulk")
     try:
-        answer = asking.ask("look", times=times)
-    finally:  # or it would go on beside the others
-        loading.order("rest")
+        answer = asking.ask("lookup", times=times)
+    finally:  # always stop the load
+        loading.order("stop_load")
         done = loading.answer()
         loading.answer()
     if not done:
@@ -187,13 +179,7 @@ def _look_beside_bulk(
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A way to a system that was not measured.
-
-    Attributes:
-        system: name of the system.
-        path: way to it.
-        reason: why not.
-    """
+    """A system and transport that was not measured, and why."""
 
     system: str
     path: str
@@ -202,15 +188,15 @@ class Skipped:
 
 @dataclass(slots=True)
 class BenchResult:
-    """What came of it.
+    """The result of a run.
 
     Attributes:
         rows: medians.
-        subjects: names of what was measured, in the order of the tables.
-        skipped: what was not, though it was asked for.
-        absent: systems that are not installed, or do not start.
-        failed: of what was not measured, ways to Kvorum that began to be and then failed.
-        machine: what it ran on.
+        subjects: names of the measured subjects, in table order.
+        skipped: requested subjects that were not measured.
+        absent: systems that are not installed or did not start.
+        failed: skipped Kvorum transports that failed during the run.
+        machine: a description of the host.
     """
 
     rows: list[ResultRow] = field(default_factory=list)
@@ -223,7 +209,7 @@ class BenchResult:
 
 @contextlib.contextmanager
 def _stoppable() -> Iterator[None]:
-    """Let SIGTERM end the run as Ctrl-C does, so that no server of it is left behind."""
+    """Treat SIGTERM like Ctrl-C, so that no server is left running."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
@@ -232,13 +218,9 @@ def _stoppable() -> Iterator[None]:
 
 
 class Benchmark:
-    """Puts the subjects together.
+    """Runs the given systems over the given transports (`paths`; empty for all).
 
-    Args:
-        systems: names of the systems.
-        paths: ways to them; empty for all.
-        is_separated: whether clients and servers get cores of their own.
-        progress: told what is going on.
+    With `is_separated`, clients and servers are pinned to different cores.
     """
 
     def __init__(
@@ -256,10 +238,10 @@ class Benchmark:
         self._run = BenchResult()
 
     def run(self, plan: BenchPlan) -> BenchResult:
-        """Start, measure, and end.
+        """Start everything, measure, and stop it.
 
         Raises:
-            CommandError: other bytes came back than were put.
+            CommandError: a system returned wrong bytes.
         """
         sweep()
         scratch = ScratchDirectory()
@@ -309,7 +291,7 @@ class Benchmark:
     def _loaded(
         self, load: Load, servers: dict[str, Server], scratch: Path
     ) -> Iterator[WorkerProcess | None]:
-        """Keep Kvorum's control plane busy from a process of its own, if that is asked for."""
+        """Load Kvorum's control plane from a separate process, if requested."""
         if load is not Load.CONTROL or _OWN not in servers:
             yield None
             return
@@ -317,14 +299,14 @@ class Benchmark:
             (hand, *_) = subject.hands
             hand.order("load", kind="control")
             yield hand
-            hand.order("rest")
+            hand.order("stop_load")
             self._run.machine["control_calls"] = 2 * hand.answer()
             hand.answer()
 
     def _place(
         self, clients: Sequence[int], servers: dict[str, Server], loading: WorkerProcess | None
     ) -> None:
-        """Give clients and servers their cores; a control load runs beside the servers."""
+        """Pin clients and servers to cores; the control load runs on the servers' cores."""
         pids = [pid for server in servers.values() for pid in server.pids]
         if loading is not None:
             pids.append(loading.pid)
@@ -336,7 +318,7 @@ class Benchmark:
         }
 
     def _failed(self, subject: Subject, error: SubjectError) -> None:
-        """Go on without a way that failed, but not after wrong bytes."""
+        """Skip a failed subject, unless it returned wrong bytes."""
         if error.is_wrong:
             raise CommandError(f"{subject.name}: {error}") from error
         self._run.skipped.append(Skipped(subject.system, subject.path, str(error)))

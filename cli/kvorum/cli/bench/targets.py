@@ -1,4 +1,4 @@
-"""What Kvorum promises about its speed next to other systems, and whether a run kept it."""
+"""The performance targets that `kvorum bench --check` evaluates."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from kvorum.cli.bench.results import KIB, MIB, PROBE, Load, Op, ResultRow, RowKe
 Shape = tuple[int, int]
 
 TRANSFERS: Final[tuple[Shape, ...]] = ((MIB, 1), (4 * MIB, 1), (16 * MIB, 1), (64 * KIB, 256))
-"""Bytes and blocks of a call of the cells that count; for one client, checked by the reader."""
+"""The call shapes that targets apply to, with one client and verified reads."""
 LARGE: Final[tuple[Shape, ...]] = ((4 * MIB, 1), (16 * MIB, 1))
 _BOTH: Final = (Op.GET, Op.PUT)
 
 
 @dataclass(frozen=True, slots=True)
 class TargetResult:
-    """One promise.
+    """The result for one target.
 
     Attributes:
-        name: what is promised.
-        wanted: the bound, for people.
-        measured: what was measured; None if a row that it needs is missing.
-        holds: whether the promise was kept; what was not measured was not. None if nobody can say:
-            the system that Kvorum is compared with is not to be had here.
-        worst: the cell that decided; empty where all decide together.
-        against: the system that Kvorum is compared with; empty if with none.
+        name: the measured quantity.
+        wanted: the bound, as text.
+        measured: its value; None if a required row is missing.
+        holds: whether the target was met; False if not measured, None if the other system is
+            absent.
+        worst: the deciding cell; empty for means.
+        against: the system that Kvorum is compared with, if any.
     """
 
     name: str
@@ -44,7 +44,7 @@ class TargetResult:
 
 
 class Rates:
-    """The rows of one run, by what they are about."""
+    """The rows of one run, indexed by key."""
 
     def __init__(self, rows: Iterable[ResultRow]) -> None:
         self._rows = {row.key: row for row in rows}
@@ -81,12 +81,7 @@ class Rates:
 
 
 def check_targets(rows: Sequence[ResultRow], absent: Collection[str] = ()) -> list[TargetResult]:
-    """Return a verdict on every promise.
-
-    Args:
-        rows: what was measured.
-        absent: systems that are not to be had here: what is promised beside them is left open.
-    """
+    """Evaluate every target; those that compare with an `absent` system stay undecided."""
     return [
         replace(verdict, holds=None) if verdict.against in absent else verdict
         for verdict in _verdicts(rows)
@@ -163,7 +158,7 @@ def _mean(name: str, against: str, ratios: dict[str, float | None], bound: float
 def _lookup(
     rates: Rates, load: Load, name: str, bound_us: float, measured: Callable[[ResultRow], float]
 ) -> TargetResult:
-    """Judge the lookups of a client on the same machine, which takes the Unix socket."""
+    """Evaluate the lookups of a same-host client, which uses the Unix socket."""
     row = rates.lookup("shm_copy", load)
     if row is None:
         return TargetResult(name, f"<= {bound_us:g} us", None, holds=False)

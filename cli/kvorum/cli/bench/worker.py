@@ -1,10 +1,10 @@
-"""A client of the benchmark, as a program: one lane, nothing else, and a process of its own.
+"""A benchmark worker process, which runs one system's client.
 
     python -m kvorum.cli.bench.worker FD
 
-Whatever a library keeps running in the background, it cannot slow down another system's client.
-Orders come over the socket FD, one JSON object a line, and each has one answer, with `error` if it
-failed. The process ends when the socket closes.
+Separate processes keep one library's background threads from slowing another's client. Commands
+arrive on the socket FD as JSON lines, and each gets one response, with `error` on failure. The
+process exits when the socket closes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PAUSE_S: Final = 0.01
 
 
 class Worker:
-    """Carries out orders with one lane."""
+    """Executes commands with one client."""
 
     def __init__(self, orders: socket.socket) -> None:
         self._orders = orders
@@ -43,7 +43,7 @@ class Worker:
     def connect(
         self, system: str, path: str, client: int, target: Mapping[str, Any], source: str
     ) -> None:
-        """Map the bytes that all clients send, touch the buffer that is received into, connect."""
+        """Map the shared source file, pre-fault the target buffer, and connect."""
         with Path(source).open("rb") as file:
             shared = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         into = np.zeros(TARGET_BYTES, dtype=np.uint8)
@@ -52,7 +52,7 @@ class Worker:
         self._lane = create_client(system, path, client, target, self._buffers)
 
     def open(self, cell: Mapping[str, Any], turn: int) -> None:
-        """Get ready for a cell; which bytes a slot has depends on the turn."""
+        """Prepare a cell; `turn` rotates which bytes each slot holds."""
         self._cell = Cell(**cell)
         calls, size = self._cell.calls, self._cell.call_bytes
         slots = [
@@ -90,7 +90,7 @@ class Worker:
                 if not np.array_equal(
                     np.frombuffer(block, np.uint8), np.frombuffer(wanted, np.uint8)
                 ):
-                    raise WrongBytesError(f"other bytes came back in slot {slot}")
+                    raise WrongBytesError(f"wrong bytes in slot {slot}")
 
     def look(self, times: int) -> dict[str, Any]:
         """Look slots up, one after the other."""
@@ -98,7 +98,7 @@ class Worker:
         return _timed(self._lane.look, (turn % slots for turn in range(times)))
 
     def load(self, kind: str) -> int:
-        """Keep the system busy until the next order comes; return how often something was done."""
+        """Generate load until the next command arrives; return the number of requests."""
         into, done = self._into(), 0
         while not select.select([self._orders], [], [], 0 if kind == "bulk" else _PAUSE_S)[0]:
             if kind == "bulk":
@@ -108,8 +108,8 @@ class Worker:
             done += 1
         return done
 
-    def rest(self) -> None:
-        """Do nothing: the order that ends a load."""
+    def stop_load(self) -> None:
+        """Do nothing; this command ends `load`."""
 
     def close(self) -> None:
         """Disconnect."""
@@ -120,7 +120,7 @@ class Worker:
 
 
 def _timed(call: Callable[[int], object], turns: Iterable[int]) -> dict[str, Any]:
-    """Return the nanoseconds of each call and of the CPU, and when all began and ended."""
+    """Return each call's duration, the CPU time, and the start and end times, in nanoseconds."""
     taken: list[int] = []
     gc.collect()
     gc.disable()
@@ -138,16 +138,16 @@ def _timed(call: Callable[[int], object], turns: Iterable[int]) -> dict[str, Any
 
 
 def main(descriptor: str) -> None:
-    """Carry out orders until there are no more."""
+    """Execute commands until the socket closes."""
     orders = socket.socket(fileno=int(descriptor))
     worker = Worker(orders)
-    # Unbuffered: what is buffered here, `load` would not see.
+    # Unbuffered, so that `load` sees the next command with `select`.
     for line in orders.makefile("rb", buffering=0):
         order = json.loads(line)
         answer: dict[str, Any] = {}
         try:
             answer["value"] = getattr(worker, order["do"])(**order["with"])
-        except Exception as error:  # noqa: BLE001  # told to the one who gave the order
+        except Exception as error:  # noqa: BLE001  # reported to the parent
             answer["error"] = f"{type(error).__name__}: {error}"[:500]
             answer["is_wrong"] = isinstance(error, WrongBytesError)
         orders.sendall(json.dumps(answer).encode() + b"\n")

@@ -1,10 +1,7 @@
-"""Crew: the workers of each subject, as the one that gives the orders sees them.
+"""Controls the benchmark's worker processes and pins them to cores.
 
-Which cores do what: the clients on one, the servers on the others.
-
-Left to itself the scheduler often puts a client and the server that it wakes on one core, where
-they take turns instead of working side by side. That halves the rate of a subject that computes on
-both sides, by chance, and is no property of what is measured. So all subjects get the same cores.
+Without pinning, the scheduler often runs a client and its server on one core, which randomly halves
+a subject's throughput. All clients therefore get one core and all servers the others.
 """
 
 from __future__ import annotations
@@ -28,10 +25,7 @@ _END_S: Final = 10.0
 
 
 def separate(client_pids: Iterable[int], server_pids: Iterable[int]) -> bool:
-    """Give the clients the first core and the servers all others; return whether it was done.
-
-    It is not where there is one core only, or no Linux.
-    """
+    """Pin clients to the first core and servers to the others; False if that is impossible."""
     if not hasattr(os, "sched_getaffinity"):
         return False
     first, *others = sorted(os.sched_getaffinity(0))
@@ -46,7 +40,7 @@ def separate(client_pids: Iterable[int], server_pids: Iterable[int]) -> bool:
 
 
 def family(pid: int) -> Iterator[int]:
-    """Yield a process and all that it started, and that they did."""
+    """Yield a process and all its descendants."""
     yield pid
     with contextlib.suppress(OSError):  # it has just ended
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -55,7 +49,7 @@ def family(pid: int) -> Iterator[int]:
 
 
 def cpu_ns(pids: Iterable[int]) -> int:
-    """Return the nanoseconds that processes, and what they started, have spent on any core."""
+    """Return the CPU time of processes and their descendants."""
     total = 0
     for pid in pids:
         for member in family(pid):
@@ -66,18 +60,14 @@ def cpu_ns(pids: Iterable[int]) -> int:
 
 
 def _place(pid: int, cores: set[int]) -> None:
-    """Move every thread of a process; threads that they start later follow."""
+    """Pin every thread of a process; later threads inherit the affinity."""
     with contextlib.suppress(OSError):  # it, or a thread of it, has just ended
         for task in Path(f"/proc/{pid}/task").iterdir():
             os.sched_setaffinity(int(task.name), cores)
 
 
 class SubjectError(Exception):
-    """A worker could not do what it was told.
-
-    Attributes:
-        is_wrong: whether other bytes came back than were put.
-    """
+    """A worker's command failed; `is_wrong` means that it read wrong bytes."""
 
     def __init__(self, message: str, *, is_wrong: bool = False) -> None:
         super().__init__(message)
@@ -101,32 +91,36 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int:
-        """Its process."""
+        """The process id."""
         return self._process.pid
 
     def order(self, do: str, **arguments: Any) -> None:  # noqa: ANN401  # JSON
-        """Tell it what to do; `answer` must follow.
+        """Send a command; `receive` must follow.
 
         Raises:
-            SubjectError: it is gone.
+            SubjectError: the worker has exited.
         """
         try:
             self._orders.sendall(json.dumps({"do": do, "with": arguments}).encode() + b"\n")
         except OSError as error:
-            raise SubjectError(f"a worker is gone: {error}; see {self._log}") from error
+            raise SubjectError(
+                f"lost the connection to a worker: {error}; see {self._log}"
+            ) from error
 
     def answer(self) -> Any:  # noqa: ANN401  # JSON
-        """Wait for what it answers.
+        """Wait for the result of the last command.
 
         Raises:
-            SubjectError: it could not do it, did not in time, or is gone.
+            SubjectError: it failed or timed out, or the worker has exited.
         """
         try:
             line = self._answers.readline()
         except TimeoutError as error:
-            raise SubjectError(f"a worker did not answer within {ANSWER_S:g} s") from error
+            raise SubjectError(f"a worker did not respond within {ANSWER_S:g} s") from error
         except OSError as error:
-            raise SubjectError(f"a worker is gone: {error}; see {self._log}") from error
+            raise SubjectError(
+                f"lost the connection to a worker: {error}; see {self._log}"
+            ) from error
         if not line:
             raise SubjectError(f"a worker ended with status {self._process.wait(_END_S)}")
         answer = json.loads(line)
@@ -135,12 +129,12 @@ class WorkerProcess:
         return answer["value"]
 
     def ask(self, do: str, **arguments: Any) -> Any:  # noqa: ANN401  # JSON
-        """Tell it what to do and wait until it is done."""
+        """Send a command and return its result."""
         self.order(do, **arguments)
         return self.answer()
 
     def end(self) -> None:
-        """Let it end, or end it."""
+        """Close the socket and wait for the process, killing it after a timeout."""
         self._answers.close()
         self._orders.close()
         try:
@@ -152,14 +146,7 @@ class WorkerProcess:
 
 @dataclass(slots=True)
 class Subject:
-    """One way to one system, with its clients.
-
-    Attributes:
-        system: name of the system.
-        path: way to it.
-        server_pids: processes of the system.
-        hands: its clients.
-    """
+    """One system and transport under test, with its server processes and workers."""
 
     system: str
     path: str
@@ -173,21 +160,21 @@ class Subject:
 
     @property
     def puts(self) -> bool:
-        """Whether its puts are a row of their own: a view only reads."""
+        """Whether puts are measured; views only read."""
         return self.path != "shm_view"
 
     def supports(self, *, crc: bool) -> bool:
-        """Return whether it can be measured so: Kvorum's readers check always, but for views."""
+        """Return whether this mode exists; Kvorum always verifies reads, except for views."""
         return crc or self.system != "kvorum" or self.path == "shm_view"
 
     def timed(self, clients: int, do: str, **arguments: Any) -> tuple[list[Any], int]:  # noqa: ANN401  # JSON
-        """Do as `ask`, and return the nanoseconds of CPU that the system's processes took."""
+        """Like `call`, and also return the servers' CPU time in nanoseconds."""
         before = cpu_ns(self.server_pids)
         answers = self.ask(clients, do, **arguments)
         return answers, cpu_ns(self.server_pids) - before
 
     def ask(self, clients: int, do: str, **arguments: Any) -> list[Any]:  # noqa: ANN401  # JSON
-        """Tell so many clients at once, and wait until all are done."""
+        """Run a command on the first `clients` workers concurrently and return their results."""
         hands = self.hands[:clients]
         for hand in hands:
             hand.order(do, **arguments)

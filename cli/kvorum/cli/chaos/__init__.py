@@ -1,1 +1,1 @@
-"""`kvorum chaos`: does harm to a cluster with clients at work, and judges what they saw."""
+"""`kvorum chaos`: injects faults into a cluster under load and checks what clients observed."""

@@ -1,9 +1,4 @@
-"""Judging: what the histories of a run say, by the same checks as `kvorum check`.
-
-Replicas: whether nodes that should hold the same blocks do, by the sums that they compare.
-
-Pipes: how full the bounded queues between the nodes became, as the nodes tell.
-"""
+"""Checks of a chaos run: client histories, replica convergence and replication queues."""
 
 from __future__ import annotations
 
@@ -31,18 +26,18 @@ from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 _CALL_S: Final = 5.0
 
 Sums = Mapping[str, tuple[int, ...]]
-"""The sums of a namespace's buckets by node; those that do not answer are missing."""
+"""Each responding node's bucket digests of a namespace."""
 
 Place = tuple[int, int]
-"""A shard, and one of its buckets of slots."""
+"""A shard and one of its buckets."""
 
 _PERIOD_S: Final = 1.0
 
 
 def check_histories(histories: Sequence[Path], audit: Path) -> tuple[Report, Report]:
-    """Check all histories, and the writes with the auditor's reads alone.
+    """Check all histories, and then the writes against the auditor's reads only.
 
-    The second finds keys whose acknowledged writes are gone, not reads that are out of order.
+    The second check finds lost acknowledged writes, as opposed to reordered reads.
     """
     history = read_histories(histories)
     audited = read_histories([audit]).by_key
@@ -51,7 +46,7 @@ def check_histories(histories: Sequence[Path], audit: Path) -> tuple[Report, Rep
 
 
 def invented(report: Report) -> int:
-    """Return how many keys had a value that nobody wrote."""
+    """Return how many keys had a value that was never written."""
     return sum(violation.kind == NEVER_WRITTEN for violation in report.violations)
 
 
@@ -64,14 +59,7 @@ def _reads(operations: Sequence[Operation]) -> list[Operation]:
 
 
 class ReplicaComparer:
-    """Asks all nodes for their sums, as they ask one another.
-
-    Args:
-        file: the cluster; its peer token opens the call.
-        namespace: which blocks.
-        replicas: how many zones hold each.
-        tenant: whose they are.
-    """
+    """Compares the nodes' anti-entropy digests of a namespace, using the peer token."""
 
     def __init__(self, file: ClusterFile, namespace: str, replicas: int, tenant: str) -> None:
         self._map = file.map
@@ -103,23 +91,23 @@ class ReplicaComparer:
             await channel.close()
 
     async def sums(self, names: Collection[str] | None = None) -> Sums:
-        """Return the sums of some nodes, or of all."""
+        """Return the digests of the named nodes, or of all."""
         members = [one for one in self._map.members if names is None or one.name in names]
         answers = await asyncio.gather(*map(self._sums, members))
         return {name: found for name, found in answers if found}
 
     async def are_alike(self) -> bool:
-        """Return whether all places are alike."""
+        """Return whether all replicas agree on every bucket."""
         return await self.alike() == self.places
 
     async def alike(self) -> frozenset[Place]:
-        """Return where all nodes that should hold the same blocks do so now."""
+        """Return the buckets on which all replicas currently agree."""
         sums = await self.sums()
         return frozenset(place for place in self.places if self._agree(place, sums))
 
     @property
     def places(self) -> frozenset[Place]:
-        """All places."""
+        """All buckets of all shards."""
         shards = {member.shard for member in self._map.members}
         return frozenset((shard, bucket) for shard in shards for bucket in range(BUCKETS))
 
@@ -136,18 +124,15 @@ class ReplicaComparer:
         try:
             answer = await stub.Digest(self._request, timeout=_CALL_S, metadata=self._metadata)
         except grpc.aio.AioRpcError:
-            return member.name, ()  # it is gone, or does not know the namespace yet
+            return member.name, ()  # down, or has not applied the namespace yet
         return member.name, tuple(answer.sums)
 
 
 class QueueMonitor:
-    """Looks at all of them once a second.
+    """Samples the nodes' replication queues once a second.
 
     Attributes:
-        fill: the greatest share of its bounds that any pipe had taken; None before the first look.
-
-    Args:
-        watcher: a client that tells how the nodes are.
+        fill: the highest fill ratio seen; None before the first sample.
     """
 
     def __init__(self, watcher: AsyncClient) -> None:
@@ -157,13 +142,13 @@ class QueueMonitor:
 
     @property
     def overflows(self) -> int:
-        """Entries that pipes had to let go, for repair to find."""
+        """Entries dropped from full queues."""
         return sum(self._overflowed.values())
 
     async def watch(self, over: asyncio.Event) -> None:
-        """Look until it is over."""
+        """Sample until `over` is set."""
         while not over.is_set():
-            with contextlib.suppress(KvorumError):  # a scenario may have ended all nodes
+            with contextlib.suppress(KvorumError):  # all nodes may be down
                 self._look(await self._watcher.status())
             await asyncio.sleep(_PERIOD_S)
 

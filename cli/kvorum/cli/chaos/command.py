@@ -1,7 +1,4 @@
-"""`kvorum chaos`: lists scenarios, and runs one.
-
-Durations on the command line: 90s, 5m, 1h.
-"""
+"""The `kvorum chaos list` and `kvorum chaos run` commands."""
 
 from __future__ import annotations
 
@@ -35,21 +32,21 @@ _TEXT: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)\s*(s|m|h)?", re.ASCII)
 _UNITS: Final = {None: 1, "s": 1, "m": 60, "h": 3_600}
 
 _BUSY: Final = 2.0
-"""Tasks for each core from which on a machine is too busy for its times to mean much."""
+"""Load average per core above which timings are unreliable."""
 _STYLES: Final = {"holds": "green", "DOES NOT HOLD": "bold red"}
 
 
 def parse_duration(text: str, field: str = "--duration") -> float:
-    """Return the seconds that `text` names.
+    """Parse a duration such as 90s, 5m or 1h into seconds.
 
     Raises:
-        UsageError: it names none, or too few or too many.
+        UsageError: it is malformed or out of range.
     """
     match = _TEXT.fullmatch(text.strip())
     seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
     if not DURATION_S_MIN <= seconds <= DURATION_S_MAX:
         raise UsageError(
-            f"{text!r:.50} is no length of time for a run",
+            f"invalid duration {text!r:.50}",
             field=field,
             limit=f"{DURATION_S_MIN:g}s to {DURATION_S_MAX:g}s, such as 90s or 5m",
         )
@@ -58,7 +55,7 @@ def parse_duration(text: str, field: str = "--duration") -> float:
 
 @click.group("chaos")
 def command() -> None:
-    """Do harm to a cluster while clients work, and say what became of it."""
+    """Inject faults into a cluster under load and check the outcome."""
 
 
 @command.command("list")
@@ -76,35 +73,35 @@ def show_list(*, as_json: bool) -> None:
     metavar="TIME",
     default="60s",
     show_default=True,
-    help="How long clients work, such as 90s or 5m; the fault takes a third of it.",
+    help="How long clients run, such as 90s or 5m; the fault lasts about a third of it.",
 )
 @click.option(
     "--fault",
     metavar="TIME",
-    help="How long the fault lasts, if not a third of the duration; the run takes longer then.",
+    help="How long the fault lasts instead; the run is extended as needed.",
 )
 @click.option(
     "--blocks",
     type=click.IntRange(0, BLOCKS_MAX),
     default=0,
     show_default=True,
-    help="Small blocks that clients store besides while the fault lasts.",
+    help="Additional small blocks to store during the fault.",
 )
-@click.option("--seed", type=int, default=1, show_default=True, help="Whom it hits.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Selects the affected nodes.")
 @click.option(
-    "--shards", type=int, default=1, show_default=True, help="Nodes in each zone of its own."
+    "--shards", type=int, default=1, show_default=True, help="Nodes per zone in the test cluster."
 )
 @click.option(
     "--report",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Write what --json prints here.",
+    help="Write the JSON report to this file.",
 )
 @click.option(
     "--plot",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Draw what happened when, as .svg or .png.",
+    help="Plot the timeline, as .svg or .png.",
 )
 @click.option(
     "--log-dir",
@@ -116,9 +113,11 @@ def show_list(*, as_json: bool) -> None:
     "--cluster",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Hurt this cluster, by its cluster file, instead of one of its own.",
+    help="Target the running cluster of this cluster file instead of a test cluster.",
 )
-@click.option("--permit-faults", is_flag=True, help="Needed with --cluster: yes, hurt it.")
+@click.option(
+    "--permit-faults", is_flag=True, help="Confirm fault injection; required with --cluster."
+)
 @click.option("--token", envvar="KVORUM_TOKEN", help="With --cluster: the tenant's token.")
 @common_options
 def run(  # noqa: PLR0913  # click gives each flag as an argument
@@ -137,10 +136,10 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     token: str | None,
     as_json: bool,
 ) -> int:
-    """Run SCENARIO, and exit with 1 unless all its criteria hold.
+    """Run SCENARIO and exit with 1 unless all its criteria hold.
 
-    It starts a cluster of three zones on this machine unless --cluster names one. kvorum chaos list
-    tells what the scenarios do.
+    Starts a three-zone cluster on this machine unless --cluster is given. `kvorum chaos list`
+    describes the scenarios.
     """
     duration_s = parse_duration(duration)
     fault_s = None if fault is None else parse_duration(fault, "--fault")
@@ -149,12 +148,12 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
         check_path(plot)
     for path, flag in ((report, "--report"), (plot, "--plot")):
         if path is not None and not path.parent.is_dir():
-            raise FileError(f"{path.parent} is no folder", field=flag)
+            raise FileError(f"{path.parent} is not a directory", field=flag)
     if cluster is not None and not permit_faults:
         raise UsageError(
-            f"{scenario} does harm to that cluster",
+            f"{scenario} would inject faults into a running cluster",
             field="--permit-faults",
-            limit="--permit-faults",
+            hint="pass --permit-faults to confirm",
         )
     check_machine(chosen)
     with output_directory(log_dir) as folder:
@@ -201,7 +200,7 @@ def _listed(rows: list[dict[str, Any]]) -> str:
 
 
 def _tell(what: str) -> None:
-    """Say how far a run is, if a person watches."""
+    """Print progress if stderr is a terminal."""
     if sys.stderr.isatty():
         print(what, file=sys.stderr, flush=True)
 
@@ -210,7 +209,7 @@ def _write(path: Path, outcome: ChaosReport) -> None:
     try:
         path.write_text(json.dumps(outcome.as_json(), indent=2) + "\n", encoding="utf-8")
     except OSError as error:
-        raise FileError(f"{path} cannot be written: {error.strerror}", field="--report") from error
+        raise FileError(f"cannot write {path}: {error.strerror}", field="--report") from error
 
 
 def _show(outcome: ChaosReport) -> None:
@@ -227,7 +226,7 @@ def _show(outcome: ChaosReport) -> None:
     for error, count in outcome.errors.items():
         print(f"{count} times {error}")
     for trouble in outcome.troubles[:TROUBLES_MAX]:
-        print(f"trouble: {trouble}")
+        print(f"violation: {trouble}")
     if outcome.load_per_core > _BUSY:
-        print(f"{outcome.load_per_core:.0f} tasks waited for each core: times tell of that, too")
+        print(f"load average {outcome.load_per_core:.0f} per core: timings are unreliable")
     print(f"{outcome.scenario}: {'passed' if outcome.passed else 'FAILED'}", flush=True)

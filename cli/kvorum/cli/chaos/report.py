@@ -1,9 +1,4 @@
-"""Outcome: what a run came to, as numbers, as JSON and in words.
-
-Criteria: what must have been measured for a scenario to pass. Pure.
-
-A run as a picture: hit ratio, latency and the strong tier's answers over time.
-"""
+"""The pass criteria of a chaos run, and its JSON, tables and plot."""
 
 from __future__ import annotations
 
@@ -24,9 +19,9 @@ CHECKED: Final[Mapping[str, float]] = {
     "keys_audited": 1,
     "keys_contested": 1,
 }
-"""Least numbers, of every scenario: who looked at nothing has seen nothing.
+"""Minimums for every scenario, so that a run that checked nothing fails.
 
-`prompts_read` is that of the phase in which fewest were read.
+`prompts_read` is counted in the phase with the fewest reads.
 """
 
 ALWAYS: Final[Mapping[str, float]] = {
@@ -42,7 +37,7 @@ ALWAYS: Final[Mapping[str, float]] = {
     "replication_restored_s": 60.0,
     "digests_equal_s": 30.0,
 }
-"""Greatest numbers, of every scenario."""
+"""Maximums for every scenario."""
 
 TROUBLES_MAX: Final = 10
 _SHOWN: Final = (
@@ -58,7 +53,7 @@ _SHOWN: Final = (
     "pipe_overflows",
     "wrong_bytes",
 )
-"""Numbers that are in the JSON whether the scenario has a criterion of them or not."""
+"""Measurements that the JSON always includes."""
 
 T = TypeVar("T")
 
@@ -68,14 +63,7 @@ _BIN_S_MIN: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Criterion:
-    """One thing that must hold.
-
-    Attributes:
-        name: what is measured.
-        limit: the bound, itself allowed.
-        measured: what was; None if it could not be, which is no pass.
-        at_least: whether the bound is a lower one.
-    """
+    """An inclusive upper bound, or lower if `at_least`; a missing measurement fails."""
 
     name: str
     limit: float
@@ -105,12 +93,7 @@ class Criterion:
 def evaluate_criteria(
     measured: Mapping[str, float | None], own: Mapping[str, float]
 ) -> list[Criterion]:
-    """Return what is to hold of a scenario, with what was measured.
-
-    Args:
-        measured: numbers by name.
-        own: further greatest numbers of the scenario.
-    """
+    """Return the common criteria and the scenario's `own` maximums, with their measurements."""
     least = [Criterion(name, limit, measured.get(name), True) for name, limit in CHECKED.items()]
     greatest = {**ALWAYS, **own}
     return least + [Criterion(name, limit, measured.get(name)) for name, limit in greatest.items()]
@@ -118,16 +101,16 @@ def evaluate_criteria(
 
 @dataclass(frozen=True, slots=True)
 class ChaosReport:
-    """What a run came to.
+    """The result of a run.
 
     Attributes:
-        scenario: which.
-        limits: its own, besides those of every scenario.
-        measured: numbers by name; None for what could not be measured.
-        journal: what clients met.
-        errors: how often they were told what, by type.
-        troubles: what no client may ever see, in words.
-        load_per_core: tasks that ran or wanted to at the end, for each of the machine's cores.
+        scenario: its name.
+        limits: its own maximums.
+        measured: measurements by name; None if unavailable.
+        timeline: what clients observed.
+        errors: error counts by type.
+        troubles: descriptions of consistency violations.
+        load_per_core: the load average per core at the end.
     """
 
     scenario: str
@@ -140,12 +123,12 @@ class ChaosReport:
 
     @property
     def criteria(self) -> list[Criterion]:
-        """What had to hold."""
+        """All criteria with their measurements."""
         return evaluate_criteria(self.measured, self.limits)
 
     @property
     def passed(self) -> bool:
-        """Whether all of it does."""
+        """Whether all criteria hold."""
         return all(criterion.passed for criterion in self.criteria)
 
     def as_json(self) -> dict[str, Any]:
@@ -163,7 +146,7 @@ class ChaosReport:
         }
 
     def phases(self) -> Table:
-        """Return what clients of the eventual tier met in each phase."""
+        """Return the eventual tier's hit ratio and latency in each phase."""
         rows: list[tuple[str, ...]] = []
         for phase in Phase:
             begin, end = self.journal.span(phase)
@@ -198,7 +181,7 @@ class ChaosReport:
 
 
 def took_ms(share: float, readings: Sequence[ReadSample]) -> float | None:
-    """Return how long so large a share of lookups and fetches took at most; None of none."""
+    """Return the `share` quantile of lookup-and-fetch latency; None without samples."""
     took = sorted(1_000 * one.took_s for one in readings)
     return took[min(int(len(took) * share), len(took) - 1)] if took else None
 
@@ -212,7 +195,7 @@ def _text(number: float | None) -> str:
 
 
 def draw(outcome: ChaosReport, path: Path) -> None:
-    """Write the picture.
+    """Plot hit ratio, latency and strong-tier throughput over time.
 
     Raises:
         FileError: the file cannot be written.
@@ -244,7 +227,7 @@ def draw(outcome: ChaosReport, path: Path) -> None:
     times = [one.at_s for one in journal.answers]
     rates = [len(found) / step_s for found in binned(times, times, journal.end_s, step_s)]
     strong.plot(middles, rates, color="tab:purple")
-    strong.set_ylabel("strong tier, answers/s")
+    strong.set_ylabel("strong tier, responses/s")
     strong.set_ylim(bottom=0)
     strong.set_xlabel("s")
     for axes in figure.axes:
@@ -253,19 +236,19 @@ def draw(outcome: ChaosReport, path: Path) -> None:
             axes.axvline(harm, color="tab:red", lw=0.8)
         axes.grid(alpha=0.3)
     hits.legend(
-        hits.patches, ["harm under way; a line for each"], loc="lower left", fontsize="small"
+        hits.patches, ["fault phase; a line for each injection"], loc="lower left", fontsize="small"
     )
     figure.suptitle(f"{outcome.scenario}: {'passed' if outcome.passed else 'FAILED'}")
     try:
         figure.savefig(path)
     except OSError as error:
-        raise FileError(f"{path} cannot be written: {error.strerror}", field="--plot") from error
+        raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error
 
 
 def binned(
     times: Sequence[float], things: Sequence[T], end_s: float, step_s: float
 ) -> list[list[T]]:
-    """Return things by the span of time that each falls into; what is past the end is left out."""
+    """Group items into time bins, dropping those after the end."""
     bins: list[list[T]] = [[] for _ in range(max(int(end_s / step_s), 1))]
     for at_s, thing in zip(times, things, strict=True):
         if 0 <= at_s < len(bins) * step_s:

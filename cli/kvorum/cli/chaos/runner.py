@@ -1,7 +1,4 @@
-"""One run of a scenario: clients at work, the fault, what comes after it, and the judgement.
-
-Stage: where a run takes place, a cluster of its own or a given one, and what is left of it.
-"""
+"""Runs a chaos scenario: start workloads, inject the fault, wait for recovery, and check."""
 
 from __future__ import annotations
 
@@ -45,11 +42,11 @@ from kvorum.core.errors import DeadlineError
 from kvorum.placement import DEFAULT_TENANT, ClusterFile
 
 NAMESPACES: Final = (STRONG, PROMPTS)
-"""What a run makes."""
+"""The namespaces that a run creates."""
 
 CONNECT_S: Final = 60.0
 SETTLE_S: Final = 90.0
-"""Seconds to wait at most for what should happen by itself; longer than any criterion allows."""
+"""The longest wait for recovery; above every criterion's limit."""
 
 _BEFORE: Final = 0.25
 _DURING: Final = 0.35
@@ -60,21 +57,21 @@ _WRITE_S: Final = 5.0
 
 _MEMORY_BYTES: Final = 128 << 20
 _START_S: Final = 180.0
-"""Long: nodes start beside clients that work."""
+"""Long, because nodes restart under client load."""
 _NAME_BYTES: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
 class RunPlan:
-    """How a run goes.
+    """The parameters of a run.
 
     Attributes:
-        duration_s: seconds that the clients work; longer if the fault takes longer.
-        seed: whom it hits, and what clients do. Real processes do not repeat a run exactly.
-        folder: where histories go.
-        tell: is told how far it is.
-        fault_s: seconds that the fault lasts; None for a third of the duration.
-        blocks: small blocks that clients store during the fault, besides.
+        duration_s: how long clients run; extended if the fault takes longer.
+        seed: selects nodes and operations. Real processes do not repeat a run exactly.
+        directory: where histories are written.
+        progress: receives progress messages.
+        fault_s: how long the fault lasts; None for about a third of the duration.
+        blocks: additional small blocks to store during the fault.
     """
 
     duration_s: float
@@ -91,19 +88,12 @@ class RunPlan:
 
     @property
     def whole_s(self) -> float:
-        """Seconds that the clients work, unless the fault takes longer than it should."""
+        """How long clients run, unless the fault overruns."""
         return self.duration_s * (_BEFORE + _AFTER) + self.span_s
 
 
 class ScenarioRun:
-    """Runs one scenario once.
-
-    Args:
-        scenario: which.
-        ground: the cluster.
-        reach: the same for its clients.
-        plan: how.
-    """
+    """Runs one scenario once."""
 
     def __init__(
         self, scenario: Scenario, ground: TargetCluster, reach: ClientFactory, plan: RunPlan
@@ -130,21 +120,21 @@ class ScenarioRun:
         self._pipes = QueueMonitor(self._watcher)
 
     async def run(self) -> ChaosReport:
-        """Do it all.
+        """Run the scenario.
 
         Raises:
-            KvorumError: the cluster does not serve before the fault, or not at all after it.
-            UnsupportedError: the cluster or this machine does not let it happen.
+            KvorumError: the cluster is unavailable before the fault, or stays so after it.
+            UnsupportedError: the cluster or this machine does not support the fault.
         """
         async with self._replicas:
             try:
-                self._plan.tell("clients connect, and store what they will read")
+                self._plan.tell("connecting clients and storing prompts")
                 await self._watcher.connect(CONNECT_S)
                 await self._strong.start(CONNECT_S)
                 await self._prompts.start(CONNECT_S)
                 await self._writers.start(CONNECT_S)
                 if await self._restored() is None:
-                    raise DeadlineError("the replicas were not alike before the fault")
+                    raise DeadlineError("the replicas did not converge before the fault")
                 return await self._work()
             finally:
                 await self._writers.close()
@@ -188,7 +178,7 @@ class ScenarioRun:
             finally:
                 journal.end_s = self._now_s()
                 over.set()
-            self._plan.tell("clients stop; everything is read once more, and checked")
+            self._plan.tell("stopping clients and auditing all data")
             await asyncio.gather(*others)
             equal_s = await self._wait(self._replicas.are_alike)
             kept = await self._audit()
@@ -205,7 +195,7 @@ class ScenarioRun:
         )
 
     async def _audit(self) -> dict[str, float | None]:
-        """Read everything of the eventual tier that was acknowledged."""
+        """Read back everything that the eventual tier acknowledged."""
         patience = RetryWindow(self._now_s, self._now_s() + SETTLE_S)
         lost = await self._prompts.audit(SETTLE_S) + await self._crowd.audit(patience)
         rivals = await self._rivals.audit(patience)
@@ -222,11 +212,11 @@ class ScenarioRun:
         }
 
     async def _hurt(self) -> float | None:
-        """Let the fault happen; return how long after it all copies were there."""
+        """Run the fault; return the time from its end until all copies were restored."""
         journal, plan = self._journal, self._plan
-        plan.tell("clients work")
+        plan.tell("running the workload")
         await asyncio.sleep(plan.duration_s * _BEFORE)
-        plan.tell(f"the fault begins: {self._scenario.summary}")
+        plan.tell(f"injecting the fault: {self._scenario.summary}")
         harm = FaultInjector(
             ground=self._ground,
             watcher=self._watcher,
@@ -243,7 +233,7 @@ class ScenarioRun:
         try:
             await self._scenario.act(harm)
             journal.healed_s = self._now_s()
-            plan.tell("the fault is over, and the cluster mends itself")
+            plan.tell("fault removed; waiting for recovery")
             restored_s = await self._restored()
         finally:
             await crowd  # a busy machine may not store them all while the fault lasts
@@ -254,9 +244,9 @@ class ScenarioRun:
         return self._journal.serves_again_s(self._zones) is not None
 
     async def _restored(self) -> float | None:
-        """Return the seconds until each place was seen alike, and no strong block lacks a copy.
+        """Return the time until every bucket has converged once and no strong copy is missing.
 
-        Clients store all the time, so that at any moment some place may not be alike.
+        Clients keep storing, so the buckets may never all agree at the same moment.
         """
         missing = set(self._replicas.places)
 
@@ -273,7 +263,7 @@ class ScenarioRun:
         )
 
     async def _wait(self, holds: Callable[[], Awaitable[bool]]) -> float | None:
-        """Return the seconds until something holds; None if it never does."""
+        """Return the seconds until `holds` is true; None after `SETTLE_S`."""
         begun = time.monotonic()
         while not await holds():
             if time.monotonic() - begun > SETTLE_S:
@@ -317,11 +307,7 @@ class ScenarioRun:
 
 
 def check_machine(scenario: Scenario) -> None:
-    """Find out before anything starts whether this machine allows a scenario.
-
-    Raises:
-        UnsupportedError: it doesn't, and why.
-    """
+    """Raise `UnsupportedError` if this machine cannot run the scenario."""
     for need in sorted(scenario.needs):
         if why := missing(need):
             raise UnsupportedError(f"{scenario.name} cannot run on this machine: {why}")
@@ -342,16 +328,16 @@ def run_on_local_cluster(scenario: Scenario, plan: RunPlan, shards: int) -> Chao
 def run_on_existing_cluster(
     scenario: Scenario, plan: RunPlan, path: Path, token: str | None
 ) -> ChaosReport:
-    """Run a scenario on a cluster that somebody else started on this machine.
+    """Run a scenario on a cluster that is already running on this machine.
 
     Raises:
-        UnsupportedError: the scenario needs a cluster of its own, or a node is out of reach.
-        UsageError: the token is none of a tenant.
+        UnsupportedError: the scenario needs a test cluster, or a node is not local.
+        UsageError: the token belongs to no tenant.
         FileError: the cluster file cannot be read.
     """
     if lacking := scenario.needs - TargetCluster.abilities:
         raise UnsupportedError(
-            f"{scenario.name} needs a cluster of its own: nobody else's nodes can be given "
+            f"{scenario.name} cannot run with --cluster: it needs control of "
             f"{', '.join(sorted(lacking))}",
             field="--cluster",
         )
@@ -381,7 +367,7 @@ def _run(
 
 
 async def _clean(reach: ClientFactory) -> None:
-    """Leave nothing behind in a cluster that goes on."""
+    """Delete the run's namespaces."""
     async with AsyncAdmin(reach.endpoints, token=reach.token) as admin:
         for namespace in NAMESPACES:
             await admin.delete(reach.name(namespace))
@@ -394,15 +380,15 @@ def _tenant(file: ClusterFile, token: str | None) -> str:
     for tenant in file.tenants:
         if tenant.token_sha256 == digest:
             return tenant.name
-    raise UsageError("the cluster has tenants", field="--token", limit="the token of one")
+    raise UsageError("missing or invalid tenant token", field="--token", limit="a tenant's token")
 
 
 @contextmanager
 def output_directory(log_dir: Path | None) -> Iterator[Path]:
-    """Yield an empty folder for logs and histories; without `log_dir` it goes in the end.
+    """Yield an empty directory for logs and histories; a temporary one without `log_dir`.
 
     Raises:
-        FileError: `log_dir` is not empty, or cannot be made.
+        FileError: `log_dir` is not empty or cannot be created.
     """
     if log_dir is None:
         sweep()
@@ -415,8 +401,10 @@ def output_directory(log_dir: Path | None) -> Iterator[Path]:
     try:
         log_dir.mkdir(parents=True, exist_ok=True)
         if any(log_dir.iterdir()):
-            raise FileError(f"{log_dir} is not empty", field="--log-dir", limit="an empty folder")
+            raise FileError(
+                f"{log_dir} is not empty", field="--log-dir", limit="an empty directory"
+            )
     except OSError as error:
-        raise FileError(f"{log_dir} cannot be made: {error.strerror}", field="--log-dir") from error
+        raise FileError(f"cannot create {log_dir}: {error.strerror}", field="--log-dir") from error
     yield log_dir
     shutil.rmtree(log_dir / "state", ignore_errors=True)

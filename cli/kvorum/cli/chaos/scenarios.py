@@ -1,6 +1,6 @@
-"""The scenarios of `kvorum chaos`: what each does, needs, and must keep to beyond the usual.
+"""The chaos scenarios: one function per fault, with its requirements and criteria.
 
-Harm: what each scenario does to a cluster, and undoes. Each is one function of a `FaultInjector`.
+Each function's docstring is its summary in `kvorum chaos list`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvorum.client import AsyncClient, NodeStatus
 from kvorum.core.errors import DeadlineError
 
 SLOW_SHARE: Final = 0.1
-"""Share of the time that a slow node gets."""
+"""The share of time that a slow node runs."""
 _SLOW_TURN_S: Final = 0.1
 _FLAP_S: Final = 0.5
 _SKEW_S: Final = 3_600.0
@@ -33,23 +33,23 @@ _POLL_S: Final = 0.1
 _HITS: Final = {"hit_ratio_dip": 0.02}
 _QUICK: Final = {**_HITS, "stale_window_s": 1.0, "strong_silence_s": 10.0}
 _KEPT: Final = {"blocks_lost": 0, "values_unsettled": 0}
-"""Where nobody dies, nothing that was acknowledged is gone, on the eventual tier either."""
+"""Without a crash, even the eventual tier must keep everything that it acknowledged."""
 
 
 @dataclass(slots=True)
 class FaultInjector:
-    """What a scenario acts with.
+    """The context in which a scenario runs.
 
     Attributes:
-        ground: the cluster.
-        watcher: a client that tells who leads.
-        marker: what every block of the run's prompts begins with.
-        span_s: seconds that the fault lasts.
-        restored: waits until every block has all its copies again.
-        draw: whom it hits.
-        begin: is told of every single harm when it begins.
-        down: is entered for as long as some nodes cannot answer.
-        prove: is told of it once it was seen to have happened.
+        target: the cluster.
+        watcher: a client for status requests.
+        marker: the prefix of every block in the run's prompts.
+        span_s: how long the fault lasts.
+        restored: waits until every block has all its copies.
+        rng: selects the affected nodes.
+        begin: records the start of an injection.
+        down: records an outage of some nodes while it is entered.
+        confirm: records that an injection had its effect.
     """
 
     ground: TargetCluster
@@ -66,11 +66,13 @@ class FaultInjector:
     def local(self) -> LocalTargetCluster:
         """The cluster, if it was started for the run."""
         if not isinstance(self.ground, LocalTargetCluster):
-            raise UnsupportedError("this needs a cluster of its own", limit="no --cluster")
+            raise UnsupportedError(
+                "this scenario needs a test cluster", hint="run it without --cluster"
+            )
         return self.ground
 
     def zone(self) -> list[str]:
-        """Return the nodes of some zone."""
+        """Return the nodes of a random zone."""
         return self.of_zone(self.draw.choice(self.ground.members).zone)
 
     def of_zone(self, zone: str) -> list[str]:
@@ -82,34 +84,34 @@ class FaultInjector:
         return [member.name for member in self.ground.members if member.name not in names]
 
     async def last(self) -> None:
-        """Let the fault last."""
+        """Sleep for the fault's duration."""
         await asyncio.sleep(self.span_s)
 
     async def kill(self, names: Iterable[str]) -> None:
-        """End nodes at once."""
+        """Kill nodes with SIGKILL."""
         kill = self.local.cluster.kill
         self.begin()
         await asyncio.gather(*(asyncio.to_thread(kill, name) for name in names))
         self.prove()
 
     async def restart(self, names: Iterable[str]) -> None:
-        """Start nodes again, after asking those that run to end."""
+        """Restart nodes, stopping running ones gracefully."""
         restart = self.local.cluster.restart
         await asyncio.gather(*(asyncio.to_thread(restart, name) for name in names))
 
 
 async def zone_kill(harm: FaultInjector) -> None:
-    """End all nodes of a zone."""
+    """Kill all nodes of a zone."""
     await _kill_for_a_while(harm, harm.zone())
 
 
 async def leader_kill(harm: FaultInjector) -> None:
-    """End the node that leads the first shard's group."""
+    """Kill the leader of the first shard's group."""
     await _kill_for_a_while(harm, [await leader_of(harm.watcher, "shard-0")])
 
 
 async def all_at_once(harm: FaultInjector) -> None:
-    """End all nodes, and start them again at once."""
+    """Kill all nodes and restart them at once."""
     names = harm.others(())
     with harm.down(names):
         await harm.kill(names)
@@ -117,7 +119,7 @@ async def all_at_once(harm: FaultInjector) -> None:
 
 
 async def rolling_restart(harm: FaultInjector) -> None:
-    """Start each node again, one after the other, as an operator does who waits for the copies."""
+    """Restart the nodes one by one, waiting for their copies in between."""
     for name in harm.others(()):
         harm.begin()
         with harm.down([name]):
@@ -127,7 +129,7 @@ async def rolling_restart(harm: FaultInjector) -> None:
 
 
 async def pause(harm: FaultInjector) -> None:
-    """Stop all processes of a zone: connections stay open, and nothing answers."""
+    """Pause all processes of a zone, leaving their connections open."""
     names = harm.zone()
     harm.begin()
     with harm.down(names):
@@ -141,7 +143,7 @@ async def pause(harm: FaultInjector) -> None:
 
 
 async def slow_node(harm: FaultInjector) -> None:
-    """Let a node run a tenth of the time."""
+    """Pause a node for nine tenths of the time."""
     name = harm.draw.choice(harm.ground.members).name
     pid, end_s = harm.ground.pid(name), time.monotonic() + harm.span_s
     stopped = False
@@ -160,20 +162,20 @@ async def slow_node(harm: FaultInjector) -> None:
 
 
 async def partition(harm: FaultInjector) -> None:
-    """Let a zone and the others no longer reach each other."""
+    """Partition one zone from the others."""
     names = harm.zone()
     there = _between(names, harm.others(names))
     await _cut(harm, there + [link[::-1] for link in there])
 
 
 async def one_way_partition(harm: FaultInjector) -> None:
-    """Let a zone hear the others and no longer be heard."""
+    """Block the traffic from one zone to the others, but not the reverse."""
     names = harm.zone()
     await _cut(harm, _between(names, harm.others(names)))
 
 
 async def flapping(harm: FaultInjector) -> None:
-    """Cut a zone off and let it come back, again and again."""
+    """Partition and heal one zone repeatedly."""
     names = harm.zone()
     there = _between(names, harm.others(names))
     links, rest_s = there + [link[::-1] for link in there], harm.span_s
@@ -184,7 +186,7 @@ async def flapping(harm: FaultInjector) -> None:
 
 
 async def disk_full(harm: FaultInjector) -> None:
-    """Leave no byte free on a node's disk; then make room and start the node again."""
+    """Fill a node's disk, then free it and restart the node."""
     disk, name = harm.local.disk, harm.local.odd
     harm.begin()
     try:
@@ -199,7 +201,7 @@ async def disk_full(harm: FaultInjector) -> None:
 
 
 async def clock_skew(harm: FaultInjector) -> None:
-    """Let a node's clock be an hour fast."""
+    """Set a node's clock one hour ahead."""
     dial = harm.local.dial
     harm.begin()
     try:
@@ -223,10 +225,10 @@ async def bit_flip(harm: FaultInjector) -> None:
 
 
 async def leader_of(watcher: AsyncClient, group: str) -> str:
-    """Return the node that leads a group, once there is one.
+    """Wait for a group to have a leader, and return it.
 
     Raises:
-        DeadlineError: there is none.
+        DeadlineError: none was elected in time.
     """
     end_s = time.monotonic() + _LEADER_S
     while time.monotonic() < end_s:
@@ -234,11 +236,11 @@ async def leader_of(watcher: AsyncClient, group: str) -> str:
             if any(one.group == group and one.role == "leader" for one in node.groups):
                 return node.info.name
         await asyncio.sleep(_POLL_S)
-    raise DeadlineError(f"nobody leads {group}", limit=f"{_LEADER_S:g} s")
+    raise DeadlineError(f"group {group} has no leader", limit=f"{_LEADER_S:g} s")
 
 
 async def _told(harm: FaultInjector, name: str, of: Callable[[NodeStatus], bool]) -> bool:
-    """Return whether a node tells of something, within some time: clients have to come upon it."""
+    """Return whether a node's status satisfies `of` within `_NOTICE_S`."""
     end_s = time.monotonic() + _NOTICE_S
     while time.monotonic() < end_s:
         if any(node.info.name == name and of(node) for node in await harm.watcher.status()):
@@ -248,7 +250,7 @@ async def _told(harm: FaultInjector, name: str, of: Callable[[NodeStatus], bool]
 
 
 def _damaged(node: NodeStatus) -> int:
-    """Return how many damaged blocks a node has noticed."""
+    """Return how many corrupt blocks a node has detected."""
     return node.counters.get("corrupt_blocks", 0) + node.counters.get("mended_blocks", 0)
 
 
@@ -263,7 +265,7 @@ async def _cut(harm: FaultInjector, cut: Collection[Link], seconds: float | None
     links, held = harm.local.links, harm.local.links.held
     harm.begin()
     if not links.carried >= set(cut):
-        raise UnsupportedError("the nodes do not speak over the links that were to be cut")
+        raise UnsupportedError("the links to cut have carried no traffic")
     try:
         links.cut(cut)
         await asyncio.sleep(harm.span_s if seconds is None else seconds)
@@ -284,14 +286,7 @@ def _send(harm: FaultInjector, names: Iterable[str], number: signal.Signals) -> 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One scenario.
-
-    Attributes:
-        name: as it is called.
-        act: does harm, and undoes it.
-        needs: what the cluster must allow.
-        limits: greatest numbers, besides those of every scenario.
-    """
+    """A fault that `act` injects and removes, its required capabilities and its own maximums."""
 
     name: str
     act: Callable[[FaultInjector], Awaitable[None]]
@@ -327,4 +322,4 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         _scenario(all_at_once, {}, Capability.RESTARTS),
     )
 }
-"""All of them, by name, in the order of the list."""
+"""All scenarios by name, in display order."""

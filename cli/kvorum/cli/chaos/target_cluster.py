@@ -1,4 +1,4 @@
-"""Ground: the cluster of a run, and what can be done to it."""
+"""The cluster that a chaos run targets, and the faults that it supports."""
 
 from __future__ import annotations
 
@@ -25,34 +25,27 @@ DISK_BYTES: Final = 512 << 20
 
 
 class Capability(enum.StrEnum):
-    """What a scenario may need."""
+    """A kind of control that a scenario needs."""
 
     SIGNALS = "signals"
-    """To stop processes and let them go on."""
+    """Pausing and resuming processes."""
     MEMORY = "memory"
-    """To write to a node's memory."""
+    """Writing to a node's memory."""
     RESTARTS = "restarts"
-    """To end nodes and start them again."""
+    """Killing and restarting nodes."""
     LINKS = "links"
-    """To stand between the nodes."""
+    """Intercepting traffic between nodes."""
     DISKS = "disks"
-    """To give a node a small disk."""
+    """Giving a node a small disk."""
     CLOCKS = "clocks"
-    """To set a node's clock."""
+    """Skewing a node's clock."""
 
 
 class TargetCluster:
-    """A cluster whose nodes run on this machine, started by whoever did.
-
-    Attributes:
-        abilities: what can be done here.
-        file: its cluster file.
-
-    Args:
-        file: the same.
+    """A running cluster on this machine.
 
     Raises:
-        UnsupportedError: a node is elsewhere, or another user's.
+        UnsupportedError: a node is remote or belongs to another user.
     """
 
     abilities: frozenset[Capability] = frozenset({Capability.SIGNALS, Capability.MEMORY})
@@ -77,18 +70,15 @@ class TargetCluster:
         return processes.server_at(int(member.address.rpartition(":")[2]))
 
     async def flip(self, name: str, marker: bytes) -> int:
-        """Flip a bit of whatever begins with a marker in a node's memory; return how many."""
+        """Flip a bit of each `marker` in a node's memory; return the count."""
         return await asyncio.to_thread(processes.flip_in_arena, self.pid(name), marker)
 
 
 class LocalTargetCluster(TargetCluster):
-    """A cluster that is started for the run, as a context manager.
+    """A test cluster that is started for the run; a context manager.
 
-    One node, the *odd* one, has the small disk and the wrong clock, if they are needed.
-
-    Args:
-        settings: its shape; with a folder.
-        needs: what the scenario needs; everything else is as `kvorum up` has it.
+    Apart from what `needs` requires, it is like one from `kvorum up`. One node, the victim, gets
+    the small disk and the skewed clock.
     """
 
     abilities = frozenset(Capability)
@@ -105,7 +95,7 @@ class LocalTargetCluster(TargetCluster):
     def __enter__(self) -> Self:
         folder = self.cluster.settings.directory
         if folder is None:
-            raise UnsupportedError("a cluster without a folder of its own")
+            raise UnsupportedError("a test cluster needs a directory")
         with ExitStack() as stack:
             if Capability.LINKS in self._needs:
                 self._links = stack.enter_context(PartitionProxy(self._addresses))
@@ -128,22 +118,22 @@ class LocalTargetCluster(TargetCluster):
 
     @property
     def odd(self) -> str:
-        """The node that has the small disk and the wrong clock."""
+        """The node with the small disk and the skewed clock."""
         return self._odd
 
     @property
     def links(self) -> PartitionProxy:
-        """What stands between the nodes."""
+        """The proxies between the nodes."""
         return _there(self._links, Capability.LINKS)
 
     @property
     def disk(self) -> SmallDisk:
-        """The odd node's disk."""
+        """The victim's disk."""
         return _there(self._disk, Capability.DISKS)
 
     @property
     def dial(self) -> ClockOffset:
-        """The odd node's clock."""
+        """The victim's clock offset."""
         return _there(self._dial, Capability.CLOCKS)
 
     def pid(self, name: str) -> int:
@@ -157,7 +147,7 @@ class LocalTargetCluster(TargetCluster):
         return {member.address: member.name for member in self.cluster.members}
 
     def _wrapped(self, name: str, command: list[str]) -> list[str]:
-        """Return how a node is started so that what is needed can be done to it."""
+        """Wrap a node's command to enable the required faults."""
         self._odd = self._odd or name
         if self._links is not None:
             command = ["env", *self._links.environment(name), *command]
@@ -181,9 +171,7 @@ def _there(thing: T | None, ability: Capability) -> T:
 
 
 def missing(ability: Capability) -> str:
-    """Return why this machine lacks something; nothing if it has it."""
+    """Return why this machine lacks a capability, or "" if it has it."""
     if ability is Capability.DISKS:
         return disk_full.missing()
-    return (
-        "" if Path("/proc/self/maps").exists() else "nodes are looked at by /proc, as Linux has it"
-    )
+    return "" if Path("/proc/self/maps").exists() else "it needs Linux's /proc"

@@ -1,7 +1,6 @@
-"""Journal: what clients of the eventual tier met and when, and what that says of each phase.
+"""What clients observed during a chaos run: before, during and after the fault.
 
-Times are seconds since the run's begin. The first phase has no fault, the second has one, and in
-the third everything is whole again.
+Times are seconds since the start of the run.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ class Phase(enum.StrEnum):
 
 
 class ReadSample(NamedTuple):
-    """One prompt that was looked up and fetched.
+    """One lookup and fetch of a prompt.
 
     Attributes:
-        at_s: when it began.
-        took_s: seconds that lookup and fetch took.
-        asked: blocks of the prompt.
-        found: blocks that the lookup promised.
+        at_s: its start.
+        took_s: its duration.
+        asked: blocks in the prompt.
+        found: blocks that the lookup reported.
         fetched: blocks that arrived.
-        holders: nodes that had promised the first block that did not.
+        holders: nodes reported to hold the first block that did not arrive.
     """
 
     at_s: float
@@ -44,12 +43,7 @@ class ReadSample(NamedTuple):
 
 
 class StrongResponse(NamedTuple):
-    """The strong tier answered somebody.
-
-    Attributes:
-        at_s: when.
-        zone: whose client it was.
-    """
+    """The time of a strong-tier response, and the client's zone."""
 
     at_s: float
     zone: str
@@ -57,13 +51,7 @@ class StrongResponse(NamedTuple):
 
 @dataclass(slots=True)
 class Outage:
-    """Some nodes could not answer for a time.
-
-    Attributes:
-        nodes: which.
-        begin_s: from when on.
-        end_s: until when.
-    """
+    """A period in which some nodes were unavailable."""
 
     nodes: frozenset[str]
     begin_s: float
@@ -72,19 +60,19 @@ class Outage:
 
 @dataclass(slots=True)
 class Timeline:
-    """What happened.
+    """The observations of a run.
 
     Attributes:
-        readings: of prompts that had been stored, by their begin or nearly so.
-        harms: when something began to be done to the cluster.
-        proven: how many of these were seen to have happened.
-        outages: of nodes, one for each time.
-        answers: of the strong tier.
-        fault_s: when the second phase began.
-        healed_s: when the third began.
+        readings: reads of stored prompts, in approximate order.
+        injections: the start time of each injection.
+        confirmed: injections whose effect was observed.
+        outages: node outages.
+        responses: strong-tier responses.
+        fault_s: the start of the fault phase.
+        healed_s: its end.
         end_s: when the clients stopped.
-        errors: what clients were told instead of what they asked for, by type.
-        wrong: payloads of the eventual tier that were not what was stored.
+        errors: error and miss counts by type.
+        wrong: eventual-tier payloads that differed from what was stored.
     """
 
     readings: list[ReadSample] = field(default_factory=list)
@@ -112,13 +100,13 @@ class Timeline:
         return [one for one in self.readings if begin <= one.at_s < end]
 
     def hit_ratio(self, phase: Phase) -> float | None:
-        """Return the share of blocks that arrived; None if nothing was asked for."""
+        """Return the share of blocks that arrived; None without reads."""
         return hit_ratio(self.read_in(phase))
 
     def stale_window_s(self) -> float:
-        """Return how long after a node was gone a lookup still promised a block by it, in vain.
+        """Return how long into an outage lookups still reported blocks on unavailable nodes.
 
-        What a node that is there does not bring in time is late and not stale.
+        Timeouts of available nodes do not count.
         """
         since = [
             one.at_s - outage.begin_s
@@ -130,13 +118,13 @@ class Timeline:
         return max(since, default=0.0)
 
     def silence_s(self) -> float:
-        """Return the longest time without an answer of the strong tier since the fault's begin."""
+        """Return the longest gap between strong-tier responses since the fault began."""
         times = [one.at_s for one in self.answers if self.fault_s <= one.at_s < self.end_s]
         edges = [self.fault_s, *sorted(times), self.end_s]
         return max(later - earlier for earlier, later in itertools.pairwise(edges))
 
     def serves_again_s(self, zones: Collection[str]) -> float | None:
-        """Return the time from the fault's end until all zones had an answer; None if never."""
+        """Return the time from the fault's end until every zone got a response; None if never."""
         first = {
             one.zone: one.at_s - self.healed_s
             for one in reversed(self.answers)
@@ -146,6 +134,6 @@ class Timeline:
 
 
 def hit_ratio(readings: Sequence[ReadSample]) -> float | None:
-    """Return the share of blocks that arrived; None if nothing was asked for."""
+    """Return the share of blocks that arrived; None without reads."""
     asked = sum(one.asked for one in readings)
     return sum(one.fetched for one in readings) / asked if asked else None

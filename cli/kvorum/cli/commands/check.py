@@ -1,4 +1,4 @@
-"""`kvorum check`: say whether histories that clients recorded can have happened."""
+"""`kvorum check`: checks recorded client histories for consistency violations."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from kvorum.client.history.search import STEPS_MAX
     type=click.IntRange(1),
     default=STEPS_MAX,
     show_default=True,
-    help="Steps to search for an explanation of one key before giving up.",
+    help="Search steps per key before it counts as undecided.",
 )
 @common_options
 def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
-    """Say whether histories that clients recorded can have happened.
+    """Check recorded client histories for consistency violations.
 
-    Give the files of all clients of one run together: what one of them wrote, others read. Exits
-    with 0 only if every key was decided, and holds.
+    Pass the files of all clients of a run together. Exits with 0 only if every key was decided and
+    is consistent.
     """
     report = judge(_read(files), steps)
     print_result(as_json, report.as_json(), _text(report))
@@ -41,8 +41,8 @@ def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
 
 
 def judge(history: History, steps: int) -> Report:
-    """Check a history; where a client's part of it is cut off, no key can be said to hold."""
-    undecided = [f"the history of {client} is cut off" for client in history.truncated]
+    """Check a history; a truncated one leaves the result undecided."""
+    undecided = [f"the history of {client} is truncated" for client in history.truncated]
     return check(history.by_key, undecided=undecided, steps_max=steps)
 
 
@@ -50,9 +50,7 @@ def _read(files: tuple[Path, ...]) -> History:
     try:
         return read_histories(files)
     except OSError as error:
-        raise FileError(
-            f"{error.filename} cannot be read: {error.strerror}", field="FILE"
-        ) from error
+        raise FileError(f"cannot read {error.filename}: {error.strerror}", field="FILE") from error
 
 
 def _text(report: Report) -> str:

@@ -24,15 +24,15 @@ from kvorum.core.limits import CALL_S_MAX
     type=click.FloatRange(0, CALL_S_MAX),
     default=0.0,
     metavar="SECONDS",
-    help="What passing on to the peers may take; 0 for the node's own setting.",
+    help="Time allowed for flushing replication queues; 0 for the node's setting.",
 )
 @connection_options
 @admin_options
 @common_options
 def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) -> int:
-    """Let NODE refuse new work, hand leadership on, and pass on what its peers lack.
+    """Make NODE reject new work, transfer leadership and flush its replication queues.
 
-    It stays so until it is started again. Exits with 1 if its peers still lack something.
+    It stays drained until it restarts. Exits with 1 if entries remain unreplicated.
     """
     remaining = run_admin(connection, lambda admin: admin.drain(node, timeout_s=wait_s))
     lack = f"{remaining} entries" if remaining else "nothing"

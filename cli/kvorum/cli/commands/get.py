@@ -1,4 +1,4 @@
-"""`kvorum get`: read a file back, verified and whole or not at all."""
+"""`kvorum get`: reads a stored file and verifies it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kvorum.cli.output import format_size, print_json
     "--output",
     required=True,
     metavar="FILE",
-    help='Where to write it, "-" for stdout. The file appears whole or not at all.',
+    help='Output file, or "-" for stdout. It is written atomically.',
 )
 @file_options
 @connection_options
@@ -29,7 +29,7 @@ from kvorum.cli.output import format_size, print_json
 def command(
     *, name: str | None, output: str, naming: FileAddress, connection: Connection, as_json: bool
 ) -> None:
-    """Read the file NAME, or the one that a prefix of a token list names."""
+    """Read the file stored under NAME or under a prefix of a token list."""
     key = naming.key(name, "NAME")
     if as_json and output == STANDARD:
         raise UsageError("--json and the file cannot share stdout", field="--output")

@@ -1,4 +1,4 @@
-"""`kvorum lookup`: say what is stored under a name or a token list, without reading it."""
+"""`kvorum lookup`: reports what is stored under a name or a token list, without reading it."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from kvorum.core.errors import NamespaceNotFoundError
 
 @dataclass(slots=True)
 class LookupSummary:
-    """What lookups found of one or several chains.
+    """The combined result of looking up one or more chains.
 
     Attributes:
-        blocks: blocks found, each chain's up to its first miss.
-        blocks_total: full blocks that were looked for.
-        size: bytes of the blocks found.
-        zones: blocks that each zone holds.
-        reason: why the first missing block is missing; None if none is.
+        blocks: blocks found, up to each chain's first miss.
+        blocks_total: full blocks looked up.
+        size: size of the blocks found.
+        zones: blocks held by each zone.
+        reason: the first miss reason, if any.
     """
 
     blocks: int = 0
@@ -40,7 +40,7 @@ class LookupSummary:
     def look(
         self, client: Client, tokens: TokenArray, timeout_s: float, extras: KeyExtras | None = None
     ) -> None:
-        """Look one chain up and add what was found."""
+        """Look up one chain and add its result."""
         self.blocks_total += tokens.size // BLOCK_TOKENS
         hit = client.lookup(tokens, extras=extras, budget_s=timeout_s, lease_s=0.0)
         self.blocks += len(hit.blocks)
@@ -51,11 +51,7 @@ class LookupSummary:
                 self.zones[zone] = self.zones.get(zone, 0) + 1
 
     def raise_if_unknown(self) -> None:
-        """Check that what is missing is known to be missing.
-
-        Raises:
-            KvorumError: the cluster could not be asked.
-        """
+        """Raise a `KvorumError` if the miss was a cluster failure and not a real absence."""
         error = miss_error(self.reason, blocks_there(self.blocks, self.blocks_total))
         if not isinstance(error, NotFoundError):
             raise error
@@ -67,9 +63,9 @@ class LookupSummary:
 @connection_options
 @common_options
 def command(*, name: str | None, naming: FileAddress, connection: Connection, as_json: bool) -> int:
-    """Say what is stored under NAME or a token list: prefix, zones, sizes, and why it ends.
+    """Show the stored prefix, its zones and size, and the miss reason for NAME or a token list.
 
-    Exits with 3 if nothing is found, or not all blocks of a name.
+    Exits with 3 if nothing is found, or if a named file is incomplete.
     """
     key = naming.key(name, "NAME")
     found = LookupSummary()

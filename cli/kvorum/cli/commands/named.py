@@ -1,4 +1,4 @@
-"""`kvorum named`: named values of a namespace of the strong tier."""
+"""`kvorum named`: reads and writes named values on the strong tier."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _options(function: FunctionT) -> FunctionT:
         envvar="KVORUM_NAMED_NAMESPACE",
         default=NAMESPACE_DEFAULT,
         show_default=True,
-        help="Namespace of the strong tier; a put makes it if there is none.",
+        help="A strong-tier namespace; put creates it if needed.",
     )
     return connection_options(common_options(decorate(function)))
 
@@ -42,9 +42,13 @@ def command() -> None:
 @command.command("put")
 @click.argument("name")
 @click.argument("file", metavar="FILE")
-@click.option("--if-absent", is_flag=True, help="Only if nothing is there.")
-@click.option("--if-version", type=click.IntRange(1), metavar="N", help="Only if this is there.")
-@click.option("--ttl", "ttl_s", type=float, default=0.0, metavar="SECONDS", help="0 for never.")
+@click.option("--if-absent", is_flag=True, help="Only if the value does not exist.")
+@click.option(
+    "--if-version", type=click.IntRange(1), metavar="N", help="Only if this is the current version."
+)
+@click.option(
+    "--ttl", "ttl_s", type=float, default=0.0, metavar="SECONDS", help="Lifetime; 0 for no limit."
+)
 @_options
 def put(  # noqa: PLR0913  # click gives each flag as an argument
     *,
@@ -65,25 +69,25 @@ def put(  # noqa: PLR0913  # click gives each flag as an argument
             name, value, if_absent=if_absent, if_version=if_version, ttl_s=ttl_s
         )
     if not done.applied:
-        raise ConflictError(f"{name} has the version {done.version}", field="NAME")
+        raise ConflictError(f"condition failed: {name} is at version {done.version}", field="NAME")
     text = f"wrote {name}: {format_size(len(value))}, version {done.version}"
     print_result(as_json, {"name": name, "version": done.version, "bytes": len(value)}, text)
 
 
 @command.command("get")
 @click.argument("name")
-@click.option("-o", "--output", default="-", metavar="FILE", help="Where to; stdout by default.")
-@click.option("--replica", is_flag=True, help="Also from a node that may be out of date.")
+@click.option("-o", "--output", default="-", metavar="FILE", help="Output file; stdout by default.")
+@click.option("--replica", is_flag=True, help="Allow a possibly stale read from any replica.")
 @_options
 def get(
     *, name: str, output: str, replica: bool, namespace: str, connection: Connection, as_json: bool
 ) -> None:
-    """Write the value NAME to stdout or a file; with --json, say its version and size alone."""
+    """Write the value NAME to stdout or a file; --json prints its version and size instead."""
     with _client(connection, namespace) as client:
         consistency = "replica" if replica else "linearizable"
         found = NamedValues(client).get(name, consistency=consistency)
     if found is None:
-        raise NotFoundError(f"there is no value {name}")
+        raise NotFoundError(f"value {name} not found")
     if as_json:
         print_json(
             {
@@ -100,7 +104,9 @@ def get(
 
 @command.command("delete")
 @click.argument("name")
-@click.option("--if-version", type=click.IntRange(1), metavar="N", help="Only if this is there.")
+@click.option(
+    "--if-version", type=click.IntRange(1), metavar="N", help="Only if this is the current version."
+)
 @_options
 def delete(
     *, name: str, if_version: int | None, namespace: str, connection: Connection, as_json: bool
@@ -109,9 +115,9 @@ def delete(
     with _client(connection, namespace) as client:
         done = NamedValues(client).delete(name, if_version=if_version)
     if not done.applied and done.version:
-        raise ConflictError(f"{name} has the version {done.version}", field="NAME")
+        raise ConflictError(f"condition failed: {name} is at version {done.version}", field="NAME")
     if not done.applied:
-        raise NotFoundError(f"there is no value {name}")
+        raise NotFoundError(f"value {name} not found")
     print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
 
 
@@ -127,7 +133,7 @@ def list_all(*, prefix: str, namespace: str, connection: Connection, as_json: bo
     ]
     text = Table("Values", ("name", "version", "size"), rows, ("name",)).plain()
     values = [{"name": one.name, "version": one.version, "bytes": one.size_bytes} for one in found]
-    print_result(as_json, {"values": values}, text if found else "there are no such values")
+    print_result(as_json, {"values": values}, text if found else "no matching values")
 
 
 @command.command("watch")
@@ -143,7 +149,11 @@ async def _print_changes(client: Client, prefix: str, *, as_json: bool) -> None:
     async for change in AsyncNamedValues(client.core).watch(prefix):
         value = {"name": change.name, "version": change.version, "bytes": change.size_bytes}
         if change.missed:
-            print_result(as_json, {"missed": True}, "changes were missed: list, and go on")
+            print_result(
+                as_json,
+                {"missed": True},
+                "some changes were missed; list the values to resynchronize",
+            )
         elif change.version:
             size = format_size(change.size_bytes)
             print_result(as_json, value, f"{change.name}: version {change.version}, {size}")
@@ -153,10 +163,10 @@ async def _print_changes(client: Client, prefix: str, *, as_json: bool) -> None:
 
 @contextlib.contextmanager
 def _client(connection: Connection, namespace: str, *, create: bool = False) -> Iterator[Client]:
-    """Connect to a namespace, whatever made its blocks.
+    """Connect to a namespace with its own fingerprint.
 
     Raises:
-        NamespaceNotFoundError: there is none, and none is to be made.
+        NamespaceNotFoundError: it does not exist and `create` is False.
     """
     fingerprint = FINGERPRINT
     try:

@@ -48,7 +48,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @connection_options
 @common_options
 def show(*, name: str, connection: Connection, as_json: bool) -> None:
-    """Show the namespace NAME: what made its blocks, and how they are kept."""
+    """Show the fingerprint and policy of the namespace NAME."""
     value = _value(run_admin(connection, lambda admin: admin.namespace(name)))
     flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
     lines = [f"{key}: {each}" for key, each in flat.items()]
@@ -59,34 +59,45 @@ def show(*, name: str, connection: Connection, as_json: bool) -> None:
 
 @command.command("update")
 @click.argument("name")
-@click.option("--replicas", type=click.IntRange(0, REPLICAS_MAX), help="Zones for each block.")
-@click.option("--ttl", "ttl_s", type=float, metavar="SECONDS", help="From a block's store.")
 @click.option(
-    "--idle-ttl", "idle_ttl_s", type=float, metavar="SECONDS", help="From its last use on."
+    "--replicas", type=click.IntRange(0, REPLICAS_MAX), help="Zones that hold each block."
+)
+@click.option(
+    "--ttl", "ttl_s", type=float, metavar="SECONDS", help="A block's lifetime after its store."
+)
+@click.option(
+    "--idle-ttl",
+    "idle_ttl_s",
+    type=float,
+    metavar="SECONDS",
+    help="A block's lifetime after its last use.",
 )
 @click.option(
     "--quota",
     "quota_bytes",
     callback=parse_size_option,
     metavar="SIZE",
-    help="On one node, such as 512MiB; 0 for none.",
+    help="Limit per node, such as 512MiB; 0 for none.",
 )
 @click.option("--codec", help="raw, lossless, auto, int8, mixed or fp8.")
 @click.option(
-    "--adaptive-ttl/--fixed-ttl", "adaptive_ttl", default=None, help="See docs/eviction.md."
+    "--adaptive-ttl/--fixed-ttl",
+    "adaptive_ttl",
+    default=None,
+    help="Let nodes choose lifetimes between --idle-ttl and --ttl.",
 )
 @click.option(
     "--locality",
     type=click.Choice(("spread", "writer")),
-    help="Where copies lie: writer keeps the only one in its writer's zone.",
+    help="Spread copies over zones, or keep the only copy in its writer's zone.",
 )
 @connection_options
 @common_options
 def update(*, name: str, connection: Connection, as_json: bool, **changes: Any) -> None:  # noqa: ANN401  # click's types
-    """Change the policy of the namespace NAME; what is not named stays as it is."""
+    """Change the given fields of the policy of the namespace NAME."""
     given = {key: value for key, value in changes.items() if value is not None}
     if not given:
-        raise UsageError("nothing is to be changed", field="--ttl", limit="at least one change")
+        raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
 
     async def work(admin: AsyncAdmin) -> NamespaceInfo:
         before = await admin.namespace(name)
@@ -94,7 +105,7 @@ def update(*, name: str, connection: Connection, as_json: bool, **changes: Any) 
         return await admin.update(name, policy, if_revision=before.revision)
 
     after = run_admin(connection, work)
-    print_result(as_json, _value(after), f"{name} has the revision {after.revision} now")
+    print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
 
 
 @command.command("invalidate")
@@ -109,9 +120,9 @@ def update(*, name: str, connection: Connection, as_json: bool, **changes: Any) 
 @connection_options
 @common_options
 def invalidate(*, name: str, if_generation: int, connection: Connection, as_json: bool) -> None:
-    """Make everything that was stored in NAME before unreadable: new weights, a revoked adapter."""
+    """Make everything stored in NAME so far unreadable, for example after a weight update."""
     done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
-    text = f"{name} is of generation {done.generation} now"
+    text = f"{name} is now at generation {done.generation}"
     if done.behind:
         text += f"; not reached yet: {', '.join(done.behind)}"
     value = {"name": name, "generation": done.generation, "behind": list(done.behind)}
@@ -120,20 +131,21 @@ def invalidate(*, name: str, if_generation: int, connection: Connection, as_json
 
 @command.command("delete")
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do it without asking.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
 @connection_options
 @common_options
 def delete(*, name: str, yes: bool, connection: Connection, as_json: bool) -> None:
     """Delete the namespace NAME with everything in it."""
     if not yes and (as_json or not sys.stdin.isatty()):
         raise UsageError(
-            f"nobody can be asked whether {name} may go with everything in it; --yes says so",
+            f"deleting {name} needs confirmation, but there is no terminal to prompt on",
+            hint="pass --yes",
             field="--yes",
         )
     if not yes:
         click.confirm(f"Delete {name} with everything in it?", abort=True, err=True)
     if not run_admin(connection, lambda admin: admin.delete(name)):
-        raise NotFoundError(f"there is no namespace {name}")
+        raise NotFoundError(f"namespace {name} not found")
     print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
 
 

@@ -1,7 +1,4 @@
-"""`kvorum node`: one cache node, until SIGTERM or Ctrl-C.
-
-The flags of `kvorum node`: one for each setting of `NodeConfig`, by its name and text.
-"""
+"""`kvorum node`: runs one cache node, with one flag for each `NodeConfig` setting."""
 
 from __future__ import annotations
 
@@ -54,7 +51,7 @@ def environment_of(name: str) -> str:
 
 
 def descriptions(cls: type) -> Mapping[str, str]:
-    """Return what the docstring of `cls` says of each attribute, as one line."""
+    """Return each entry of the `Attributes:` section of a class docstring, as one line."""
     _, _, section = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")
     section = section.partition("\n\n")[0]
     entries = re.findall(r"^ {4}(\w+): (.+(?:\n {8}.+)*)", section, re.MULTILINE)
@@ -93,10 +90,10 @@ def _help(setting: Field[Any], description: str) -> str:
     envvar="KVORUM_LOG_LEVEL",
     default="info",
     show_default=True,
-    help="What to log on stderr. [KVORUM_LOG_LEVEL]",
+    help="Level of the log on stderr. [KVORUM_LOG_LEVEL]",
 )
 @click.option(
-    "--parent-pid", type=int, help="End when this process is no longer the parent of the node."
+    "--parent-pid", type=int, help="Exit when this process is no longer the node's parent."
 )
 @click.option(
     "--log-bytes-max",
@@ -117,7 +114,7 @@ def command(
 ) -> None:
     """Run one cache node until SIGTERM or Ctrl-C, then drain it.
 
-    Prints one line when it serves: "ready NAME ADDRESS".
+    Prints "ready NAME ADDRESS" once it is serving.
     """
     start_watchdog(parent_pid, log_bytes_max)
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
@@ -137,6 +134,6 @@ def _read(path: Path, flag: str) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except OSError as error:
-        raise FileError(f"{path} cannot be read: {error.strerror}", field=flag) from error
+        raise FileError(f"cannot read {path}: {error.strerror}", field=flag) from error
     except UnicodeDecodeError as error:
         raise FileError(f"{path} is not UTF-8: {error}", field=flag) from error

@@ -18,13 +18,13 @@ from kvorum.core.limits import REPLICAS_MAX
 
 @click.command("put")
 @click.argument("file", metavar="FILE")
-@click.option("--name", help="Name of the file in the cache; that of FILE unless told.")
+@click.option("--name", help="Name to store it under; defaults to the name of FILE.")
 @click.option("--overwrite", is_flag=True, help="Replace another file of that name.")
 @click.option(
     "--replicas",
     type=click.IntRange(0, REPLICAS_MAX),
     default=0,
-    help="Zones that hold each block, when the namespace is made; 0 for the default of two.",
+    help="Zones that hold each block, if the namespace is created; 0 for the default of two.",
 )
 @file_options
 @connection_options
@@ -41,14 +41,14 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 ) -> None:
     """Store FILE ("-" for stdin) under a name or a token list.
 
-    A name can be replaced with --overwrite; readers see the old file or the new one. Blocks of a
-    token list never change, and tokens behind the last full block of 16 do not count.
+    --overwrite replaces a named file atomically. Blocks of a token list are immutable, and tokens
+    after the last full block of 16 are ignored.
     """
     if name is None and not naming.by_tokens and file != STANDARD:
         name = Path(file).name
     key = naming.key(name, "--name")
     if overwrite and not isinstance(key, str):
-        raise UsageError("blocks of a token list never change", field="--overwrite")
+        raise UsageError("blocks of a token list cannot be overwritten", field="--overwrite")
     policy = NamespacePolicy(replicas=replicas)
     with (
         open_source(file) as source,

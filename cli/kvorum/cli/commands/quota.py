@@ -1,4 +1,4 @@
-"""`kvorum quota`: what tenants may hold."""
+"""`kvorum quota`: shows and sets tenant quotas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvorum.cli.output import format_size, print_result
 
 @click.group("quota")
 def command() -> None:
-    """Show and set what each tenant may hold on one node."""
+    """Show and set each tenant's memory quota per node."""
 
 
 @command.command("list")
@@ -38,11 +38,11 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @admin_options
 @common_options
 def set_one(*, tenant: str, quota_bytes: int, connection: Connection, as_json: bool) -> None:
-    """Let TENANT hold at most SIZE on each node, such as 8GiB, in all its namespaces; 0 for any."""
+    """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit."""
     behind = run_admin(connection, lambda admin: admin.set_quota(tenant, quota_bytes))
     held = f"at most {format_size(quota_bytes)}" if quota_bytes else "any number of bytes"
     text = f"{tenant} may hold {held} on each node"
     if behind:
-        text += f"; not heard of it yet: {', '.join(behind)}"
+        text += f"; not reached yet: {', '.join(behind)}"
     value = {"tenant": tenant, "quota_bytes": quota_bytes, "behind": list(behind)}
     print_result(as_json, value, text)

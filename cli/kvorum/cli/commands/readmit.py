@@ -1,4 +1,4 @@
-"""`kvorum readmit`: let a node that lost its disk back into its consensus groups."""
+"""`kvorum readmit`: readmits a node that lost its disk to a consensus group."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvorum.cli.output import print_result
     type=click.IntRange(1, 2**64 - 1),
     required=True,
     metavar="NUMBER",
-    help="What the new disk is known by: in the refusal that `kvorum status` shows.",
+    help="The new disk's incarnation, from the rejection shown by `kvorum status`.",
 )
 @connection_options
 @admin_options
@@ -30,12 +30,14 @@ from kvorum.cli.output import print_result
 def command(
     *, node: str, group: str, incarnation: int, connection: Connection, as_json: bool
 ) -> None:
-    """Let the replica of NODE take part in a group again, after its disk was lost.
+    """Readmit NODE to a consensus group after it lost its disk.
 
-    Make sure first that the old disk never comes back, and start the node with --rejoin true:
-    docs/consensus.md has the whole procedure. Once for each group of the node.
+    First make sure that the old disk can never return, and start the node with --rejoin true.
+    Repeat for each of its groups. See docs/guides/operations.md.
     """
     run_admin(connection, lambda admin: admin.readmit(node, group, incarnation))
     value = {"node": node, "group": group, "incarnation": incarnation}
-    text = f"{group} knows {node} as {incarnation} now; it votes when it has caught up"
+    text = (
+        f"{group} readmitted {node} with incarnation {incarnation}; it votes once it has caught up"
+    )
     print_result(as_json, value, text)

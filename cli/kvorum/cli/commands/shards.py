@@ -1,4 +1,4 @@
-"""`kvorum shards`: spread slots over shards while the cluster serves."""
+"""`kvorum shards`: lists shards and migrates slots between them."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.config import parse_size
 
 LOOK_S: Final = 1.0
-"""Seconds between two looks at how far moves are."""
+"""Interval between progress requests."""
 SILENCE_S: Final = 60.0
-"""Seconds without an answer after which nobody waits any more; moves go on by themselves."""
+"""`--wait` fails after this long without a response; the migration itself continues."""
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 _SHARD: Final = click.IntRange(0, limits.SHARDS_MAX - 1)
@@ -41,22 +41,22 @@ def command() -> None:
 
 
 def _plan_options(function: FunctionT) -> FunctionT:
-    """Add what all commands take that make a plan."""
+    """Add the flags shared by the commands that create a plan."""
     options = (
         click.option(
             "--weight",
             "weights",
             multiple=True,
             metavar="SHARD=SHARE",
-            help="Share of a shard, 1 by default, in this plan; as often as you like.",
+            help="A shard's weight in this plan, 1 by default; repeatable.",
         ),
         click.option(
             "--throttle",
             metavar="SIZE",
-            help="Bytes a second that all copies together may take, such as 64MiB.",
+            help="Copy rate limit in bytes per second, such as 64MiB.",
         ),
-        click.option("--dry-run", is_flag=True, help="Show the plan, and do nothing."),
-        click.option("--wait", is_flag=True, help="Show progress until all is over."),
+        click.option("--dry-run", is_flag=True, help="Show the plan without starting it."),
+        click.option("--wait", is_flag=True, help="Show progress until the plan has finished."),
         connection_options,
         admin_options,
         common_options,
@@ -84,7 +84,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
 @_plan_options
 def add(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
-    """Give each SHARD, whose nodes run and own nothing yet, its share of the slots."""
+    """Give each SHARD its share of the slots. Its nodes must be running and own none yet."""
     return _rebalance(add=shards, **options)
 
 
@@ -92,7 +92,7 @@ def add(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see
 @click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
 @_plan_options
 def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
-    """Give the slots of each SHARD to the others, so that its nodes can go."""
+    """Move all slots off each SHARD, so that its nodes can be stopped."""
     return _rebalance(remove=shards, **options)
 
 
@@ -104,12 +104,12 @@ def rebalance(**options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
 
 
 @command.command("status")
-@click.option("--wait", is_flag=True, help="Show progress until all is over.")
+@click.option("--wait", is_flag=True, help="Show progress until the plan has finished.")
 @connection_options
 @admin_options
 @common_options
 def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
-    """Show how far the latest plan is."""
+    """Show the progress of the latest plan."""
     moves = run_admin(connection, _followed if wait else lambda admin: admin.shards.moves())
     print_result(as_json, asdict(moves), _described(moves))
     return ExitCode.OK
@@ -121,10 +121,10 @@ def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
 @admin_options
 @common_options
 def throttle(*, size: str, connection: Connection, as_json: bool) -> None:
-    """Let all copies together take SIZE bytes a second from now on, such as 64MiB."""
+    """Limit all copies together to SIZE bytes per second, such as 64MiB."""
     bytes_per_s = parse_size(size, "size")
     run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
-    text = f"moves may copy {format_size(bytes_per_s)} a second"
+    text = f"moves may copy {format_size(bytes_per_s)} per second"
     print_result(as_json, {"bytes_per_s": bytes_per_s}, text)
 
 
@@ -134,9 +134,9 @@ def throttle(*, size: str, connection: Connection, as_json: bool) -> None:
 @admin_options
 @common_options
 def cancel(*, batches: Sequence[int], connection: Connection, as_json: bool) -> None:
-    """Send slots back that have not changed their owner yet: each BATCH, or all."""
+    """Cancel each BATCH, or all batches, whose owner has not changed yet."""
     count = run_admin(connection, lambda admin: admin.shards.cancel(batches))
-    text = f"{count} {'batch' if count == 1 else 'batches'} sent back"
+    text = f"{count} {'batch' if count == 1 else 'batches'} cancelled"
     print_result(as_json, {"cancelled_batches": count}, text)
 
 
@@ -165,7 +165,7 @@ def _rebalance(  # the commands' flags
     planned, moves = run_admin(connection, work)
     value = {"moves": [asdict(one) for one in planned], "dry_run": dry_run}
     if moves is None:
-        begun = "" if dry_run or not planned else "\n`kvorum shards status` shows how far it is"
+        begun = "" if dry_run or not planned else "\n`kvorum shards status` shows the progress"
         print_result(as_json, value, _plan_text(planned) + begun)
         return ExitCode.OK
     print_result(as_json, value | {"status": asdict(moves)}, _described(moves))
@@ -173,10 +173,10 @@ def _rebalance(  # the commands' flags
 
 
 async def _followed(admin: AsyncAdmin) -> Moves:
-    """Show progress on stderr, if a person watches, until all is over; return the last state.
+    """Poll until the plan has finished, showing progress on a terminal; return its last state.
 
     Raises:
-        KvorumError: the cluster refuses to tell, or has not answered for `SILENCE_S`.
+        KvorumError: a permanent error, or no response for `SILENCE_S`.
     """
     shown, heard = "", time.monotonic()
     while True:
@@ -199,7 +199,7 @@ async def _followed(admin: AsyncAdmin) -> Moves:
 def _weight(text: str) -> tuple[int, int]:
     shard, _, share = text.partition("=")
     if not (shard.isdecimal() and share.isdecimal()):
-        raise UsageError(f"{text!r} is no weight", field="--weight", limit="SHARD=SHARE")
+        raise UsageError(f"invalid weight {text!r}", field="--weight", limit="SHARD=SHARE")
     return int(shard), int(share)
 
 
@@ -212,18 +212,18 @@ def _plan_text(planned: Sequence[PlannedMove]) -> str:
 
 
 def _described(moves: Moves) -> str:
-    """Return how far moves are: a line on the whole, and one on each batch that is under way."""
+    """Format the progress: one summary line, and one line per active batch."""
     if not moves.slots:
         return "no slots have moved"
     parts = [f"{moves.moved} of {moves.slots} slots moved"]
     if moves.cancelled:
-        parts.append(f"{moves.cancelled} sent back")
+        parts.append(f"{moves.cancelled} cancelled")
     if moves.moved + moves.cancelled < moves.slots:
         eta = "not known yet" if moves.eta_s is None else f"{moves.eta_s:.0f} s"
         parts.append(f"time left: {eta}")
-        parts.append(f"at most {format_size(moves.bytes_per_s)} a second")
+        parts.append(f"at most {format_size(moves.bytes_per_s)} per second")
     if not moves.is_over:
-        parts.append(f"driven by {moves.driver or 'nobody at present'}")
+        parts.append(f"driver: {moves.driver or 'none'}")
     lines = [", ".join(parts)]
     lines += [
         f"batch {one.number}: shard {one.source} -> {one.target}, "

@@ -1,9 +1,4 @@
-"""`kvorum status`: zones, shards, health, fill, hit ratio and replication lag.
-
-What `kvorum status` reports, as values: every node, and the sums over zones and shards.
-
-How `kvorum status` looks to a person.
-"""
+"""`kvorum status`: health, fill, hit ratio and replication lag, as JSON or tables."""
 
 from __future__ import annotations
 
@@ -37,19 +32,18 @@ _LEFT: Final = frozenset(
     {"node", "zone", "address", "state", "namespace", "behind", "group", "leader", "trouble"}
 )
 _DISPENSABLE: Final = ("address", "arena", "memory", "shard", "up for", "blocks", "log", "term")
-"""Columns that go, in this order, where a terminal is too narrow; `--json` has them all."""
+"""Columns to drop, in this order, on a narrow terminal."""
 
 Look: TypeAlias = "Callable[[], dict[str, Any]]"
 
 
 class Health(enum.StrEnum):
-    """How the cluster is as a whole."""
+    """The overall health of the cluster."""
 
     OK = "ok"
     """Every node is up."""
     DEGRADED = "degraded"
-    """A node is missing or draining, or a replica of a consensus group stopped itself; every shard
-    has a node that is up."""
+    """Every shard has a node up, but a node is down or draining, or a group replica has halted."""
     DOWN = "down"
     """A shard has no node that is up: its blocks cannot be read."""
 
@@ -57,12 +51,9 @@ class Health(enum.StrEnum):
 def report(
     topology: Topology, nodes: Sequence[NodeStatus], gib_price: float | None = None
 ) -> dict[str, Any]:
-    """Return the report as the JSON object that `--json` prints; sizes in bytes, times in s.
+    """Return the JSON report, with sizes in bytes and times in seconds.
 
-    Args:
-        topology: the cluster map.
-        nodes: the state of every node.
-        gib_price: what a GiB from one zone to another costs, in any currency; None if not known.
+    `gib_price` is the cost of one GiB of cross-zone traffic, in any currency.
     """
     ordered = sorted(nodes, key=lambda node: (node.info.zone, node.info.shard))
     shards = sorted({node.info.shard for node in nodes})
@@ -95,7 +86,7 @@ def report(
 
 
 def health(nodes: Iterable[NodeStatus]) -> Health:
-    """Judge the cluster by the nodes that answer."""
+    """Derive the cluster's health from the nodes' statuses."""
     up_by_shard: dict[int, int] = {}
     all_up = True
     for node in nodes:
@@ -108,7 +99,7 @@ def health(nodes: Iterable[NodeStatus]) -> Health:
 
 
 def state_of(node: NodeStatus) -> str:
-    """Return "up", "draining" or "down": what the node itself says, or that it does not answer."""
+    """Return "up" or "draining" as reported by the node, or "down" if it is unreachable."""
     if not node.reachable:
         return NodeState.DOWN.name.lower()
     state = NodeState.DRAINING if node.info.state is NodeState.DRAINING else NodeState.UP
@@ -116,7 +107,7 @@ def state_of(node: NodeStatus) -> str:
 
 
 def ratio(part: int, rest: int) -> float | None:
-    """Return the share of `part` in the sum; None if there is nothing."""
+    """Return `part / (part + rest)`, or None if both are 0."""
     return part / (part + rest) if part + rest else None
 
 
@@ -176,7 +167,7 @@ def _peer(peer: PeerLag) -> dict[str, Any]:
 
 
 def _groups(nodes: Iterable[NodeStatus]) -> list[dict[str, Any]]:
-    """Return every consensus group; who leads is what the replica of the highest term says."""
+    """Return every consensus group, with the leader known to the replica of the highest term."""
     replicas: dict[str, list[tuple[str, GroupReplica]]] = {}
     for node in nodes:
         for replica in node.groups:
@@ -231,7 +222,7 @@ def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[di
 
 
 def headline(report: dict[str, Any]) -> str:
-    """Return the cluster in one line, but for its health."""
+    """Return the summary line, without the health."""
     total = report["total"]
     return (
         f"cluster {report['cluster']}, epoch {report['epoch']}: "
@@ -242,7 +233,7 @@ def headline(report: dict[str, Any]) -> str:
 
 
 def tables(report: dict[str, Any]) -> list[Table]:
-    """Return the tables of a report; one that would be empty is left out."""
+    """Return the non-empty tables of a report."""
     nodes = Table(
         "Nodes",
         (
@@ -301,7 +292,7 @@ def _group_row(group: dict[str, Any]) -> tuple[str, ...]:
     ]
     return (
         group["group"],
-        group["leader"] or "nobody",
+        group["leader"] or "none",
         str(group["term"]),
         str(voters) if voters == len(replicas) else f"{voters} of {len(replicas)} vote",
         str(group["commit_index"]),
@@ -339,7 +330,7 @@ def _node_row(node: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _behind(peers: Sequence[dict[str, Any]]) -> str:
-    """Return how far the peers are behind this node."""
+    """Format the replication lag of this node's peers."""
     if not peers:
         return "no peers"
     cut = sorted(peer["zone"] for peer in peers if not peer["connected"])
@@ -384,7 +375,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
 
 
 @click.command("status")
-@click.option("--watch", is_flag=True, help="Go on until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
     "--interval",
     "interval_s",
@@ -392,7 +383,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     default=2.0,
     show_default=True,
     metavar="SECONDS",
-    help="With --watch: seconds between two looks.",
+    help="With --watch: seconds between refreshes.",
 )
 @click.option("--check", is_flag=True, help="Exit with 1 unless every node is up.")
 @click.option(
@@ -401,7 +392,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     envvar="KVORUM_GIB_PRICE",
     show_envvar=True,
     metavar="PRICE",
-    help="What a GiB from zone to zone costs, to show what replication came to.",
+    help="Price of one GiB of cross-zone traffic, to show the cost of replication.",
 )
 @connection_options
 @common_options
@@ -440,11 +431,7 @@ def command(
 
 
 def check_admitted(nodes: Sequence[NodeStatus]) -> None:
-    """Check that nodes do not merely look dead because they refuse the caller's credentials.
-
-    Raises:
-        UnauthenticatedError: a node refused them, and none told its state.
-    """
+    """Raise `UnauthenticatedError` if the nodes look down only because they reject the caller."""
     if any(node.reachable for node in nodes):
         return
     for node in nodes:
@@ -453,7 +440,7 @@ def check_admitted(nodes: Sequence[NodeStatus]) -> None:
 
 
 def _watch(look: Look, interval_s: float, as_json: bool) -> None:
-    """Report again and again until interrupted, which is its normal end."""
+    """Refresh the report until Ctrl-C."""
     try:
         if as_json or not is_terminal():
             _repeat(look, interval_s, print_json if as_json else lambda value: print(plain(value)))

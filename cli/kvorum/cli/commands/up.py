@@ -1,7 +1,4 @@
-"""`kvorum up`: a cluster on this machine until Ctrl-C.
-
-StopRequests: SIGINT and SIGTERM as something to ask about instead of an exception.
-"""
+"""`kvorum up`: runs a cluster on this machine until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -28,20 +25,20 @@ _POLL_S: Final = 0.2
 
 
 class StopSignals:
-    """Counts SIGINT and SIGTERM instead of raising: a process that is being started is not lost."""
+    """Counts SIGINT and SIGTERM instead of raising, so that no starting process is orphaned."""
 
     def __init__(self) -> None:
         self._count = 0
 
     def first(self) -> bool:
-        """Whether someone asked to stop."""
+        """Whether a stop was requested."""
         return self._count > 0
 
     def second(self) -> bool:
-        """Whether someone asked again."""
+        """Whether a stop was requested twice."""
         return self._count > 1
 
-    def _add(self, number: int, frame: FrameType | None) -> None:  # noqa: ARG002  # a handler's
+    def _add(self, number: int, frame: FrameType | None) -> None:  # noqa: ARG002  # handler signature
         self._count += 1
 
     @contextlib.contextmanager
@@ -60,14 +57,14 @@ class StopSignals:
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
-    "--memory", default="512MiB", show_default=True, metavar="SIZE", help="Arena of each node."
+    "--memory", default="512MiB", show_default=True, metavar="SIZE", help="Arena size of each node."
 )
 @click.option(
     "--port",
     type=int,
     default=PORT_DEFAULT,
     show_default=True,
-    help="Port of the first node, the others follow; 0 draws free ones.",
+    help="Port of the first node; the others are consecutive. 0 picks free ports.",
 )
 @click.option(
     "--drain",
@@ -76,7 +73,7 @@ class StopSignals:
     default=DRAIN_S_DEFAULT,
     show_default=True,
     metavar="SECONDS",
-    help="What nodes may take at the end to pass on what their peers lack.",
+    help="Time for nodes to flush their replication queues at shutdown.",
 )
 @click.option(
     "--cluster-file",
@@ -102,7 +99,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     log_dir: Path | None,
     as_json: bool,
 ) -> int:
-    """Start a cluster on this machine, one process a node, until Ctrl-C or SIGTERM."""
+    """Run a cluster on this machine, one process per node, until Ctrl-C or SIGTERM."""
     settings = LocalSettings(
         zones=zones,
         shards=shards,
@@ -122,7 +119,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             _announce(cluster, as_json)
             _watch(cluster, requests.first)
         except CancelledError:
-            pass  # asked to stop before it served: stopped as ever
+            pass  # interrupted during startup
         finally:
             if requests.first() and not as_json:
                 print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
@@ -131,10 +128,10 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 
 
 def _watch(cluster: LocalCluster, stopped: Callable[[], bool]) -> None:
-    """Wait until asked to stop, and tell of nodes that end.
+    """Wait until a stop is requested, reporting nodes that exit.
 
     Raises:
-        UnavailableError: every node has ended.
+        UnavailableError: every node has exited.
     """
     lost: set[str] = set()
     while not stopped():
@@ -144,10 +141,10 @@ def _watch(cluster: LocalCluster, stopped: Callable[[], bool]) -> None:
         }
         for name in sorted(ended - lost):
             status = cluster.process(name).returncode
-            print(f"kvorum: {name} ended with status {status}", file=sys.stderr, flush=True)
+            print(f"kvorum: {name} exited with status {status}", file=sys.stderr, flush=True)
         lost = ended
         if len(ended) == len(cluster.members):
-            raise UnavailableError("every node has ended")
+            raise UnavailableError("every node has exited")
 
 
 def _announce(cluster: LocalCluster, as_json: bool) -> None:
@@ -178,7 +175,7 @@ def _shape(settings: LocalSettings) -> str:
         (
             format_count(settings.zones, "zone"),
             format_count(settings.shards, "shard"),
-            f"{format_size(settings.memory_bytes)} a node",
+            f"{format_size(settings.memory_bytes)} per node",
         )
     )
 

@@ -1,4 +1,4 @@
-"""`kvorum version`: which Kvorum this is, and what it runs on."""
+"""`kvorum version`: prints the versions of Kvorum and its main dependencies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.core.limits import PROTOCOL_VERSION
 @click.command("version")
 @common_options
 def command(as_json: bool) -> None:
-    """Show versions of Kvorum and what it runs on."""
+    """Show the versions of Kvorum and its main dependencies."""
     value = {
         "kvorum": metadata.version("kvorum"),
         "protocol": PROTOCOL_VERSION,

@@ -1,4 +1,4 @@
-"""`kvorum demo`: plays, shows the report, and fails if a criterion does."""
+"""The `kvorum demo` command."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class _ModelName(click.Choice[str]):
     type=click.IntRange(0),
     default=1,
     show_default=True,
-    help="Decides whether plain or cached generation comes first, question by question.",
+    help="Selects, per question, whether plain or cached generation runs first.",
 )
 @click.option(
     "--lookup-budget",

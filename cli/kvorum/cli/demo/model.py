@@ -1,7 +1,4 @@
-"""Loads the demo's model: from the Hugging Face Hub, from a directory, or a tiny random one.
-
-Vocabulary of the tiny model: the words and marks of the demo's own text, one token each.
-"""
+"""Loads the demo's model from the Hugging Face Hub or a directory, or builds a tiny random one."""
 
 from __future__ import annotations
 
@@ -15,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.cli.demo import prompts
 from kvorum.cli.errors import UsageError
+from kvorum.core.errors import install_hint
 
 UNKNOWN: Final = "<unk>"
 START: Final = "<start>"
@@ -39,7 +37,7 @@ _FLOAT32_BYTES: Final = 4
 
 
 def words() -> list[str]:
-    """Return every token in the order of its id, the special ones first."""
+    """Return the tiny model's vocabulary in id order: special tokens, then the demo's words."""
     text = " ".join((_ROLES, prompts.KNOWLEDGE, *prompts.QUESTIONS))
     return [UNKNOWN, START, END, *sorted(set(_PIECES.findall(text)))]
 
@@ -78,8 +76,8 @@ def check_installed() -> None:
     missing = [name for name in ("torch", "transformers") if not importlib.util.find_spec(name)]
     if missing:
         raise UsageError(
-            f"the demo needs {', '.join(missing)}; "
-            "run `pip install '.[demo]'` in the Kvorum checkout",
+            f"the demo needs {', '.join(missing)}",
+            hint=install_hint("demo"),
             field="--model",
         )
 

@@ -1,7 +1,6 @@
-"""The play: a customer-service assistant of an invented company, its knowledge, and questions.
+"""The demo's prompts: the knowledge base of a fictional company, and customer questions.
 
-The static text comes first and is the same in every prompt, so that its KV is shared; what
-differs comes last.
+The shared text comes first in every prompt, so that its KV can be reused.
 """
 
 from __future__ import annotations
@@ -96,13 +95,13 @@ QUESTIONS: Final = (
     "Where do I bring an old battery?",
     "How long does a repair under guarantee take?",
 )
-"""Different questions: twelve for the main part, the others for after the loss of a zone."""
+"""Twelve questions for the main part; the others follow the zone kill."""
 
 MAIN_QUESTIONS: Final = 12
 
 
 def messages(question: str, knowledge: str = KNOWLEDGE) -> list[dict[str, str]]:
-    """Return the conversation that asks `question`: the static text first."""
+    """Return the chat messages for `question`."""
     return [{"role": "system", "content": knowledge}, {"role": "user", "content": question}]
 
 

@@ -1,7 +1,4 @@
-"""The play: start a cluster and two workers, ask, kill a zone, go on asking, and judge.
-
-Reminders: say now and then that something long still goes on, lest it be taken for hung.
-"""
+"""Runs the demo: starts a cluster and two workers, asks questions, and kills a zone midway."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 EVERY_S: Final = 10.0
 
 Progress: TypeAlias = Callable[[str], None]
-"""Is told, in one line each, what happens."""
+"""Receives one progress message per call."""
 
 ZONES: Final = 3
 REPLICAS: Final = 2
@@ -44,7 +41,7 @@ _SHORT_NEW_TOKENS: Final = 8
 def reminders(
     progress: Callable[[str], None], what: str, every_s: float = EVERY_S
 ) -> Iterator[None]:
-    """Tell `progress` every few seconds that `what` still goes on, until the context ends."""
+    """Report periodically that `what` is still running, so that it does not look hung."""
     over, began = threading.Event(), time.monotonic()
 
     def remind() -> None:
@@ -62,15 +59,15 @@ def reminders(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
-    """What is played.
+    """Options of a demo run.
 
     Attributes:
         model: a Hugging Face model name, a directory, or "tiny".
         short: six questions with short answers instead of sixteen.
-        seed: decides for each question whether the plain generation comes first.
-        lookup_budget_s: seconds that a lookup may take; None for the client's default.
-        memory_bytes: bytes of each node's arena; None to size it for the model.
-        cache: directory for downloads; None for $KVORUM_CACHE_DIR or the Hugging Face cache.
+        seed: selects, per question, whether plain generation runs first.
+        lookup_budget_s: the lookup budget; None for the client's default.
+        memory_bytes: each node's arena size; None to size it for the model.
+        cache: the download directory; None for $KVORUM_CACHE_DIR or the Hugging Face cache.
     """
 
     model: str = model.REAL
@@ -107,7 +104,7 @@ class DemoOptions:
 
 
 def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoReport:
-    """Play, and return what was measured; the report says what failed.
+    """Run the demo and return its report.
 
     Raises:
         UsageError: a library is missing, or the model cannot be found.
@@ -131,7 +128,7 @@ def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoR
             stage.ask(question)
         zone = stage.busiest_zone()
         killed = cluster.kill_zone(zone)
-        progress(f"KILLED zone {zone} ({', '.join(killed)}), going on")
+        progress(f"KILLED zone {zone} ({', '.join(killed)}), continuing")
         for question in options.questions[options.main_questions :]:
             stage.ask(question, after_zone_kill=True)
     return DemoReport(
@@ -149,7 +146,7 @@ def run_demo(options: DemoOptions, progress: Progress = lambda _: None) -> DemoR
 
 
 class _Session:
-    """Asks the workers in turn and keeps what they answered."""
+    """Sends questions to the workers in turn and records the results."""
 
     def __init__(self, options: DemoOptions, workers: list[Worker], progress: Progress) -> None:
         self.rows: list[Row] = []
@@ -159,7 +156,7 @@ class _Session:
         self._order = random.Random(options.seed)  # noqa: S311  # an order, not a secret
 
     def ask(self, question: str, *, after_zone_kill: bool = False) -> None:
-        """Let the worker whose turn it is answer; the first question's KV gets stored."""
+        """Send a question to the next worker; after the first one, wait for replication."""
         number = len(self.rows) + 1
         worker = self._workers[(number - 1) % len(self._workers)]
         answer = worker.ask(question, plain_first=self._order.random() < 0.5, timeout_s=_ASK_S)
@@ -181,7 +178,7 @@ class _Session:
             self._await_replicas(worker, question)
 
     def busiest_zone(self) -> str:
-        """Return the zone that sent most bytes: the one whose loss is felt."""
+        """Return the zone that served the most bytes."""
         sent: Counter[str] = Counter()
         for row in self.rows:
             sent.update(row.bytes_by_zone)
@@ -195,7 +192,9 @@ class _Session:
                 f"after {_REPLICATE_S:g} s the stored blocks are in {zones} zones",
                 limit=f"{REPLICAS} zones",
             )
-        self._progress(f"its KV is stored in {zones} zones; all others have it from there")
+        self._progress(
+            f"its KV is stored in {zones} zones; the following questions fetch it from there"
+        )
 
 
 @contextlib.contextmanager

@@ -1,11 +1,6 @@
-"""Workers, as their parent sees them: processes at the other end of a pipe.
+"""The demo's worker processes, each with a model and a client, and their pipe protocol.
 
-Every call has a deadline, and a worker ends by itself when the parent's end of the pipe closes, so
-that neither can hang on the other for ever.
-
-Desk: the inside of a worker process, a model and a client that serve the parent's requests.
-
-What the demo's parent and its workers say to each other over their pipes.
+Every call has a deadline, and a worker exits when its pipe closes, so neither side can hang.
 """
 
 from __future__ import annotations
@@ -53,18 +48,7 @@ _STOP_S: Final = 10.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSpec:
-    """What a worker needs to know.
-
-    Attributes:
-        name: its name.
-        zone: the zone that it stands in.
-        endpoints: host:port of every node.
-        model: name or directory of the model.
-        block_tokens: tokens a block.
-        max_new_tokens: most tokens of an answer.
-        lookup_budget_s: seconds that a lookup may take; None for the client's default.
-        cache: directory for downloaded models; None for the default.
-    """
+    """A worker's configuration; see `DemoOptions`."""
 
     name: str
     zone: str
@@ -120,14 +104,14 @@ class ReplicaCount:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """What a worker says first: seconds that loading took."""
+    """A worker's first message, with the time that loading took."""
 
     load_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What a worker says last when something went wrong."""
+    """A worker's last message after an error."""
 
     message: str
     trace: str
@@ -135,16 +119,15 @@ class Failure:
 
 def worker_main(pipe: Connection, spec: WorkerSpec) -> None:
     """Run a worker: load the model, reach the cluster, and serve requests until the pipe closes."""
-    # Ctrl-C reaches the whole group; the parent ends its workers itself.
+    # Ctrl-C reaches the whole process group; the parent stops its workers.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Before torch is loaded: its threads shall sleep while they wait for each other. Spinning, as
-    # is their default, takes the cores from the nodes and from whatever else runs here.
+    # Set before importing torch: its threads spin by default, which takes CPU from the nodes.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     try:
         _serve(pipe, spec)
     except (EOFError, ConnectionError):  # the parent is gone
         return
-    except Exception as error:  # noqa: BLE001  # the edge of the process: the parent reports it
+    except Exception as error:  # noqa: BLE001  # the parent reports it
         pipe.send(Failure(f"{type(error).__name__}: {error}", traceback.format_exc()))
 
 
@@ -208,7 +191,7 @@ class WorkerServer:
         self._max_new_tokens = max_new_tokens
 
     def warm_up(self) -> None:
-        """Let the model allocate what it keeps, so that no measurement pays for it."""
+        """Run the model once, so that measurements exclude its first allocations."""
         tokens = self._prompts[script.QUESTIONS[0]][:_WARM_TOKENS]
         self._generator.generate(tokens, max_new_tokens=2, cached=False)
 
@@ -247,7 +230,7 @@ class WorkerServer:
         result = self._generator.generate(
             tokens, max_new_tokens=self._max_new_tokens, cached=cached
         )
-        # Two cores: a store in the background would disturb whatever is measured next.
+        # A background store would disturb the next measurement.
         if not self._generator.flush(_FLUSH_S):
             raise CommandError("blocks were not stored", limit=f"{_FLUSH_S:g} s")
         return result
@@ -285,7 +268,7 @@ class Worker:
         trace: TracebackType | None,
     ) -> None:
         if kind is not None:
-            # It may be in the middle of loading or computing, which nobody waits for any more.
+            # Do not wait for it to finish loading or computing.
             self._process.kill()
         self.close()
 
@@ -299,12 +282,12 @@ class Worker:
         return self._receive(GenerateResponse, timeout_s)
 
     def await_replicas(self, question: str, zones: int, timeout_s: float) -> int:
-        """Return how many zones hold the blocks of a question's prompt, in time `zones`."""
+        """Wait for `zones` copies of a prompt; return the number reached."""
         self._send(AwaitReplicas(question, zones, timeout_s))
         return self._receive(ReplicaCount, timeout_s + _STOP_S).zones
 
     def close(self) -> None:
-        """End the process, by force if need be."""
+        """Stop the process, killing it after a timeout."""
         self._pipe.close()
         self._process.join(_STOP_S)
         if self._process.is_alive():
@@ -319,20 +302,20 @@ class Worker:
 
     def _ended(self) -> CommandError:
         self._process.join(_STOP_S)
-        return CommandError(f"{self.spec.name} ended with status {self._process.exitcode}")
+        return CommandError(f"{self.spec.name} exited with status {self._process.exitcode}")
 
     def _receive(self, kind: type[ReplyT], timeout_s: float) -> ReplyT:
         """Return the next reply.
 
         Raises:
-            CommandError: the worker failed, ended, or did not answer in time.
+            CommandError: the worker failed, exited, or timed out.
         """
         try:
             reply = self._pipe.recv() if self._pipe.poll(timeout_s) else None
         except (EOFError, ConnectionError):
             raise self._ended() from None
         if reply is None:
-            raise CommandError(f"{self.spec.name} did not answer", limit=f"{timeout_s:g} s")
+            raise CommandError(f"{self.spec.name} did not respond", limit=f"{timeout_s:g} s")
         if isinstance(reply, Failure):
             _LOG.error("worker failed, worker=%s\n%s", self.spec.name, reply.trace)
             raise CommandError(f"{self.spec.name} failed: {reply.message}")

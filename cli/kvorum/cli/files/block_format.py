@@ -1,14 +1,12 @@
-"""How a file lies in the cache: which token chains name its blocks, and what the blocks hold.
+"""The layout of a file as chains of 16-token blocks in an `opaque` namespace.
 
-Pure. Three chains, all of blocks of 16 tokens in a namespace of the layout `opaque`:
-
-- A *name* is hashed to 16 tokens, one block. That block is a record: size and SHA-256 of the file,
-  followed by the file itself if it is small.
-- A larger file is cut into *extents* of 64 MiB, each a chain of its own of 16 blocks of 4 MiB.
-  The first 16 tokens are a hash of the file's SHA-256 and the extent's number, so an extent can
-  hold nothing but these bytes, and a name that is stored anew changes all at once.
-- A *token list* of the caller is a chain as it is. Its n full blocks hold one nth of the file each,
-  every one behind a record, so that shares of different files are told apart.
+- A *name* is hashed to one block, which holds a record (the file's size and SHA-256) and, if the
+  file is small, its content.
+- A larger file is split into *extents* of 64 MiB, each a chain of 16 blocks of 4 MiB. An extent's
+  first tokens are a hash of the file's SHA-256 and the extent's number, so extents are immutable
+  and overwriting a name is atomic.
+- A caller's *token list* is used as the chain. Each of its n full blocks holds a record and one nth
+  of the file, so that shares of different files can be distinguished.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ FINGERPRINT: Final = Fingerprint(
     block_tokens=BLOCK_TOKENS,
     codec_class="lossless",
 )
-"""What "made" the blocks of files: this format."""
+"""The fingerprint of namespaces that hold files."""
 
 TokenArray = npt.NDArray[np.uint32]
 
@@ -98,11 +96,7 @@ def extent_sizes(size: int) -> list[int]:
 
 
 def check_file_size(size: int, limit: int = FILE_BYTES_MAX) -> None:
-    """Check a file's size.
-
-    Raises:
-        TooLargeError: more than `limit` bytes.
-    """
+    """Raise `TooLargeError` if `size` exceeds `limit`."""
     if size > limit:
         raise TooLargeError(f"the file has {size} bytes", field="FILE", limit=f"{limit} bytes")
 
@@ -114,13 +108,13 @@ def cut(data: memoryview, size: int) -> list[memoryview]:
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """What a block says about the file it belongs to.
+    """The header of a block.
 
     Attributes:
         sha256: of the whole file, 32 bytes.
-        size: bytes of the whole file.
-        index: which share of the file follows, from 0.
-        shares: shares that the file was cut into; 0 if the file lies in extents.
+        size: of the whole file.
+        index: the number of the share that follows.
+        shares: the number of shares; 0 if the file is stored in extents.
     """
 
     sha256: bytes
@@ -135,10 +129,10 @@ class FileRecord:
 
     @classmethod
     def unpack(cls, block: memoryview) -> tuple[Self, memoryview]:
-        """Return the record in front of `block`, and the share behind it.
+        """Split a block into its record and its share.
 
         Raises:
-            ChecksumError: the block was not written by this format.
+            ChecksumError: the block has another format.
         """
         if block.nbytes < _RECORD.size or bytes(block[: len(_MAGIC)]) != _MAGIC:
             raise ChecksumError("the block holds no file record", field="payload")
@@ -146,16 +140,16 @@ class FileRecord:
         return cls(sha256, size, index, shares), block[_RECORD.size :]
 
     def same_file(self, other: FileRecord) -> bool:
-        """Whether both are about one file."""
+        """Whether both records describe the same file."""
         return (self.sha256, self.size) == (other.sha256, other.size)
 
 
 def full_blocks(tokens: TokenArray) -> int:
-    """Return how many full blocks a caller's token list has.
+    """Return the number of full blocks in a token list.
 
     Raises:
-        InvalidArgumentError: not one.
-        TooLargeError: more than one lookup can ask for.
+        InvalidArgumentError: there is none.
+        TooLargeError: more than one lookup allows.
     """
     blocks = tokens.size // BLOCK_TOKENS
     if blocks > limits.LOOKUP_BLOCKS_MAX:
@@ -172,10 +166,10 @@ def full_blocks(tokens: TokenArray) -> int:
 
 
 def shares(data: memoryview, sha256: bytes, count: int) -> list[bytes]:
-    """Cut a file into `count` blocks of nearly equal size, each behind a record.
+    """Split a file into `count` blocks of nearly equal size, each starting with a record.
 
     Raises:
-        TooLargeError: a block would be over the limit of a part.
+        TooLargeError: a block would exceed the largest part.
     """
     longest = -(-data.nbytes // count)
     if longest + _RECORD.size > limits.PART_BYTES_MAX:

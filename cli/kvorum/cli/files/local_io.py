@@ -1,7 +1,4 @@
-"""Where files come from and go to on this machine, and how token lists are written.
-
-Progress of a long transfer: a bar on stderr when a person watches, nothing otherwise.
-"""
+"""Local input and output of the file commands: files, token lists and progress bars."""
 
 from __future__ import annotations
 
@@ -31,15 +28,15 @@ STANDARD: Final = "-"
 _TOKEN_FILE_BYTES_MAX: Final = 64 << 20
 
 BAR_BYTES_MIN: Final = 16 << 20
-"""Transfers below this are over before a bar can be read."""
+"""Smaller transfers are too short for a progress bar."""
 
 
 @contextlib.contextmanager
 def open_source(path: str) -> Iterator[io.BufferedIOBase]:
-    """Open a file for reading, seekable; stdin goes through a temporary file.
+    """Open a seekable source; stdin is spooled to a temporary file.
 
     Raises:
-        FileError: it cannot be read, or is no file.
+        FileError: it cannot be read or is not seekable.
     """
     try:
         if path == STANDARD:
@@ -50,17 +47,17 @@ def open_source(path: str) -> Iterator[io.BufferedIOBase]:
         else:
             with Path(path).open("rb") as file:
                 if not file.seekable():
-                    raise FileError(f"{path} is no regular file", field="FILE")
+                    raise FileError(f"{path} is not a regular file", field="FILE")
                 yield file
     except OSError as error:
-        raise FileError(f"{path} cannot be read: {error.strerror}", field="FILE") from error
+        raise FileError(f"cannot read {path}: {error.strerror}", field="FILE") from error
 
 
 @contextlib.contextmanager
 def open_target(path: str) -> Iterator[BinaryIO]:
-    """Open a file that appears at `path` when the block ends, whole, and not at all on an error.
+    """Open a target that is written atomically when the block ends without an error.
 
-    What is no regular file there, a device or a pipe, is written to and stays what it is.
+    A device or pipe is written to and not replaced.
 
     Raises:
         FileError: it cannot be written.
@@ -77,7 +74,7 @@ def open_target(path: str) -> Iterator[BinaryIO]:
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise FileError(f"{path} cannot be written: {error.strerror}", field="--output") from error
+        raise FileError(f"cannot write {path}: {error.strerror}", field="--output") from error
 
 
 def _is_special(path: Path) -> bool:
@@ -97,7 +94,7 @@ def _pour(spool: BinaryIO, path: str) -> None:
 def _replacing(path: Path) -> Iterator[BinaryIO]:
     if path.is_dir():
         raise FileError(f"{path} is a directory", field="--output")
-    # In the same folder, so that the rename is atomic. A file that is there keeps its mode.
+    # The same directory makes the rename atomic. An existing file keeps its mode.
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name[:64]}.")
     try:
         with os.fdopen(handle, "wb") as file:
@@ -129,7 +126,7 @@ def read_tokens(listed: str | None, path: Path | None) -> TokenArray | None:
         InvalidArgumentError: they are not token ids; see `kvorum.core.tokens.token_array`.
     """
     if listed is not None and path is not None:
-        raise UsageError("--tokens and --token-file exclude one another", field="--tokens")
+        raise UsageError("--tokens and --token-file are mutually exclusive", field="--tokens")
     if listed is not None:
         return token_array(_parse_list(listed))
     if path is not None:
@@ -142,7 +139,9 @@ def _parse_list(text: str) -> list[int]:
         return [int(word) for word in text.split(",")]
     except ValueError:
         raise UsageError(
-            f"{text!r:.100} is no list of token ids", field="--tokens", limit="such as 1,2,3"
+            f"invalid token list {text!r:.100}",
+            field="--tokens",
+            limit="comma-separated integers, such as 1,2,3",
         ) from None
 
 
@@ -160,25 +159,20 @@ def _read_token_file(path: Path) -> list[int] | np.ndarray[tuple[int, ...], np.d
                 return np.lib.format.read_array(file, allow_pickle=False)
         value = json.loads(path.read_text())
     except OSError as error:
-        raise FileError(f"{path} cannot be read: {error.strerror}", field="--token-file") from error
+        raise FileError(f"cannot read {path}: {error.strerror}", field="--token-file") from error
     except (ValueError, RecursionError) as error:
         raise FileError(
-            f"{path} is not readable: {error}", field="--token-file", limit=".json or .npy"
+            f"cannot parse {path}: {error}", field="--token-file", limit=".json or .npy"
         ) from error
     if not isinstance(value, list):
         raise FileError(
-            f"{path} holds no list", field="--token-file", limit="a JSON list of integers"
+            f"{path} does not contain a list", field="--token-file", limit="a JSON list of integers"
         )
     return value
 
 
 class TransferProgress:
-    """Is told how a transfer goes, and shows it or not.
-
-    Args:
-        label: what is shown beside the bar.
-        bars: where to show it; None to show nothing.
-    """
+    """Shows a transfer's progress in `bars`, if given."""
 
     def __init__(self, label: str, bars: Progress | None = None) -> None:
         self._label = label
@@ -186,19 +180,19 @@ class TransferProgress:
         self._task: TaskID | None = None
 
     def begin(self, size: int) -> None:
-        """A transfer of `size` bytes begins."""
+        """Start a transfer of `size` bytes."""
         if self._bars is not None and size >= BAR_BYTES_MIN:
             self._task = self._bars.add_task(self._label, total=size)
 
     def advance(self, size: int) -> None:
-        """Another `size` bytes are through."""
+        """Record `size` transferred bytes."""
         if self._bars is not None and self._task is not None:
             self._bars.advance(self._task, size)
 
 
 @contextlib.contextmanager
 def transfer_bar(label: str, *, quiet: bool) -> Iterator[TransferProgress]:
-    """Yield a transfer that shows itself if stderr is a terminal and not `quiet`."""
+    """Yield a transfer with a progress bar if stderr is a terminal and not `quiet`."""
     if quiet or not sys.stderr.isatty():
         yield TransferProgress(label)
         return

@@ -1,4 +1,4 @@
-"""What `put`, `get` and `lookup` share: how a file is named in the cache, and its namespace."""
+"""Flags shared by `put`, `get` and `lookup`: a file's name or token list, and its namespace."""
 
 from __future__ import annotations
 
@@ -23,14 +23,7 @@ NAMESPACE_DEFAULT: Final = "files"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileAddress:
-    """Where a file lies, as the flags of `file_options` say.
-
-    Attributes:
-        namespace: a namespace of files.
-        listed: token ids as text; None if not given.
-        token_file: path of a file of token ids; None if not given.
-        extras: further inputs to the keys.
-    """
+    """The values of the `file_options` flags; `listed` is the text of `--tokens`."""
 
     namespace: str
     listed: str | None
@@ -60,7 +53,9 @@ class FileAddress:
         if name is None and tokens is not None:
             return tokens
         raise UsageError(
-            "the file needs one name", field=flag, limit=f"{flag}, --tokens or --token-file"
+            "exactly one name or token list is required",
+            field=flag,
+            limit=f"{flag}, --tokens or --token-file",
         )
 
 
@@ -122,7 +117,7 @@ def _media_hash(text: str) -> MediaHash:
 
 
 def describe(key: str | TokenArray, namespace: str, record: FileRecord) -> Mapping[str, Any]:
-    """Return what every answer about a file says of it."""
+    """Return the JSON fields that describe a file."""
     named = {"name": key} if isinstance(key, str) else {"tokens": int(key.size)}
     return {
         "namespace": namespace,

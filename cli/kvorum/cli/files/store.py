@@ -1,18 +1,7 @@
-"""Files under names: stores and reads them in the form of `kvorum.cli.files.block_format`.
+"""Stores and reads files under names or token lists, in the layout of `block_format`.
 
-A file is read whole or not at all: its blocks are checked against their record and the whole
-against its SHA-256, over and above the checksums of the client.
-
-Files under token lists: a share of the file in each full block of the list.
-
-Lists that begin alike share blocks, so every share is checked against the record in front of it,
-and the whole against its SHA-256.
-
-Chains of blocks through one client: whole answers, or the error that says what is missing.
-
-Contents of files: measured before they are stored, compared when they are stored and read.
-
-Stored: what the store of a file came to.
+In addition to the client's checksums, each block is checked against its record and the whole file
+against its SHA-256. That matters for token lists, because lists with a common prefix share blocks.
 """
 
 from __future__ import annotations
@@ -41,17 +30,11 @@ from kvorum.core.errors import (
 _READ_BYTES: Final = 1 << 20
 
 _UNASKED: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED)
-"""Reasons why a lookup that found too little says nothing about the rest."""
+"""Miss reasons that do not show whether a block exists."""
 
 
 class ChainClient:
-    """Stores, looks up and fetches chains of a namespace of files.
-
-    Args:
-        client: connected to a namespace with `filechain.FINGERPRINT`.
-        timeout_s: seconds that each call may take.
-        extras: further inputs to the keys.
-    """
+    """Stores, looks up and fetches whole chains, turning short results into errors."""
 
     def __init__(self, client: Client, timeout_s: float, extras: KeyExtras | None = None) -> None:
         self._client = client
@@ -61,21 +44,21 @@ class ChainClient:
     def store(
         self, tokens: TokenArray, blocks: Sequence[bytes] | Sequence[memoryview], *, overwrite: bool
     ) -> StoreResult:
-        """Store every block of `tokens`; the result says what became of each."""
+        """Store every block of `tokens`."""
         return self._client.store(
             tokens, blocks, extras=self._extras, overwrite=overwrite, deadline_s=self._timeout_s
         )
 
     def find(self, tokens: TokenArray) -> Hit:
-        """Return the prefix of `tokens` that is there, which may be none."""
+        """Return the stored prefix of `tokens`, which may be empty."""
         return self._client.lookup(tokens, extras=self._extras, budget_s=self._timeout_s)
 
     def lookup(self, tokens: TokenArray, count: int) -> Hit:
         """Return a hit of at least `count` blocks.
 
         Raises:
-            NotFoundError: fewer are there.
-            KvorumError: the cluster could not be asked.
+            NotFoundError: fewer are stored.
+            KvorumError: the cluster is unavailable.
         """
         hit = self.find(tokens)
         if len(hit.blocks) < count:
@@ -83,11 +66,11 @@ class ChainClient:
         return hit
 
     def fetch(self, hit: Hit, count: int) -> list[memoryview]:
-        """Return the blocks of a hit, at least `count` of them.
+        """Return at least `count` blocks of a hit.
 
         Raises:
             NotFoundError: fewer arrived intact.
-            KvorumError: the cluster could not be asked.
+            KvorumError: the cluster is unavailable.
         """
         fetched = self._client.fetch(hit, deadline_s=self._timeout_s)
         if len(fetched.blocks) < count:
@@ -97,12 +80,12 @@ class ChainClient:
         return list(fetched.blocks)
 
     def fetch_into(self, tokens: TokenArray, into: memoryview) -> None:
-        """Fetch every block of `tokens` into one buffer that they fill exactly.
+        """Fetch every block of `tokens` into a buffer of exactly their size.
 
         Raises:
             NotFoundError: a block is missing.
-            ChecksumError: the blocks are of another size.
-            KvorumError: the cluster could not be asked.
+            ChecksumError: the blocks have another size.
+            KvorumError: the cluster is unavailable.
         """
         count = block_format.full_blocks(tokens)
         hit = self.lookup(tokens, count)
@@ -119,25 +102,25 @@ class ChainClient:
 
 
 def blocks_there(found: int, wanted: int) -> str:
-    """Say how many of the blocks that were looked for are there."""
-    return f"{found} of {format_count(wanted, 'block')} {'is' if wanted == 1 else 'are'} there"
+    """Format how many blocks were found."""
+    return f"{found} of {format_count(wanted, 'block')} found"
 
 
 def miss_error(reason: MissReason | None, what: str) -> Exception:
-    """Return the error for blocks that are not there, by the reason why."""
+    """Return the error for a miss reason."""
     match reason:
         case MissReason.NODE_DOWN:
-            return UnavailableError(f"{what}: no node that should hold the next could be reached")
+            return UnavailableError(f"{what}: no replica of the next block is reachable")
         case MissReason.TIMEOUT:
-            return DeadlineError(f"{what}: the next did not come in time", field="--timeout")
+            return DeadlineError(f"{what}: the next block timed out", field="--timeout")
         case MissReason.DENIED:
-            return PermissionDeniedError(f"{what}: the credentials do not open the namespace")
+            return PermissionDeniedError(f"{what}: access to the namespace was denied")
         case _:
             return NotFoundError(what, reason=reason.name if reason is not None else "")
 
 
 def measure(file: io.BufferedIOBase, limit: int) -> FileRecord:
-    """Return the record of a file, rewound; reads it once."""
+    """Hash a file and rewind it; return its record."""
     size = file.seek(0, io.SEEK_END)
     block_format.check_file_size(size, limit)
     file.seek(0)
@@ -160,43 +143,29 @@ def read_into(file: io.BufferedIOBase, data: memoryview) -> int:
 
 
 def check_unchanged(record: FileRecord, digest: hashlib._Hash) -> None:
-    """Check that what was read to be stored is what was measured.
-
-    Raises:
-        FileError: it is not.
-    """
+    """Raise `FileError` if the stored bytes differ from those that were hashed first."""
     if digest.digest() != record.sha256:
         raise changed()
 
 
 def changed() -> FileError:
-    """Return the error for a file that was another one when it was read again."""
+    """Return the error for a file that changed between two reads."""
     return FileError("the file changed while it was being read", field="FILE")
 
 
 def check_content(record: FileRecord, digest: hashlib._Hash) -> None:
-    """Check that what arrived is the file.
-
-    Raises:
-        ChecksumError: it is not.
-    """
+    """Raise `ChecksumError` if the fetched bytes do not have the record's SHA-256."""
     if digest.digest() != record.sha256:
         raise ChecksumError(
-            "the bytes that arrived are not those of the file", field="payload", limit="SHA-256"
+            f"SHA-256 mismatch: expected {record.sha256.hex()}, got {digest.hexdigest()}",
+            field="payload",
+            ,
         )
 
 
 @dataclass(slots=True)
 class FileStoreResult:
-    """What a store came to.
-
-    Attributes:
-        record: what was stored.
-        blocks: blocks of the file.
-        stored: blocks that were new.
-        already_stored: blocks that were there already.
-        zones: zones that acknowledged at least one block.
-    """
+    """The block counts of a stored file, and the zones that acknowledged any block."""
 
     record: FileRecord
     blocks: int = 0
@@ -213,7 +182,7 @@ class FileStoreResult:
         for error in result.errors:
             raise error
         if result.stored + result.already_stored != blocks:
-            raise InternalError(f"a store of {blocks} blocks answered {result}")
+            raise InternalError(f"expected results for {blocks} blocks, got {result}")
         self.blocks += blocks
         self.stored += result.stored
         self.already_stored += result.already_stored
@@ -221,26 +190,20 @@ class FileStoreResult:
 
 
 class FileStore:
-    """Stores and reads files under names.
-
-    Args:
-        client: connected to a namespace with `filechain.FINGERPRINT`.
-        timeout_s: seconds that each call may take; a large file takes one for every 64 MiB.
-        transfer: told how it goes.
-    """
+    """Stores and reads files under names; `timeout_s` applies per call, that is, per extent."""
 
     def __init__(self, client: Client, timeout_s: float, transfer: TransferProgress) -> None:
         self._chains = ChainClient(client, timeout_s)
         self._transfer = transfer
 
     def put(self, name: str, file: io.BufferedIOBase, *, overwrite: bool) -> FileStoreResult:
-        """Store a seekable file under a name; a reader sees the old file or all of the new one.
+        """Store a seekable file under a name, atomically.
 
         Raises:
             ConflictError: the name holds another file, and `overwrite` is False.
             FileError: the file changed meanwhile.
-            ArenaFullError: the cluster did not keep all of it.
-            KvorumError: the cluster refused a block, or is not there.
+            ArenaFullError: the file does not fit.
+            KvorumError: a block was refused, or the cluster is unavailable.
         """
         tokens = block_format.name_tokens(name)
         record = measure(file, block_format.FILE_BYTES_MAX)
@@ -264,18 +227,15 @@ class FileStore:
         return outcome
 
     def _check_free(self, name: str, tokens: TokenArray, record: FileRecord) -> None:
-        """Check that a name holds nothing or the same file, as far as the replicas know by now.
-
-        Raises:
-            ConflictError: it holds another file.
-        """
+        """Raise `ConflictError` if the replicas currently hold another file under the name."""
         try:
             held, _ = self.read_record(tokens)
         except NotFoundError:
             return
         if not held.same_file(record):
             raise ConflictError(
-                f"{name!r} holds another file, of {held.size} bytes; --overwrite replaces it",
+                f"{name!r} holds another file, of {held.size} bytes",
+                hint="--overwrite replaces it",
                 field="--name",
             )
 
@@ -297,11 +257,11 @@ class FileStore:
         self._check_kept(record)
 
     def _check_kept(self, record: FileRecord) -> None:
-        """Check that the end of a file did not push out its beginning.
+        """Check that storing the end of a file did not evict its beginning.
 
         Raises:
-            ArenaFullError: blocks are gone already.
-            KvorumError: the cluster could not be asked.
+            ArenaFullError: blocks were evicted.
+            KvorumError: the cluster is unavailable.
         """
         kept = wanted = 0
         for extent, size in enumerate(block_format.extent_sizes(record.size)):
@@ -309,7 +269,7 @@ class FileStore:
             count = block_format.full_blocks(tokens)
             hit = self._chains.find(tokens)
             if len(hit.blocks) < count and hit.reason in _UNASKED:
-                raise miss_error(hit.reason, "whether all blocks were kept is not known")
+                raise miss_error(hit.reason, "cannot verify that all blocks were kept")
             kept += len(hit.blocks)
             wanted += count
         if kept < wanted:
@@ -319,17 +279,17 @@ class FileStore:
             )
 
     def get(self, name: str, out: BinaryIO) -> FileRecord:
-        """Write the file stored under `name` to `out`; on any error what was written is void.
+        """Write the file stored under `name` to `out`; discard the output after an error.
 
         Raises:
-            NotFoundError: the name or a block of its file is not there.
-            ChecksumError: the bytes are not the file's.
-            KvorumError: the cluster is not there.
+            NotFoundError: the name or one of its blocks is missing.
+            ChecksumError: the content is corrupt.
+            KvorumError: the cluster is unavailable.
         """
         try:
             record, content = self.read_record(block_format.name_tokens(name))
         except NotFoundError as error:
-            raise NotFoundError(f"there is no file {name!r}", reason=error.reason) from error
+            raise NotFoundError(f"file {name!r} not found", reason=error.reason) from error
         self._transfer.begin(record.size)
         digest = hashlib.sha256()
         if record.shares:
@@ -351,11 +311,11 @@ class FileStore:
         self._transfer.advance(data.nbytes)
 
     def read_record(self, tokens: TokenArray) -> tuple[FileRecord, memoryview]:
-        """Return the record of a name, and the file's bytes if they lie beside it.
+        """Return a name's record and the content that is stored inline.
 
         Raises:
             NotFoundError: nothing is stored there.
-            ChecksumError: what is stored is no record of a name.
+            ChecksumError: the block is not a name record.
         """
         hit = self._chains.lookup(tokens, 1)
         (block,) = self._chains.fetch(hit, 1)
@@ -363,19 +323,12 @@ class FileStore:
         whole = record.shares == 1 and content.nbytes == record.size
         in_extents = record.shares == 0 and not content.nbytes
         if record.index or not (whole or in_extents):
-            raise ChecksumError("the block holds no record of a name", field="payload")
+            raise ChecksumError("the block is not a name record", field="payload")
         return record, content
 
 
 class TokenStore:
-    """Stores and reads files under token lists.
-
-    Args:
-        client: connected to a namespace with `filechain.FINGERPRINT`.
-        timeout_s: seconds that each call may take.
-        transfer: told how it goes.
-        extras: further inputs to the keys.
-    """
+    """Stores and reads files under token lists."""
 
     def __init__(
         self,
@@ -391,9 +344,9 @@ class TokenStore:
         """Store a seekable file in the full blocks of a token list.
 
         Raises:
-            ConflictError: a block of the list holds something else. Blocks of tokens never change.
+            ConflictError: a block of the list holds other data.
             FileError: the file changed meanwhile.
-            KvorumError: the cluster refused a block, or is not there.
+            KvorumError: a block was refused, or the cluster is unavailable.
         """
         count = block_format.full_blocks(tokens)
         record = measure(file, block_format.TOKEN_FILE_BYTES_MAX)
@@ -409,27 +362,24 @@ class TokenStore:
         return outcome
 
     def _check_prefix(self, tokens: TokenArray, blocks: Sequence[bytes]) -> None:
-        """Check that what the cache holds of the list is what would be stored."""
+        """Check that the stored prefix of the list equals `blocks`."""
         hit = self._chains.find(tokens)
         if not hit:
             return
         for index, block in enumerate(self._chains.fetch(hit, len(hit.blocks))):
             if block != blocks[index]:
                 raise ConflictError(
-                    f"block {index} of the token list holds something else already",
+                    f"block {index} of the token list already holds other data",
                     field="--tokens",
                 )
 
     def get(self, tokens: TokenArray, out: BinaryIO) -> tuple[FileRecord, int]:
-        """Write the file stored under a prefix of `tokens` to `out`.
-
-        Returns:
-            Its record, and how many tokens name it.
+        """Write the file under a prefix of `tokens` to `out`; return its record and token count.
 
         Raises:
-            NotFoundError: no file is there, or not all of it.
-            ChecksumError: the blocks are not those of one file.
-            KvorumError: the cluster is not there.
+            NotFoundError: the file is missing or incomplete.
+            ChecksumError: the blocks do not belong to one file.
+            KvorumError: the cluster is unavailable.
         """
         block_format.full_blocks(tokens)
         hit = self._chains.lookup(tokens, 1)

@@ -1,12 +1,7 @@
-"""LocalCluster: a whole cluster on this machine, each member in a process of its own.
+"""Runs a cluster on this machine, with one process per member.
 
-It writes the cluster file with fresh secrets, starts the nodes, waits until they serve, hurts
-them on request, and never leaves one behind: its end stops them, and a node whose parent
-vanished ends by itself.
-
-LocalSettings: the shape of a local cluster.
-
-Cluster files on disk: private to their owner, replaced at once, and never something else.
+`LocalCluster` writes a cluster file with new secrets, starts the nodes and can kill or pause them.
+It leaves no process behind: nodes exit by themselves if their parent dies.
 """
 
 from __future__ import annotations
@@ -46,37 +41,35 @@ _LOG: Final = logging.getLogger(__name__)
 LOG_BYTES_MAX: Final = 4 << 20
 _PORT_DRAWS_MAX: Final = 3
 _STATE: Final = "state"
-"""Folder of what the nodes keep on disk; it begins empty, as the cluster does."""
+"""The subdirectory for the nodes' state; emptied at every start."""
 _SOCKET_NAME_BYTES: Final = 56
-"""At most what a node's socket is called within its folder; see `NodeConfig`."""
+"""Upper bound on the length of a node's socket file name; see `NodeConfig`."""
 
 _END_S: Final = 5.0
-"""Seconds that the end of a node may take beside its drain."""
+"""Time for a node to exit, in addition to its drain."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalSettings:
-    """Shape of a local cluster.
+    """Settings of a local cluster.
 
     Attributes:
-        zones: zones, named a, b, c and so on; 1 to 16.
-        shards: members of each zone; zones times shards is at most 64.
-        spare_shards: how many of the shards, the last ones, own no slots until they are added.
-        memory_bytes: bytes of each node's arena.
-        port: port of the first node, the others follow; 0 draws free ones.
-        directory: where the cluster file and the logs go; None for a temporary one that is
-            removed at the end.
-        cluster_file: path of the cluster file; None for `cluster.toml` in the directory.
-        start_s: seconds until every node must serve.
-        drain_s: seconds that nodes may take to pass on what their peers lack when asked to end;
-            5 s later they are killed.
-        tenants: bearer token of every tenant by name; empty for one open tenant "default".
-        node_flags: further flags of `kvorum node`, by name without the dashes.
-        wrap: returns what is run for a member of a name instead of its command; None for the
-            command itself.
+        zones: the number of zones, named a, b, c and so on; 1 to 16.
+        shards: members per zone; zones times shards is at most 64.
+        spare_shards: how many of the last shards start without slots.
+        memory_bytes: each node's arena size.
+        port: the first node's port; the others are consecutive. 0 picks free ports.
+        directory: holds the cluster file, logs and state; None for a temporary one.
+        cluster_file: its path; None for `cluster.toml` in the directory.
+        start_s: time for all nodes to become ready.
+        drain_s: time for nodes to flush their replication queues at shutdown; 5 s later they are
+            killed.
+        tenants: each tenant's bearer token by name; empty for the open tenant "default".
+        node_flags: more flags for `kvorum node`, by name without the leading dashes.
+        wrap: maps a member's name and command to the command that is run instead.
 
     Raises:
-        InvalidArgumentError: a number is out of its range.
+        InvalidArgumentError: a number is out of range.
     """
 
     zones: int = 3
@@ -106,7 +99,7 @@ def _check_range(name: str, value: int, low: int, high: int) -> None:
 
 
 def write_private(path: Path, text: str) -> None:
-    """Replace `path` by `text`, at once and readable by its owner only.
+    """Replace `path` atomically with a file that only its owner can read.
 
     Raises:
         FileError: it cannot be written.
@@ -122,22 +115,20 @@ def write_private(path: Path, text: str) -> None:
             Path(name).unlink(missing_ok=True)
             raise
     except OSError as error:
-        raise FileError(f"{path} cannot be written: {error.strerror}", field="FILE") from error
+        raise FileError(f"cannot write {path}: {error.strerror}", field="FILE") from error
 
 
 def check_replaceable(path: Path) -> None:
-    """Check that `path` does not exist, or is an older cluster file.
-
-    Raises:
-        FileError: it is something else.
-    """
+    """Raise `FileError` if `path` exists and is not a cluster file."""
     if not path.exists():
         return
     try:
         ClusterFile.parse(path.read_text())
     except (OSError, UnicodeDecodeError, InvalidArgumentError) as error:
         raise FileError(
-            f"{path} exists and is no cluster file", field="cluster_file", limit="a new path"
+            f"{path} exists and is not a cluster file",
+            field="cluster_file",
+            hint="choose another path",
         ) from error
 
 
@@ -202,23 +193,20 @@ class LocalCluster:
             return self._processes[name]
         except KeyError:
             raise InvalidArgumentError(
-                f"{name!r} is no member", field="name", limit=", ".join(self._processes)
+                f"unknown member {name!r}", field="name", limit=", ".join(self._processes)
             ) from None
 
     def start(self, cancelled: Callable[[], bool] = never) -> None:
-        """Start every member and wait until all serve; on any failure none is left.
-
-        Args:
-            cancelled: asked often; True gives the start up.
+        """Start every member and wait until all are ready; on failure, stop them all.
 
         Raises:
-            InvalidArgumentError: a node does not accept its settings.
-            UnavailableError: already started, a port is in use, or a node ended.
-            DeadlineError: a node did not serve in time.
-            CancelledError: `cancelled` said so.
+            InvalidArgumentError: a node rejected its settings.
+            UnavailableError: already started, a port is in use, or a node exited.
+            DeadlineError: a node was not ready in time.
+            CancelledError: `cancelled` returned True.
         """
         if self._processes:
-            raise UnavailableError("the cluster is running already")
+            raise UnavailableError("the cluster is already running")
         try:
             self._start(cancelled)
         except BaseException:
@@ -236,11 +224,11 @@ class LocalCluster:
             try:
                 self._launch(directory, deadline, cancelled)
             except UnavailableError:
-                # Somebody else may have taken a port since it was found free.
+                # Another process may have taken a port since it was probed.
                 self._end_processes()
                 if settings.port or draw == _PORT_DRAWS_MAX or not taken_ports(ports):
                     raise
-                _LOG.info("ports taken, drawing others: draw=%d", draw)
+                _LOG.info("ports are in use, retrying with others: attempt=%d", draw)
             else:
                 return
 
@@ -259,12 +247,12 @@ class LocalCluster:
             raise UnavailableError(
                 "already in use: " + ", ".join(f"{LOOPBACK}:{port}" for port in taken),
                 field="port",
-                limit=f"{count} free ports in a row, or 0 to draw free ones",
+                limit=f"{count} consecutive free ports, or 0 to pick free ones",
             )
         return ports
 
     def _found(self, directory: Path, ports: Sequence[int]) -> None:
-        """Lay out the map on `ports` and write the cluster file."""
+        """Write the cluster file for `ports`."""
         file = ClusterFile.local(
             self.settings.zones,
             self.settings.shards,
@@ -313,37 +301,39 @@ class LocalCluster:
         return command if wrap is None else wrap(member.name, command)
 
     def kill(self, name: str) -> None:
-        """End a member at once (SIGKILL), as a crash would."""
+        """Kill a member with SIGKILL."""
         self.process(name).kill()
 
     def pause(self, name: str) -> None:
-        """Stop a member (SIGSTOP): its connections stay open and nothing answers."""
+        """Pause a member with SIGSTOP, leaving its connections open."""
         self.process(name).pause()
 
     def resume(self, name: str) -> None:
-        """Let a paused member go on."""
+        """Resume a paused member."""
         self.process(name).resume()
 
     def kill_zone(self, zone: str) -> tuple[str, ...]:
-        """End every member of `zone` at once; return their names.
+        """Kill every member of `zone` and return their names.
 
         Raises:
-            InvalidArgumentError: there is no such zone.
+            InvalidArgumentError: the zone is unknown.
         """
         names = tuple(member.name for member in self.members if member.zone == zone)
         if not names:
             zones = sorted({member.zone for member in self.members})
-            raise InvalidArgumentError(f"{zone!r} is no zone", field="zone", limit=", ".join(zones))
+            raise InvalidArgumentError(
+                f"unknown zone {zone!r}", field="zone", limit=", ".join(zones)
+            )
         for name in names:
             self.kill(name)
         return names
 
     def restart(self, name: str) -> None:
-        """Start a member again, after ending it if it runs, and wait until it serves.
+        """Stop a member if it runs, start it again, and wait until it is ready.
 
         Raises:
-            UnavailableError: it ended again.
-            DeadlineError: it did not serve in time.
+            UnavailableError: it exited.
+            DeadlineError: it was not ready in time.
         """
         process = self.process(name)
         _end([process], self.settings.drain_s)
@@ -351,10 +341,9 @@ class LocalCluster:
         process.wait_ready(time.monotonic() + self.settings.start_s)
 
     def stop(self, hurried: Callable[[], bool] = never) -> None:
-        """End every member, then remove the temporary directory. A second call does nothing.
+        """Stop every member and remove the temporary directory. Idempotent.
 
-        Args:
-            hurried: asked often; True kills what has not ended yet.
+        Nodes that are still draining are killed once `hurried` returns True.
         """
         self._end_processes(hurried)
         if self._scratch is not None:
@@ -367,10 +356,9 @@ class LocalCluster:
 
 
 def _socket_flags(directory: Path) -> dict[str, str]:
-    """Return the flag that keeps the nodes' sockets together with all else that they leave.
+    """Put the nodes' sockets in `directory`, because a killed node cannot remove its own.
 
-    A node that is killed cannot remove its own. Where the path would be too long for a socket, the
-    node finds a place itself.
+    If the path would be too long for a socket, the node chooses the location.
     """
     folder = str(directory.absolute())
     if len(os.fsencode(folder)) > UNIX_PATH_BYTES_MAX - _SOCKET_NAME_BYTES:
@@ -381,7 +369,7 @@ def _socket_flags(directory: Path) -> dict[str, str]:
 def _end(
     processes: Sequence[NodeProcess], drain_s: float, hurried: Callable[[], bool] = never
 ) -> None:
-    """Ask all to end, give them `drain_s` seconds together, and kill the rest."""
+    """Send SIGTERM to all, wait `drain_s` seconds, and kill the rest."""
     try:
         for process in processes:
             process.ask_to_stop()

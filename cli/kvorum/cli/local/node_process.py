@@ -1,7 +1,7 @@
-"""One cache node as a child process: start, readiness, signals, and its end.
+"""One cache node as a child process.
 
-Both output streams go to one log file. The node keeps that file bounded itself
-(see `watchdog`), because a parent that is busy or stopped must not be able to stall a node.
+Both output streams go to a log file that the node itself truncates (see `watchdog`), so that a busy
+or stopped parent cannot block it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvorum.cli.errors import ExitCode
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
 
 POLL_S: Final = 0.02
-"""Seconds between two looks at a process or its log."""
+"""The polling interval for a process or its log."""
 
 _TAIL_LINES: Final = 12
 _TAIL_BYTES: Final = 8_192
@@ -26,22 +26,16 @@ _KILL_S: Final = 10.0
 
 
 class CancelledError(Exception):
-    """Waiting was given up on request."""
+    """A wait was cancelled."""
 
 
 def never() -> bool:
-    """Say that nobody wants to cancel."""
+    """The default cancellation check, which always returns False."""
     return False
 
 
 class NodeProcess:
-    """A member of a local cluster. Every method but `start` may be called in any state.
-
-    Args:
-        name: the member's name.
-        command: program and arguments of the node.
-        log: file for its output; appended to.
-    """
+    """A member of a local cluster. Every method except `start` may be called in any state."""
 
     def __init__(self, name: str, command: Sequence[str], log: Path) -> None:
         self.name = name
@@ -53,7 +47,7 @@ class NodeProcess:
 
     @property
     def pid(self) -> int | None:
-        """Process id, None before the first start; that of the last process after its end."""
+        """The id of the current or last process; None before the first start."""
         return None if self._process is None else self._process.pid
 
     @property
@@ -67,19 +61,20 @@ class NodeProcess:
         return None if self._process is None else self._process.poll()
 
     def start(self) -> None:
-        """Start the process; does not wait until it serves.
+        """Start the process without waiting for it to be ready.
 
         Raises:
-            UnavailableError: it is running already, or cannot be started.
+            UnavailableError: it is already running, or cannot be started.
         """
         if self.running:
-            raise UnavailableError(f"{self.name} is running already, with pid {self.pid}")
+            raise UnavailableError(f"{self.name} is already running, with pid {self.pid}")
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
         log = os.open(self.log, flags, 0o600)
         try:
             self._log_start = os.fstat(log).st_size
-            # A group of its own keeps a terminal's Ctrl-C from the nodes; staying in the session
-            # makes the kernel wake and hang up even a stopped node when its parent is gone.
+            # Its own process group shields the node from the terminal's Ctrl-C. Staying in the
+            # session makes the kernel send SIGHUP and SIGCONT to a paused node when its parent
+            # dies.
             self._process = subprocess.Popen(  # noqa: S603  # our own command
                 self._command,
                 stdin=subprocess.DEVNULL,
@@ -88,26 +83,26 @@ class NodeProcess:
                 process_group=0,
             )
         except OSError as error:
-            raise UnavailableError(f"{self.name} cannot be started: {error}") from error
+            raise UnavailableError(f"cannot start {self.name}: {error}") from error
         finally:
             os.close(log)
         self._paused = False
 
     def wait_ready(self, deadline: float, cancelled: Callable[[], bool] = never) -> None:
-        """Wait for the ready line until `deadline`, a time of `time.monotonic`.
+        """Wait for the ready line until the monotonic time `deadline`.
 
         Raises:
-            InvalidArgumentError: the process ended because of its flags or files.
-            UnavailableError: the process ended otherwise.
-            DeadlineError: the deadline passed. All three have the tail of the log.
-            CancelledError: `cancelled` said so.
+            InvalidArgumentError: the process exited because of its flags or files.
+            UnavailableError: it exited for another reason.
+            DeadlineError: the deadline passed. All three include the end of the log.
+            CancelledError: `cancelled` returned True.
         """
         while not self._said_ready():
             if not self.running:
                 usage = self.returncode == ExitCode.USAGE
                 raise (InvalidArgumentError if usage else UnavailableError)(
-                    f"{self.name} ended with status {self.returncode} before it was ready"
-                    f"{self._tail_text()}"
+                    f"{self.name} exited with status {self.returncode} before it was "
+                    f"ready{self._tail_text()}"
                 )
             if cancelled():
                 raise CancelledError
@@ -140,12 +135,12 @@ class NodeProcess:
         return f"; end of {self.log}:\n{tail}" if tail else f"; {self.log} is empty"
 
     def kill(self) -> None:
-        """End the process at once (SIGKILL), and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self._signal(signal.SIGKILL)
         self.wait(time.monotonic() + _KILL_S)
 
     def pause(self) -> None:
-        """Stop the process (SIGSTOP), and wait until it stands still.
+        """Send SIGSTOP and wait until the process has stopped.
 
         Raises:
             UnavailableError: it is not running.
@@ -163,20 +158,20 @@ class NodeProcess:
             time.sleep(POLL_S)
 
     def resume(self) -> None:
-        """Let a paused process go on; nothing happens to another one."""
+        """Send SIGCONT."""
         self._signal(signal.SIGCONT)
         self._paused = False
 
     def ask_to_stop(self) -> None:
-        """Ask the process to drain and end (SIGTERM), a paused one too; does not wait."""
+        """Send SIGTERM, resuming a paused process; does not wait."""
         self._signal(signal.SIGTERM)
         if self._paused:
             self.resume()
 
     def wait(self, deadline: float, cancelled: Callable[[], bool] = never) -> bool:
-        """Wait until the process is gone; return whether it is.
+        """Wait until the process exits, `deadline` passes or the wait is cancelled.
 
-        Ends at `deadline`, a time of `time.monotonic`, or when `cancelled` says so.
+        Returns whether it has exited.
         """
         while self.running:
             if time.monotonic() >= deadline or cancelled():

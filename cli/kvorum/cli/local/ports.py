@@ -1,8 +1,6 @@
-"""Loopback ports for servers that are about to start.
+"""Finds free loopback ports below the ephemeral range.
 
-A port that the kernel hands out (port 0) lies in the range from which it also numbers outgoing
-connections, so that a node that restarts may find its port in use by some client. The ports here
-lie below that range.
+A kernel-assigned port could be taken by an outgoing connection while its node restarts.
 """
 
 from __future__ import annotations
@@ -24,10 +22,10 @@ _TRIES_MAX: Final = 4_096
 
 
 def free_ports(count: int) -> list[int]:
-    """Return `count` different loopback ports that nobody listens on at this moment.
+    """Return `count` distinct loopback ports that are currently free.
 
     Raises:
-        UnavailableError: so many could not be found.
+        UnavailableError: too few were found.
     """
     found: list[int] = []
     random_ports = random.SystemRandom()
@@ -57,7 +55,7 @@ def taken_ports(ports: Sequence[int]) -> list[int]:
 
 
 def _binds(probe: socket.socket, port: int) -> bool:
-    # As a server does: connections of an earlier server that linger do not count.
+    # Like a server, ignore connections in TIME_WAIT.
     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         probe.bind((LOOPBACK, port))
@@ -68,7 +66,7 @@ def _binds(probe: socket.socket, port: int) -> bool:
 
 
 def _highest() -> int:
-    """Return the first port that the kernel gives to outgoing connections."""
+    """Return the start of the ephemeral port range."""
     try:
         first = int(_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):

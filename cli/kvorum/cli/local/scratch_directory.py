@@ -1,8 +1,7 @@
-"""Scratch: the temporary directory of a local cluster, which holds its secrets.
+"""The temporary directory of a local cluster, which holds its secrets.
 
-A cluster that ends removes it; one that is killed cannot, so the next one does. A lock tells which
-are in use: it is held for as long as the process lives, and the kernel lets go of it however the
-process ends.
+A killed cluster cannot remove its directory, so the next one does. A file lock, which the kernel
+releases when its process dies, marks the directories in use.
 """
 
 from __future__ import annotations
@@ -25,15 +24,11 @@ _LOOKED_AT_MAX: Final = 256
 
 
 class ScratchDirectory:
-    """A directory of its own, readable by its owner only.
-
-    Attributes:
-        path: the directory.
-    """
+    """A locked temporary directory at `path` that only its owner can read."""
 
     def __init__(self) -> None:
         self.path = Path(tempfile.mkdtemp(prefix=_PREFIX))
-        # Locked before it has its name: who sweeps must never find it free.
+        # Lock before renaming, so that `sweep` never finds it unlocked.
         unnamed = self.path / f"{_LOCK}.new"
         self._lock = os.open(unnamed, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
         fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -55,18 +50,18 @@ def sweep() -> list[Path]:
 
 
 def _sweep(path: Path) -> bool:
-    """Remove the directory of a lock that nobody holds; return whether that was so."""
+    """Remove a lock's directory unless the lock is held; return whether it was removed."""
     try:
         if not _is_own(path.parent):
             return False
         lock = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
     except OSError as error:
-        _LOG.debug("scratch directory passed over: path=%s: %s", path.parent, error)
+        _LOG.debug("scratch directory skipped: path=%s: %s", path.parent, error)
         return False
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return False  # its cluster lives
+        return False  # in use
     else:
         shutil.rmtree(path.parent, ignore_errors=True)
         _LOG.info("scratch directory of a killed cluster removed: path=%s", path.parent)

@@ -1,6 +1,6 @@
-"""What a node of a local cluster watches beside its work: its parent, and the size of its log.
+"""Stops a local cluster's node when its parent dies, and bounds its log.
 
-In a thread of its own, so that it goes on when the event loop is stuck.
+It runs on its own thread, so that it works when the event loop is stuck.
 """
 
 from __future__ import annotations
@@ -13,19 +13,18 @@ import time
 from typing import Final
 
 POLL_S: Final = 0.5
-"""Seconds between two looks."""
+"""The polling interval."""
 
 LAST_S: Final = 30.0
-"""Seconds that a node has to end after its parent is gone, before it is killed."""
+"""Time between SIGTERM and SIGKILL after the parent has died."""
 
 
 def start_watchdog(parent_pid: int | None, log_bytes_max: int | None) -> None:
-    """Watch from now on; None for what is not to be watched.
+    """Start the watchdog thread; None disables a check.
 
     Args:
-        parent_pid: when this is no longer the parent, the process ends as by SIGTERM, and at the
-            latest 30 s later.
-        log_bytes_max: keeps the log on stderr below about this size, if it is a regular file.
+        parent_pid: the process terminates when this is no longer its parent.
+        log_bytes_max: approximate limit of the log on stderr, if that is a regular file.
     """
     if parent_pid is None and log_bytes_max is None:
         return
@@ -46,11 +45,9 @@ def _watch(parent_pid: int | None, log_bytes_max: int | None) -> None:
 
 
 def truncate_log(descriptor: int, bytes_max: int) -> bool:
-    """Drop the older half of a log that is larger than `bytes_max`; return whether it was.
+    """Drop the older half of a log that exceeds `bytes_max`; return whether it did.
 
-    Whoever started the process cannot do this without reading all that it writes. The descriptor
-    must be readable and opened for appending. What other threads write during the cut may be lost
-    with the older half.
+    The descriptor must be readable and in append mode. Concurrent writes may be lost.
     """
     size = os.fstat(descriptor).st_size
     if size <= bytes_max:
@@ -58,6 +55,6 @@ def truncate_log(descriptor: int, bytes_max: int) -> bool:
     keep = bytes_max // 2
     tail = os.pread(descriptor, keep, size - keep)
     os.ftruncate(descriptor, 0)
-    # From a line's start on, so that every line of the log is whole.
+    # Start at a line boundary.
     os.write(descriptor, tail[tail.find(b"\n") + 1 :])
     return True

@@ -1,1 +1,1 @@
-"""Lanes: one client's way to one system, each loaded by the process that uses it alone."""
+"""One benchmark client per system, each imported only by the worker process that uses it."""

@@ -1,4 +1,4 @@
-"""Kvorum, through its client: one chain of blocks for each call."""
+"""Benchmark client for Kvorum, with one chain of blocks per call."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ TRANSPORTS: Final = {
     "shm_copy": "shm",
     "shm_view": "shm",
 }
-"""The client's name of each path."""
+"""The `ClientSettings.transport` of each path."""
 _CALL_S: Final = 30.0
 _LEASE_S: Final = 10.0
 
@@ -45,7 +45,7 @@ Chain = np.ndarray[tuple[int, ...], np.dtype[np.uint32]]
 
 
 class KvorumClient:
-    """One client. Chains are new in every round: a block that is there would not be moved."""
+    """Uses new chains in every round, because storing an existing block transfers nothing."""
 
     def __init__(self, path: str, client: Client) -> None:
         self._transport = TRANSPORTS[path]
@@ -56,10 +56,9 @@ class KvorumClient:
         self._hits: list[Hit] = []
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
-        """Delete the last chains and draw new ones.
+        """Delete the previous chains and generate new ones.
 
-        Deleted, because the node's policy may well keep older blocks that were read, and evict new
-        ones that nobody has asked for yet.
+        Otherwise the eviction policy might keep old blocks that were read and evict the new ones.
         """
         for chain in self._chains:
             self._client.delete(chain)
@@ -77,16 +76,16 @@ class KvorumClient:
             raise RuntimeError(f"{result.stored} of {self._cell.count} stored: {result.errors}")
 
     def locate(self) -> None:
-        """Look every chain up, without leases: they would keep old blocks from making room."""
+        """Look up every chain without leases, which would block the eviction of old blocks."""
         self._hits = [self._found(slot) for slot in range(len(self._chains))]
 
     def get(self, slot: int, into: memoryview) -> Blocks:
-        """Read the blocks into the caller's buffer, and see that they came the way they should."""
+        """Fetch into the caller's buffer and check that the intended transport was used."""
         fetched = self._client.fetch(self._hits[slot], into=into, deadline_s=_CALL_S)
         if fetched.tokens != BLOCK_TOKENS * self._cell.count:
-            raise RuntimeError(f"{fetched!r} of {self._cell.count} blocks")
+            raise RuntimeError(f"expected {self._cell.count} blocks, got {fetched!r}")
         if set(fetched.bytes_by_transport) != {self._transport}:
-            raise RuntimeError(f"came by {fetched.bytes_by_transport}, not {self._transport}")
+            raise RuntimeError(f"expected {self._transport}, got {fetched.bytes_by_transport}")
         return cut(into, self._cell.size_bytes)
 
     def look(self, slot: int) -> None:
@@ -94,7 +93,7 @@ class KvorumClient:
         self._found(slot)
 
     def load(self) -> None:
-        """Ask every node for its status, and for blocks that nobody has."""
+        """Request every node's status and look up absent blocks."""
         self._client.status()
         nowhere = np.frombuffer(secrets.token_bytes(4 * BLOCK_TOKENS * 16), dtype=np.uint32)
         self._client.lookup(nowhere, budget_s=_CALL_S, lease_s=0.0)
@@ -112,32 +111,32 @@ class KvorumClient:
 
 
 class KvorumViewClient(KvorumClient):
-    """The same client, which is shown blocks where they lie instead of reading them."""
+    """Reads blocks through zero-copy views."""
 
     def __init__(self, path: str, client: Client) -> None:
         super().__init__(path, client)
         self._view: KvView | None = None
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
-        """Give the last view back, and draw new chains."""
+        """Close the last view and generate new chains."""
         self._give_back()
         super().open(cell, slots)
 
     def locate(self) -> None:
-        """Look every chain up, with leases: they keep what is shown."""
+        """Look up every chain, with leases that protect the viewed blocks."""
         self._hits = [self._found(slot, _LEASE_S) for slot in range(len(self._chains))]
 
     def get(self, slot: int, into: memoryview) -> Blocks:  # noqa: ARG002  # nothing is copied
-        """Give the last view back and take one of a slot, which lasts until the next."""
+        """Close the last view and open one of this slot."""
         self._give_back()
         view = self._view = self._client.view(self._hits[slot], verify=self._cell.crc)
         if view.tokens != BLOCK_TOKENS * self._cell.count or not view.shared:
-            raise RuntimeError(f"{view!r} of {self._cell.count} blocks")
+            raise RuntimeError(f"expected a shared view of {self._cell.count} blocks, got {view!r}")
         view.check()
         return [block.reshape(-1).view(np.uint8).data for block in view.blocks]
 
     def close(self) -> None:
-        """Give the last view back and disconnect."""
+        """Close the last view and disconnect."""
         self._give_back()
         super().close()
 
@@ -147,7 +146,7 @@ class KvorumViewClient(KvorumClient):
             self._view = None
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # as every lane's
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # common signature
     """Connect over the transport of a path."""
     made = Client(
         target["endpoints"],

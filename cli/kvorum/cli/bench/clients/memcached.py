@@ -1,6 +1,6 @@
-"""memcached, over its text protocol by hand: values go straight into the caller's buffer.
+"""Benchmark client for memcached's text protocol.
 
-That is faster than any client library for Python, which all hand out `bytes`.
+It receives straight into the caller's buffer, which is faster than the Python client libraries.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class MemcachedClient:
         self._checksums = Checksums()
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
-        """Remember the blocks; keys are written again in every round."""
+        """Keep the slots; keys are overwritten in every round."""
         self._cell, self._slots = cell, slots
 
     def put(self, slot: int) -> None:
@@ -54,10 +54,10 @@ class MemcachedClient:
         self._connection.sendall(f"get {' '.join(keys)}\r\n".encode())
         before = b""
         for key, block in zip(keys, blocks, strict=True):
-            # What stands between two values is known to the byte, so it is read as one piece.
+            # The bytes between two values are known, so they are read in one piece.
             self._expect(before + f"VALUE {key} 0 {block.nbytes}\r\n".encode())
             if not receive(self._connection, block):
-                raise ConnectionResetError("memcached closed")
+                raise ConnectionResetError("memcached closed the connection")
             before = b"\r\n"
         self._expect(b"\r\n" + _END)
         if self._cell.crc:
@@ -65,12 +65,12 @@ class MemcachedClient:
         return blocks
 
     def look(self, slot: int) -> None:
-        """Touch the first key, which answers without its value."""
+        """Touch the first key, which does not return its value."""
         self._connection.sendall(f"touch {self._keys(slot)[0]} 0\r\n".encode())
         self._expect(b"TOUCHED\r\n")
 
     def load(self) -> None:
-        """Ask for the version."""
+        """Request the version."""
         self._connection.sendall(b"version\r\n")
         self._connection.recv(1_024)
 
@@ -87,10 +87,10 @@ class MemcachedClient:
             piece = self._connection.recv(len(wanted) - len(found))
             found += piece
             if not piece or not wanted.startswith(found):
-                raise WrongBytesError(f"memcached answered {found[:60]!r}")
+                raise WrongBytesError(f"expected {wanted[:60]!r}, got {found[:60]!r}")
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> MemcachedClient:  # noqa: ARG001  # as every lane's
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> MemcachedClient:  # noqa: ARG001  # common signature
     """Connect over TCP."""
     connection = socket.create_connection(("127.0.0.1", target["port"]), _TIMEOUT_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,4 +1,4 @@
-"""memcpy: the bytes are there and are copied once, which nothing that moves them can beat."""
+"""Baseline: one in-process copy, the limit of any transport that copies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.cli.bench.results import Cell
 
 
 class MemcpyClient:
-    """Copies a slot from, or to, memory that is touched already."""
+    """Copies slots to and from pre-faulted memory."""
 
     def __init__(self, store: memoryview) -> None:
         self._store = store
@@ -25,7 +25,7 @@ class MemcpyClient:
         self._cell, self._slots = cell, slots
 
     def put(self, slot: int) -> None:
-        """Copy the blocks to where they stay."""
+        """Copy the blocks into the store."""
         for kept, block in zip(self._kept(slot), self._slots[slot], strict=True):
             _copy(kept, block)
         if self._cell.crc:
@@ -44,7 +44,7 @@ class MemcpyClient:
         return blocks
 
     def look(self, slot: int) -> None:
-        """Nobody has to be asked."""
+        """Locate a slot in the store."""
         self._kept(slot)
 
     def load(self) -> None:
@@ -62,8 +62,8 @@ def _copy(target: memoryview, source: memoryview) -> None:
     np.copyto(np.frombuffer(target, dtype=np.uint8), np.frombuffer(source, dtype=np.uint8))
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> MemcpyClient:  # noqa: ARG001  # as every lane's
-    """Set memory aside, and touch it."""
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> MemcpyClient:  # noqa: ARG001  # common signature
+    """Allocate and pre-fault the store."""
     store = np.zeros(buffers.source.nbytes, dtype=np.uint8)
     store.fill(1)
     return MemcpyClient(store.data)

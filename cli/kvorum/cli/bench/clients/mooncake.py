@@ -1,4 +1,4 @@
-"""Mooncake Store over TCP, from and into registered buffers, the way it is meant to be used."""
+"""Benchmark client for Mooncake Store over TCP, with registered buffers."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _LOCAL_BUFFER_BYTES: Final = 64 * MIB
 
 
 class MooncakeClient:
-    """One client without memory of its own; the provider's holds everything.
+    """A client that contributes no memory; a separate process holds the data.
 
-    Keys are new in every round, as Mooncake keeps the first value of a key for ever.
+    Keys are new in every round, because Mooncake does not overwrite values.
     """
 
     def __init__(self, client: int, store: Any, buffers: Buffers) -> None:  # noqa: ANN401  # it has no types
@@ -54,7 +54,7 @@ class MooncakeClient:
         else:
             codes = [self._store.put_from(keys[0], pointers[0], size)]
         if any(codes):
-            raise RuntimeError(f"Mooncake answered {min(codes)}")
+            raise RuntimeError(f"Mooncake put failed with code {min(codes)}")
 
     def locate(self) -> None:
         """Do nothing."""
@@ -68,19 +68,19 @@ class MooncakeClient:
         else:
             found = [self._store.get_into(keys[0], self._base, size)]
         if list(found) != [size] * len(keys):
-            raise RuntimeError(f"Mooncake answered {min(found)}")
+            raise RuntimeError(f"Mooncake get failed with code {min(found)}")
         blocks = cut(into, size)
         if self._cell.crc:
             self._checksums.check(slot, blocks)
         return blocks
 
     def look(self, slot: int) -> None:
-        """is_exist."""
+        """Check that the first key exists."""
         if self._store.is_exist(self._keys[slot][0]) != 1:
-            raise WrongBytesError("Mooncake has lost a key")
+            raise WrongBytesError("a stored key is missing from Mooncake")
 
     def load(self) -> None:
-        """Ask for a key that is not there."""
+        """Check an absent key."""
         self._store.is_exist("none")
 
     def close(self) -> None:
@@ -96,16 +96,16 @@ def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers)
     """Join the store.
 
     Raises:
-        RuntimeError: it does not let this client join, or register its buffers.
+        RuntimeError: setup or buffer registration failed.
     """
     store = mooncake.store.MooncakeDistributedStore()
     code = store.setup(
         "127.0.0.1", "P2PHANDSHAKE", 0, _LOCAL_BUFFER_BYTES, path, "", target["master"]
     )
     if code:
-        raise RuntimeError(f"Mooncake's setup answered {code}")
+        raise RuntimeError(f"Mooncake setup failed with code {code}")
     for buffer in (buffers.source, buffers.target):
         code = store.register_buffer(_address(buffer), buffer.nbytes)
         if code:
-            raise RuntimeError(f"Mooncake registers no buffer: {code}")
+            raise RuntimeError(f"Mooncake buffer registration failed with code {code}")
     return MooncakeClient(client, store, buffers)

@@ -1,7 +1,7 @@
-"""The floor of every network path: a socket, preallocated buffers on both sides, and nothing else.
+"""Baseline: a raw socket with preallocated buffers on both sides.
 
-With checksums both ends do what Kvorum's ends do: the writer computes a CRC-32C for each block, the
-server checks it as it arrives and keeps it, and the reader checks it again.
+With checksums it does the same work as Kvorum: the writer computes a CRC-32C per block, and both
+the server and the reader verify it.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from kvorum.cli.bench.results import Cell
 from kvorum.core.checksum import crc32c
 
 REQUEST: Final = struct.Struct("<cxxxIQQ")
-"""Operation, blocks, where they begin in the server's buffer, bytes of each; then, for a put with
-checksums, four bytes for each block, and the blocks."""
+"""Operation, block count, offset in the server's buffer, block size.
+
+A checked put continues with four checksum bytes per block; any put ends with the blocks.
+"""
 PUT: Final = b"P"
 PUT_CHECKED: Final = b"p"
 GET: Final = b"G"
@@ -89,23 +91,23 @@ class SocketClient:
         """Receive the blocks into the caller's buffer."""
         self._connection.sendall(self._request(GET_CHECKED if self._cell.crc else GET, slot))
         if self._cell.crc and not receive(self._connection, self._checksums.cast("B")):
-            raise ConnectionResetError("the socket server closed")
+            raise ConnectionResetError("the server closed the connection")
         if not receive(self._connection, into):
-            raise ConnectionResetError("the socket server closed")
+            raise ConnectionResetError("the server closed the connection")
         blocks = cut(into, self._cell.size_bytes)
         if self._cell.crc:
             for block, wanted in zip(blocks, self._checksums, strict=True):
                 if crc32c(block) != wanted:
-                    raise WrongBytesError(f"a CRC-32C differs in slot {slot}")
+                    raise WrongBytesError(f"CRC-32C mismatch in slot {slot}")
         return blocks
 
     def look(self, slot: int) -> None:
-        """Ask, and wait for the answer."""
+        """Do one empty round trip."""
         self._connection.sendall(self._request(LOOK, slot))
         self._await_done()
 
     def load(self) -> None:
-        """Ask something small."""
+        """Do one empty round trip."""
         self.look(0)
 
     def close(self) -> None:
@@ -118,12 +120,12 @@ class SocketClient:
 
     def _await_done(self) -> None:
         if not receive(self._connection, self._answer):
-            raise ConnectionResetError("the socket server closed")
+            raise ConnectionResetError("the server closed the connection")
         if self._answer.tobytes() != DONE:
-            raise WrongBytesError("other bytes arrived at the server than were sent")
+            raise WrongBytesError("the server reported a CRC-32C mismatch")
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> SocketClient:  # noqa: ARG001  # as every lane's
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> SocketClient:  # noqa: ARG001  # common signature
     """Connect over TCP or a Unix socket."""
     if path == "unix":
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

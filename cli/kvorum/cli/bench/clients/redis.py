@@ -1,4 +1,4 @@
-"""Redis, through redis-py with hiredis, as its users have it."""
+"""Benchmark client for Redis, using redis-py with hiredis."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ _TIMEOUT_S: Final = 60.0
 
 
 class RedisClient:
-    """One connection. A call of several blocks is one MSET or one MGET.
+    """One connection. A call of several blocks is one MSET or MGET.
 
-    Keys are written again in every round, so that the server reuses memory as one at its limit
-    does, and need not ask the system for more.
+    Keys are overwritten in every round, so that the server reuses memory like a full cache.
     """
 
     def __init__(self, client: int, connection: redis.Redis) -> None:
@@ -30,7 +29,7 @@ class RedisClient:
         self._checksums = Checksums()
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
-        """Name the keys; those of cells of another shape go."""
+        """Generate the keys, deleting those of a differently shaped cell."""
         if (cell.size_bytes, cell.count) != (self._cell.size_bytes, self._cell.count):
             for keys in self._keys:
                 self._connection.delete(*keys)
@@ -54,14 +53,14 @@ class RedisClient:
         """Do nothing."""
 
     def get(self, slot: int, into: memoryview) -> Blocks:
-        """Read the blocks and copy them into the buffer: the client hands out `bytes`."""
+        """Read the blocks and copy the returned `bytes` into the buffer."""
         keys, blocks = self._keys[slot], cut(into, self._cell.size_bytes)
         values: Any = (
             self._connection.mget(keys) if len(keys) > 1 else [self._connection.get(keys[0])]
         )
         for block, value in zip(blocks, values, strict=True):
             if not isinstance(value, bytes) or len(value) != block.nbytes:
-                raise WrongBytesError(f"Redis answered {value!r:.40}")
+                raise WrongBytesError(f"unexpected value from Redis: {value!r:.40}")
             np.copyto(np.frombuffer(block, dtype=np.uint8), np.frombuffer(value, dtype=np.uint8))
         if self._cell.crc:
             self._checksums.check(slot, blocks)
@@ -70,7 +69,7 @@ class RedisClient:
     def look(self, slot: int) -> None:
         """EXISTS."""
         if self._connection.exists(self._keys[slot][0]) != 1:
-            raise WrongBytesError("Redis has lost a key")
+            raise WrongBytesError("a stored key is missing from Redis")
 
     def load(self) -> None:
         """PING."""
@@ -81,7 +80,7 @@ class RedisClient:
         self._connection.close()
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> RedisClient:  # noqa: ARG001  # as every lane's
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> RedisClient:  # noqa: ARG001  # common signature
     """Connect over TCP."""
     connection = redis.Redis("127.0.0.1", target["port"], socket_timeout=_TIMEOUT_S)
     return RedisClient(client, connection)

@@ -1,1 +1,1 @@
-"""Servers: each system on loopback, its state in a scratch directory, ended by its pid."""
+"""The servers that the benchmark starts on loopback."""

@@ -1,7 +1,4 @@
-"""Starting each system that is measured.
-
-Server: a system as it was started, and how one is started and ended.
-"""
+"""Starts and stops each benchmarked system."""
 
 from __future__ import annotations
 
@@ -38,7 +35,7 @@ PATHS: Final[dict[str, tuple[str, ...]]] = {
     "mooncake": ("tcp",),
     "memcpy": ("memory",),
 }
-"""The ways to each system."""
+"""The transports of each system."""
 
 
 class SkippedError(Exception):
@@ -47,12 +44,7 @@ class SkippedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A system that serves.
-
-    Attributes:
-        pids: its processes.
-        target: what a lane needs to connect.
-    """
+    """A running system: its processes, and the connection details for clients."""
 
     pids: tuple[int, ...]
     target: Mapping[str, Any] = field(default_factory=dict)
@@ -71,7 +63,7 @@ def process(name: str, command: Sequence[str], scratch: Path) -> Iterator[subpro
                 command, stdout=log, stderr=log, cwd=scratch
             )
         except OSError as error:
-            raise SkippedError(f"{command[0]} does not start: {error}") from error
+            raise SkippedError(f"cannot start {command[0]}: {error}") from error
     try:
         yield running
     finally:
@@ -87,22 +79,22 @@ def wait_for_port(name: str, running: subprocess.Popen[bytes], port: int, scratc
     """Wait until a program listens.
 
     Raises:
-        SkippedError: it ended, or did not listen in time; with the end of its log.
+        SkippedError: it exited or timed out; includes the end of its log.
     """
     deadline = time.monotonic() + START_S
     while True:
         with contextlib.suppress(OSError), socket.create_connection((LOOPBACK, port), 1.0):
             return
         if running.poll() is not None or time.monotonic() > deadline:
-            raise SkippedError(f"{name} does not serve: {tail(scratch / f'{name}.log')}")
+            raise SkippedError(f"{name} is not listening: {tail(scratch / f'{name}.log')}")
         time.sleep(_POLL_S)
 
 
 def wait_for_text(name: str, running: subprocess.Popen[bytes], path: Path, text: str) -> None:
-    """Wait until a program has written something to a file.
+    """Wait until a program has written `text` to a file.
 
     Raises:
-        SkippedError: it ended, or did not write it in time; with the end of the file.
+        SkippedError: it exited or timed out; includes the end of the file.
     """
     deadline = time.monotonic() + START_S
     while not path.exists() or text not in path.read_text(errors="replace"):
@@ -114,9 +106,9 @@ def wait_for_text(name: str, running: subprocess.Popen[bytes], path: Path, text:
 def tail(path: Path) -> str:
     """Return the end of a file as one line."""
     if not path.exists():
-        return "it wrote nothing"
+        return "no output"
     text = path.read_bytes()[-_TAIL_BYTES:].decode(errors="replace")
-    return " | ".join(line for line in text.splitlines() if line.strip()) or "it wrote nothing"
+    return " | ".join(line for line in text.splitlines() if line.strip()) or "no output"
 
 
 def _program(name: str, package: str) -> str:
@@ -132,14 +124,14 @@ def _module(name: str, extra: str) -> None:
 
 
 @contextlib.contextmanager
-def memcpy(scratch: Path) -> Iterator[Server]:  # noqa: ARG001  # as the others
+def memcpy(scratch: Path) -> Iterator[Server]:  # noqa: ARG001  # common signature
     """Start nothing."""
     yield Server(())
 
 
 @contextlib.contextmanager
 def raw_socket(scratch: Path) -> Iterator[Server]:
-    """Start the server of the floor."""
+    """Start the raw socket server."""
     path = scratch / "socket"
     ready = scratch / "socket.ready"
     command = [sys.executable, "-m", "kvorum.cli.bench.servers.raw_socket"]

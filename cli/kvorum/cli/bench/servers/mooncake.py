@@ -1,8 +1,8 @@
-"""The process that gives Mooncake its memory, as a program.
+"""The process that provides Mooncake's memory.
 
     python -m kvorum.cli.bench.servers.mooncake MASTER BYTES READY_FILE
 
-It writes what the setup answered to the ready file; 0 is success.
+It writes the setup's return code to the ready file; 0 means success.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The server of `lanes.socket_lane`, as a program: a thread and a buffer for each connection.
+"""The server of the raw socket baseline, with a thread and a buffer per connection.
 
     python -m kvorum.cli.bench.servers.raw_socket UNIX_PATH READY_FILE
 
-It writes its TCP port to the ready file, and serves both kinds of socket alike.
+It writes its TCP port to the ready file.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _CONNECTIONS_MAX: Final = 8
 
 
 class Connection:
-    """One client, with memory of its own, touched before the first request."""
+    """One client connection with its pre-faulted buffer."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -30,7 +30,7 @@ class Connection:
         self._checksums: dict[int, memoryview] = {}
 
     def serve(self) -> None:
-        """Answer until the client goes."""
+        """Serve requests until the client disconnects."""
         head = memoryview(bytearray(lane.REQUEST.size))
         with self._connection:
             while lane.receive(self._connection, head):

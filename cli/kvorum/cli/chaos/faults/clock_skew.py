@@ -1,4 +1,4 @@
-"""A wall clock that someone else sets, for one Python program.
+"""Runs a Python module with a wall clock offset that another process controls.
 
 `python -m kvorum.cli.chaos.faults.clock_skew FILE python -m MODULE ARGUMENT...` runs the module in
 this process. `ClockOffset` writes the current offset to the file. C libraries read the true time.
@@ -15,16 +15,11 @@ from pathlib import Path
 from typing import Final
 
 _FIELDS: Final = struct.Struct("=2q")
-"""Nanoseconds to add, and how often a wrong time was read."""
+"""The offset in nanoseconds, and the number of skewed reads."""
 
 
 class ClockOffset:
-    """Sets the clock of one process.
-
-    Args:
-        path: the file.
-        create: whether to make it anew.
-    """
+    """A clock offset shared through the memory-mapped file `path`."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self.path = path
@@ -35,15 +30,15 @@ class ClockOffset:
 
     @property
     def misread(self) -> int:
-        """How often a wrong time was read."""
+        """The number of skewed clock reads."""
         return int(_FIELDS.unpack_from(self._map)[1])
 
     def turn(self, by_s: float) -> None:
-        """Make the clock wrong by so many seconds."""
+        """Set the offset in seconds."""
         struct.pack_into("=q", self._map, 0, round(by_s * 1e9))
 
     def skew_ns(self) -> int:
-        """Return what to add to the true time, and count if that is anything."""
+        """Return the offset, counting the read if it is not zero."""
         skew_ns, misread = _FIELDS.unpack_from(self._map)
         if skew_ns:
             struct.pack_into("=q", self._map, 8, misread + 1)
@@ -51,7 +46,7 @@ class ClockOffset:
 
 
 def main() -> None:
-    """Run a module with a wrong clock."""
+    """Run a module with a skewed clock."""
     _, file, _python, _flag, module, *arguments = sys.argv
     dial, true_ns = ClockOffset(Path(file)), time.time_ns
 

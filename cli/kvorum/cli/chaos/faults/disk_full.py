@@ -1,7 +1,6 @@
-"""Disk: a small file system for one node, which can be filled; made without being root.
+"""A small tmpfs for one node that can be filled, created without root.
 
-A process of its own holds a mount namespace open, in which a folder is a file system in memory. The
-node is started in there, again and again if need be, and finds what it left.
+A separate process holds the mount namespace open, so the node finds its files after a restart.
 """
 
 from __future__ import annotations
@@ -23,12 +22,7 @@ _HOLD: Final = 'mount -t tmpfs -o "size=$1" kvorum "$0" && echo mounted && exec 
 
 
 class SmallDisk:
-    """One small disk, as a context manager.
-
-    Args:
-        folder: where the node finds it; made if it is missing.
-        size_bytes: how much it takes.
-    """
+    """A tmpfs of `size_bytes` mounted at `directory`; a context manager."""
 
     def __init__(self, folder: Path, size_bytes: int) -> None:
         self.folder = folder
@@ -39,17 +33,17 @@ class SmallDisk:
         self.folder.mkdir(parents=True, exist_ok=True)
         command = [*_UNSHARE, "sh", "-c", _HOLD, str(self.folder), str(self._size_bytes)]
         try:
-            # It ends when its standard input does, and so with us.
+            # It exits when its stdin closes, so it cannot outlive this process.
             self._holder = subprocess.Popen(  # noqa: S603  # our own command
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
             )
         except OSError as error:
-            raise UnsupportedError(f"a disk of its own needs unshare: {error}") from error
+            raise UnsupportedError(f"cannot run unshare: {error}") from error
         if self._holder.stdout is None or self._holder.stdout.readline() != _MOUNTED:
             self._holder.kill()
             _, why = self._holder.communicate()
             text = why.decode(errors="replace").strip()
-            raise UnsupportedError(f"this machine gives a node no disk of its own: {text}")
+            raise UnsupportedError(f"cannot mount a tmpfs for the node: {text}")
         return self
 
     def __exit__(
@@ -67,23 +61,23 @@ class SmallDisk:
 
     @property
     def prefix(self) -> list[str]:
-        """What begins the command of a node that is to find the disk."""
+        """The command prefix that runs a node in the mount namespace."""
         return [
             "nsenter", "--target", str(self._pid), "--user", "--mount", "--preserve-credentials",
         ]  # fmt: skip
 
     def fill(self) -> None:
-        """Write until there is no room."""
+        """Fill the disk."""
         fill(self._inside / _FILLER)
 
     def free(self) -> None:
-        """Take away what `fill` wrote."""
+        """Remove what `fill` wrote."""
         (self._inside / _FILLER).unlink(missing_ok=True)
 
     @property
     def _pid(self) -> int:
         if self._holder is None:
-            raise UnsupportedError("the disk is not there yet")
+            raise UnsupportedError("the disk is not mounted")
         return self._holder.pid
 
     @property
@@ -104,11 +98,11 @@ def fill(path: Path) -> None:
 
 
 def missing() -> str:
-    """Return why no disk can be made here; nothing if one can."""
+    """Return why user namespaces are unavailable, or "" if they work."""
     try:
         done = subprocess.run(  # noqa: S603  # our own command
             [*_UNSHARE, "true"], capture_output=True, timeout=_COMMAND_S, check=False
         )
     except (OSError, subprocess.SubprocessError) as error:
-        return f"unshare does not run: {error}"
+        return f"cannot run unshare: {error}"
     return done.stderr.decode(errors="replace").strip() if done.returncode else ""

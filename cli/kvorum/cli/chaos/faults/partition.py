@@ -1,13 +1,11 @@
-"""Links: carries what nodes say to one another, and holds back what a scenario says.
+"""Network partitions between nodes, implemented by HTTP proxies without root.
 
-A node uses the HTTP proxy in `KVORUM_PEER_PROXY`. Each node is started with one of its own,
-so that it is known who speaks with whom, and nobody need be root:
+Each node gets its own proxy through `KVORUM_PEER_PROXY`, which identifies the sender:
 
     node a ──CONNECT b──▶ proxy of a ──▶ node b
 
-A cut holds back what one node sends to another. As with packets that are dropped, nobody is told,
-connections stay open, new ones come to nothing, and what was sent arrives after the end of it.
-Clients reach all nodes as ever.
+A cut delays one direction of a link. As with dropped packets there is no error: connections stay
+open, new ones hang, and pending data arrives after healing. Clients are not affected.
 """
 
 from __future__ import annotations
@@ -30,18 +28,18 @@ _START_S: Final = 10.0
 _TAKEN: Final = b"HTTP/1.1 200 OK\r\n\r\n"
 
 Link = tuple[str, str]
-"""Who sends, and to whom."""
+"""Sender and receiver."""
 
 
 class PartitionProxy:
-    """The proxies of all nodes, in a thread of their own; a context manager.
+    """Runs all nodes' proxies on one thread; a context manager.
 
     Attributes:
-        carried: links over which something went.
-        held: how often something was held back.
+        carried: links that have carried data.
+        held: how often traffic was delayed.
 
     Args:
-        addresses: returns who serves at which host:port.
+        addresses: returns the node name for each host:port.
     """
 
     def __init__(self, addresses: Callable[[], Mapping[str, str]]) -> None:
@@ -59,7 +57,7 @@ class PartitionProxy:
     def __enter__(self) -> Self:
         self._thread.start()
         if not self._serving.wait(_START_S):
-            raise UnavailableError("the links between the nodes cannot be carried", field="links")
+            raise UnavailableError("the partition proxy did not start", field="links")
         return self
 
     def __exit__(
@@ -73,27 +71,27 @@ class PartitionProxy:
         self._thread.join(_START_S)
 
     def environment(self, name: str) -> list[str]:
-        """Return what the environment of a node must have, as NAME=VALUE.
+        """Return the NAME=VALUE variables that route a node through its proxy.
 
         Raises:
-            UnavailableError: no proxy can be opened for it.
+            UnavailableError: the proxy cannot be opened.
         """
         if self._loop is None:
-            raise UnavailableError("the links are not there yet", field="links")
+            raise UnavailableError("the partition proxy is not running", field="links")
         try:
             opened = asyncio.run_coroutine_threadsafe(self._open(name), self._loop)
             port = opened.result(_START_S)
         except (OSError, TimeoutError) as error:
             raise UnavailableError(f"no proxy for {name}: {error}", field="links") from error
-        # The second undoes a `no_proxy` for this machine's own addresses.
+        # The second overrides a `no_proxy` that excludes loopback addresses.
         return [f"{PROXY_VARIABLE}=http://{LOOPBACK}:{port}", "no_grpc_proxy="]
 
     def cut(self, links: Iterable[Link]) -> None:
-        """Hold back what goes over some links, too."""
+        """Add links to the cut."""
         self._cuts |= frozenset(links)
 
     def heal(self) -> None:
-        """Hold nothing back."""
+        """Remove all cuts."""
         self._cuts = frozenset()
 
     # ------------------------------------------------------------ in the thread
@@ -112,7 +110,7 @@ class PartitionProxy:
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     async def _open(self, name: str) -> int:
-        """Listen for a node, once; return the port."""
+        """Start a node's proxy if needed, and return its port."""
         if name not in self._servers:
             accept = partial(self._accept, name)
             self._servers[name] = await asyncio.start_server(accept, LOOPBACK, 0)
@@ -146,13 +144,13 @@ class PartitionProxy:
                 pumps.create_task(self._pump(there, reader, far_writer))
                 pumps.create_task(self._pump(back, far_reader, writer))
         except OSError:
-            return  # the node is gone, and the caller learns it below
+            return  # the node is down; abort the connection below
         finally:
             for end in writers:
                 end.transport.abort()
 
     async def _meet(self, there: Link, back: Link, reader: asyncio.StreamReader) -> bool:
-        """Wait until a connection can be made; return False if the caller gives it up before."""
+        """Wait until neither direction is cut; return False if the caller disconnects first."""
         while {there, back} & self._cuts:
             self.held += 1
             if reader.at_eof():
@@ -163,7 +161,7 @@ class PartitionProxy:
     async def _pump(
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Carry bytes one way; an end or a break is news, too, and held back like bytes."""
+        """Forward one direction; a cut also delays EOF and errors."""
         while True:
             try:
                 data = await reader.read(_READ_BYTES)
@@ -179,12 +177,12 @@ class PartitionProxy:
             try:
                 await writer.drain()
             except OSError:
-                break  # whoever was to read is gone
+                break  # the receiver disconnected
         writer.close()
 
 
 async def _asked_for(reader: asyncio.StreamReader) -> str:
-    """Return the host:port that a caller wants to reach; empty if that isn't what it says."""
+    """Return the host:port of a CONNECT request, or "" for any other request."""
     try:
         async with asyncio.timeout(_HEAD_S):
             head = await reader.readuntil(b"\r\n\r\n")

@@ -1,4 +1,4 @@
-"""Processes: what can be done from outside to nodes of this user on this machine."""
+"""Signals and memory corruption for node processes of this user on this machine."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def family(pid: int) -> list[int]:
 
 
 def send(pid: int, number: signal.Signals) -> None:
-    """Send a signal to both processes of a node; what is gone is passed over."""
+    """Signal both processes of a node, ignoring those that have exited."""
     for one in family(pid):
         with contextlib.suppress(ProcessLookupError):
             os.kill(one, number)
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a process exists and stands still."""
+    """Whether a process exists and is stopped."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -51,8 +51,8 @@ def server_at(port: int) -> int:
         if process.name.isdigit() and sockets & _open(process):
             return int(process.name)
     raise UnsupportedError(
-        f"no process of yours listens on port {port} of this machine",
-        limit="nodes on this machine that you may send signals to",
+        f"no process of this user listens on local port {port}",
+        limit="local nodes that run as this user",
     )
 
 
@@ -67,7 +67,7 @@ def _listening(port: int) -> Iterator[str]:
 
 def _open(process: Path) -> set[str]:
     found = set()
-    with contextlib.suppress(OSError):  # it is gone, or not ours
+    with contextlib.suppress(OSError):  # exited, or another user's
         for descriptor in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
                 found.add(str(descriptor.readlink()))
@@ -75,12 +75,10 @@ def _open(process: Path) -> set[str]:
 
 
 def flip_in_arena(pid: int, marker: bytes) -> int:
-    """Flip one bit of every `marker` in the shared memory of a process; return how many.
-
-    A failing memory chip would do the same. The process keeps running meanwhile.
+    """Flip one bit of every `marker` in a running process's shared memory; return the count.
 
     Raises:
-        UnsupportedError: its memory may not be written.
+        UnsupportedError: its memory is not writable.
     """
     flipped = 0
     try:
@@ -93,7 +91,7 @@ def flip_in_arena(pid: int, marker: bytes) -> int:
                     memory.write(bytes((first[0] ^ 1,)))
                     flipped += 1
     except PermissionError as error:
-        raise UnsupportedError(f"the memory of {pid} may not be written: {error}") from error
+        raise UnsupportedError(f"cannot write the memory of process {pid}: {error}") from error
     return flipped
 
 

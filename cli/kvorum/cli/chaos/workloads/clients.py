@@ -1,7 +1,4 @@
-"""Reach: how the clients of a run get to the cluster, and under which names they work there.
-
-Patience: reading after a run what was acknowledged in it, for as long as it may take to come.
-"""
+"""Creates a chaos run's clients, and retries their reads during the final audit."""
 
 from __future__ import annotations
 
@@ -20,27 +17,20 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 LOOKUP_S: Final = 2.0
-"""Long: whether a block is there is one question, how fast the answer comes another."""
+"""Long, because the audit checks presence and not latency."""
 FETCH_S: Final = 5.0
 RETRY_S: Final = 0.2
 _ABSENT: Final = frozenset(
     {MissReason.NEVER_STORED, MissReason.EVICTED, MissReason.EXPIRED, MissReason.INVALIDATED}
 )
-"""What a node says of a block that is not there; anything else is about the node."""
+"""Miss reasons that mean the block is absent, as opposed to a node failure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientFactory:
-    """A cluster as its clients see it.
+    """Creates clients for one run.
 
-    Attributes:
-        endpoints: host:port of its nodes.
-        zones: its zones.
-        run: what the names of this run's namespaces begin with: histories are about keys that
-            were absent at first.
-        tls: certificates; None for plain text.
-        tenant: who the clients are.
-        token: the tenant's; None for an open cluster.
+    `run` prefixes its namespace names, because histories assume that keys start absent.
     """
 
     endpoints: tuple[str, ...]
@@ -58,7 +48,7 @@ class ClientFactory:
         history: Path | None,
         call_s: float,
     ) -> AsyncClient:
-        """Return a client of one of the run's namespaces; zone and history may be missing."""
+        """Return a client of one of the run's namespaces; zone and history are optional."""
         return AsyncClient(
             self.endpoints,
             namespace=self.name(namespace),
@@ -73,22 +63,12 @@ class ClientFactory:
         )
 
     def name(self, namespace: str) -> str:
-        """Return the whole name of a namespace."""
+        """Return a namespace's full name."""
         return f"{self.run}-{namespace}"
 
 
 class ZoneClients:
-    """A client in each zone, without a history: many of them write what one history can't explain.
-
-    Attributes:
-        clients: by zone.
-
-    Args:
-        reach: the cluster.
-        namespace: where they write.
-        policy: how it is kept.
-        call_s: what one of their calls may take.
-    """
+    """One client per zone, without a history, which could not describe their conflicting writes."""
 
     def __init__(
         self, reach: ClientFactory, namespace: str, policy: NamespacePolicy, call_s: float
@@ -108,26 +88,21 @@ class ZoneClients:
 
 @dataclass(frozen=True, slots=True)
 class RetryWindow:
-    """How long to ask again.
-
-    Attributes:
-        now_s: the time.
-        end_s: until when.
-    """
+    """Retries until the clock `now_s` passes `end_s`."""
 
     now_s: Callable[[], float]
     end_s: float
 
     @property
     def is_over(self) -> bool:
-        """Whether to take the last answer for what it is."""
+        """Whether the window has ended."""
         return self.now_s() > self.end_s
 
     async def call(self, act: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Return what a call returns once it does not fail.
+        """Retry a call until it succeeds.
 
         Raises:
-            KvorumError: it fails until the end.
+            KvorumError: the last error, when the window ends.
         """
         while True:
             try:
@@ -139,12 +114,7 @@ class RetryWindow:
 
 
 class PromptRead(NamedTuple):
-    """What one client read of a prompt.
-
-    Attributes:
-        blocks: those that arrived.
-        is_lost: whether some did not, and not because they made room for others.
-    """
+    """The blocks that one client read; `is_lost` if others are missing and were not evicted."""
 
     blocks: list[bytes]
     is_lost: bool
@@ -152,13 +122,13 @@ class PromptRead(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RetryingReader:
-    """Reads prompts, patiently."""
+    """Reads prompts, retrying misses until the window ends."""
 
     client: AsyncClient
     patience: RetryWindow
 
     async def read(self, tokens: Sequence[int], blocks: int) -> PromptRead:
-        """Return the blocks of a prompt, which should have so many."""
+        """Read a prompt that should have `blocks` blocks."""
         while True:
             hit = await self.client.lookup(tokens, budget_s=LOOKUP_S)
             fetched = await self.client.fetch(hit, deadline_s=FETCH_S) if hit else None
@@ -169,7 +139,7 @@ class RetryingReader:
             await asyncio.sleep(RETRY_S)
 
     async def has(self, tokens: Sequence[int]) -> bool:
-        """Return whether any node promises the beginning of a prompt."""
+        """Return whether any node has the prompt's first block."""
         while True:
             hit = await self.client.lookup(tokens, budget_s=LOOKUP_S)
             if hit or hit.reason in _ABSENT or self.patience.is_over:

@@ -1,8 +1,8 @@
-"""Rivals: clients of all zones that write the same keys at the same moment, each its own bytes.
+"""Concurrent writes of different bytes to the same keys from every zone.
 
-Two workers that compute one prompt store KV that differs in its last bits. Which of them stays is
-the cluster's business, but all zones must come to the same, also if they could not hear one another
-meanwhile. Of a named value the latest write stays. What was deleted again must not come back.
+Two workers that compute one prompt store KV that differs in its last bits. Either may win, but all
+zones must converge on the same one, even after a partition. For named values the latest write must
+win, and deleted prompts must stay deleted.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from kvorum.client import AsyncNamedValues, NamedValue
 from kvorum.core.errors import KvorumError
 
 ROUNDS_MAX: Final = 400
-"""Prompts that are fought for during a run, at most; a value is, too, with each of them."""
+"""The most rounds per run; each writes one prompt and one named value."""
 NAMES: Final = 16
 
 _FIRST: Final = 1_000_000
-"""The first token of the first prompt: no other client writes these."""
+"""The first prompt's first token, outside the other workloads' ranges."""
 _BLOCKS: Final = 2
 _BLOCK_BYTES: Final = 4_096
 _REST_S_MIN: Final = 0.1
 _CALL_S: Final = 5.0
 _DELETED: Final = 4
-"""One prompt of so many is deleted again."""
+"""Every Nth prompt is deleted again."""
 
 
 @dataclass(slots=True)
 class ConflictingWrites:
-    """What was written under one name.
+    """The writes to one name.
 
     Attributes:
-        acknowledged: versions with their values. Nodes that write in the same millisecond may give
-            the same version; any of those values may stay, if it does so everywhere.
-        unknown: values whose writers were not told what became of them.
+        acknowledged: versions and values. Writes in the same millisecond may share a version; any
+            of them may win, if it does so in every zone.
+        unknown: values whose write has an unknown outcome.
     """
 
     acknowledged: set[tuple[int, bytes]] = field(default_factory=set)
@@ -59,15 +59,15 @@ class ConflictingWrites:
 
 @dataclass(slots=True)
 class ConflictResult:
-    """What became of it all.
+    """The audit's result.
 
     Attributes:
-        keys: blocks and named values that were looked at.
-        lost: blocks that were acknowledged and are gone.
-        split: blocks of which clients in different zones read different bytes.
-        wrong: blocks that are nobody's.
-        returned: prompts that are there though they were deleted.
-        unsettled: named values that are not, in every zone, what was written last.
+        keys: blocks and named values checked.
+        lost: acknowledged blocks that are missing.
+        split: blocks that differ between zones.
+        wrong: blocks that no client wrote.
+        returned: deleted prompts that reappeared.
+        unsettled: named values that are not the latest write in every zone.
     """
 
     keys: int = 0
@@ -79,12 +79,7 @@ class ConflictResult:
 
 
 class ConflictWorkload:
-    """One client in each zone.
-
-    Args:
-        writers: the clients.
-        marker: what every block begins with.
-    """
+    """Writes conflicting data through `writers`; every block starts with `marker`."""
 
     def __init__(self, writers: ZoneClients, marker: bytes) -> None:
         self._writers = writers
@@ -95,7 +90,7 @@ class ConflictWorkload:
         self._deleted: list[int] = []
 
     async def run(self, over: asyncio.Event, duration_s: float) -> None:
-        """Write until it is over."""
+        """Write until `over` is set."""
         for number in range(ROUNDS_MAX):
             if over.is_set():
                 return
@@ -103,7 +98,7 @@ class ConflictWorkload:
             await asyncio.sleep(max(duration_s / ROUNDS_MAX, _REST_S_MIN))
 
     async def _store(self, number: int) -> None:
-        """Have a client of each zone store one prompt, and maybe one of them delete it again."""
+        """Store one prompt from every zone, and sometimes delete it again."""
         tokens = tokens_of(number)
         results = await asyncio.gather(
             *(
@@ -112,18 +107,18 @@ class ConflictWorkload:
             )
         )
         if number % _DELETED or not all(results):
-            # A store that nobody answered may still arrive behind a delete.
+            # An unacknowledged store may still arrive after a delete.
             if any(results):
                 self._kept.append(number)
             return
         try:
             await self._writers.clients[number % len(results)].delete(tokens)
         except KvorumError:
-            return  # nothing was promised
+            return  # the outcome is unknown
         self._deleted.append(number)
 
     async def _put(self, number: int) -> None:
-        """Have a client of each zone write one value."""
+        """Write one name from every zone."""
         name = f"rival-{number % NAMES}"
 
         async def put(at: int, values: AsyncNamedValues) -> None:
@@ -138,12 +133,12 @@ class ConflictWorkload:
         await asyncio.gather(*(put(at, values) for at, values in enumerate(self._values)))
 
     def payloads(self, number: int, writer: int) -> list[bytes]:
-        """Return what a writer's blocks of a prompt are: unlike the others' in the last byte."""
+        """Return a writer's blocks of a prompt, which differ from the others' in the last byte."""
         heads = [b"%s%08d%08d" % (self._marker, number, at) for at in range(_BLOCKS)]
         return [head.ljust(_BLOCK_BYTES - 1, b"\0") + bytes([writer]) for head in heads]
 
     async def audit(self, patience: RetryWindow) -> ConflictResult:
-        """Read everything in every zone, and say what became of it."""
+        """Read everything from every zone and count the anomalies."""
         found = ConflictResult()
         for number in self._kept:
             await self._judge_kept(number, found, patience)
@@ -179,5 +174,5 @@ class ConflictWorkload:
 
 
 def tokens_of(number: int) -> list[int]:
-    """Return the tokens of a prompt that is fought for."""
+    """Return the tokens of a contested prompt."""
     return [_FIRST + number] + [7] * (BLOCK_TOKENS * _BLOCKS - 1)

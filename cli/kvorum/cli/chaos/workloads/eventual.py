@@ -1,11 +1,8 @@
-"""PromptLoad: clients of every zone that use the eventual tier as inference engines do.
+"""Eventual-tier workloads for chaos runs.
 
-Some prompts are stored before the run. They are looked up and fetched all the time, compared byte
-by byte, and stored again where they are missing, which is what a miss costs. Others are stored
-while the run goes on and read once at its end: whoever was told that a block is stored must find it
-then.
-
-Crowd: many small blocks that clients of all zones store while the fault lasts.
+`EventualWorkload` behaves like an inference engine. It reads a fixed set of prompts, compares every
+byte, and stores them again after a miss. It also stores new prompts, which must be readable at the
+end. `BurstWorkload` stores many small blocks during the fault.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ NAMESPACE: Final = "prompts"
 REPLICAS: Final = 2
 PROMPTS: Final = 48
 FRESH_MAX: Final = 400
-"""Prompts that are stored during a run, at most: all of them together fit into a small arena."""
+"""The most new prompts per run; all of them fit in a small arena."""
 
 _BLOCKS: Final = 4
 _BLOCK_BYTES: Final = 32 << 10
@@ -42,7 +39,7 @@ _LANES: Final = 2
 _REST_S: Final = 0.03
 _FRESH_S: Final = 0.1
 _LOOKUP_S: Final = 2.0
-"""Long: whether a block is there is one question, how fast the answer comes another."""
+"""Long, because the workload checks presence and not latency."""
 _FETCH_S: Final = 2.0
 _CALL_S: Final = 5.0
 _AUDIT_LANES: Final = 8
@@ -50,26 +47,18 @@ _RETRY_S: Final = 0.2
 
 BLOCKS_MAX: Final = 1_000_000
 ARENA_BYTES_EACH: Final = 6 << 10
-"""What one takes of each node's arena, with room to spare: a full one would evict."""
+"""Arena to reserve per burst block, with a margin that avoids eviction."""
 
 _PROMPT_BLOCKS: Final = 128
 _BURST_BLOCK_BYTES: Final = 256
 _FIRST: Final = 2_000_000
-"""The first token of the first prompt: no other client writes these."""
+"""The first burst prompt's first token, outside the other workloads' ranges."""
 _BURST_CALL_S: Final = 10.0
 _BURST_AUDIT_TASKS: Final = 4
 
 
 class EventualWorkload:
-    """All clients of the eventual tier.
-
-    Args:
-        reach: the cluster.
-        folder: where histories go.
-        journal: where it is written what they met.
-        now_s: the run's time.
-        seed: what is read when.
-    """
+    """Reads and stores prompts from every zone, recording the results in a timeline."""
 
     def __init__(
         self,
@@ -92,10 +81,10 @@ class EventualWorkload:
         self._fresh: list[int] = []
 
     async def start(self, patience_s: float) -> None:
-        """Connect all clients, and store the prompts that are read all the time.
+        """Connect all clients and store the fixed prompts.
 
         Raises:
-            UnavailableError: they could not be stored.
+            UnavailableError: a store failed.
         """
         for client in self._clients:
             await client.connect(patience_s)
@@ -111,7 +100,7 @@ class EventualWorkload:
             await client.close()
 
     async def run(self, over: asyncio.Event, duration_s: float) -> None:
-        """Read and store until it is over."""
+        """Read and store until `over` is set."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write(over, max(duration_s / FRESH_MAX, _FRESH_S)))
             for client in self._clients:
@@ -142,7 +131,7 @@ class EventualWorkload:
             await asyncio.sleep(_REST_S)
 
     async def _fetch(self, client: AsyncClient, hit: Hit, number: int) -> int:
-        """Return how many blocks arrived, all of them right."""
+        """Fetch and verify a hit; return how many blocks arrived."""
         if len(hit.blocks) < _BLOCKS and hit.reason is not None:
             self._journal.errors[f"miss: {hit.reason.name}"] += 1
         if not hit:
@@ -164,10 +153,7 @@ class EventualWorkload:
         return not errors
 
     async def audit(self, patience_s: float) -> int:
-        """Return how many blocks are gone that were acknowledged during the run.
-
-        What made room for others is not gone but evicted.
-        """
+        """Return how many acknowledged blocks are missing without having been evicted."""
         end_s = self._now_s() + patience_s
         waiting = iter(self._fresh)
 
@@ -193,13 +179,13 @@ class EventualWorkload:
             await asyncio.sleep(_RETRY_S)
 
     def payloads(self, number: int) -> Sequence[bytes]:
-        """Return what the blocks of a prompt are."""
+        """Return the blocks of a prompt."""
         heads = [b"%s%08d%08d" % (self.marker, number, at) for at in range(_BLOCKS)]
         return [head + self._filler[len(head) :] for head in heads]
 
 
 def policy_of(reach: ClientFactory) -> NamespacePolicy:
-    """Return how prompts are kept."""
+    """Return the policy of the prompts' namespace."""
     return NamespacePolicy(replicas=min(REPLICAS, len(reach.zones)))
 
 
@@ -209,12 +195,7 @@ def tokens_of(number: int) -> list[int]:
 
 
 class BurstWorkload:
-    """The blocks.
-
-    Args:
-        writers: the clients.
-        blocks: how many.
-    """
+    """Stores `blocks` small blocks through `writers`."""
 
     def __init__(self, writers: ZoneClients, blocks: int) -> None:
         self._writers = writers
@@ -229,7 +210,7 @@ class BurstWorkload:
         return sum(self._sizes[number] for number in self._stored)
 
     async def run(self, span_s: float) -> None:
-        """Store all of them, evenly over some time, or as fast as it goes."""
+        """Store all blocks, spread evenly over `span_s` if the cluster keeps up."""
         begun_s, clients = time.monotonic(), itertools.cycle(self._writers.clients)
         for number, size in enumerate(self._sizes):
             due_s = begun_s + span_s * number / len(self._sizes)
@@ -239,7 +220,7 @@ class BurstWorkload:
                 self._stored.append(number)
 
     async def audit(self, patience: RetryWindow) -> int:
-        """Return how many blocks are gone, or not what was stored."""
+        """Return how many blocks are missing or wrong."""
         waiting = iter(self._stored)
 
         async def lane(at: int) -> int:

@@ -1,10 +1,7 @@
-"""Load: clients of every zone that read and write a few keys, and record what they are told.
+"""The strong-tier workload: clients in every zone use a few keys and record their histories.
 
-Keys live in rounds. While a round is on, everybody works on its keys. After it the auditor reads
-each of them once more and deletes it, so that disks stay small, and no history is too long to be
-searched.
-
-Actor: one client of the strong tier, what it does to named values and blocks, and its record.
+Each round uses new keys. Afterwards an auditor reads and deletes them, which keeps disks small and
+each key's history short enough to check.
 """
 
 from __future__ import annotations
@@ -32,11 +29,11 @@ VALUES: Final = 6
 BLOCKS: Final = 4
 CALL_S: Final = 4.0
 AUDIT_S: Final = 240.0
-"""Longer than a cluster may take to start on a busy machine: how soon it serves is judged apart."""
+"""Longer than a restart on a busy machine; recovery time has its own criterion."""
 _ABSENT: Final = frozenset(
     {MissReason.NEVER_STORED, MissReason.EVICTED, MissReason.EXPIRED, MissReason.INVALIDATED}
 )
-"""What a node says of a block that is not there; anything else is about the node."""
+"""Miss reasons that mean the block is absent, as opposed to a node failure."""
 
 ROUND_S: Final = 8.0
 LANES: Final = 2
@@ -44,14 +41,14 @@ LANES: Final = 2
 
 @dataclass(slots=True)
 class StrongCounters:
-    """What the clients met.
+    """Counters shared by all clients.
 
     Attributes:
-        done: operations that ended, by kind.
-        failed: errors, by code.
+        done: completed operations by kind.
+        failed: errors by code.
         wrong: payloads that failed their checksum at the client.
-        defects: what no client may ever see.
-        on_done: is told the zone of whoever was answered.
+        defects: descriptions of failed audits.
+        on_done: called with the client's zone for each completed operation.
     """
 
     done: Counter[str] = field(default_factory=Counter)
@@ -67,15 +64,7 @@ class StrongCounters:
 
 
 class StrongClient:
-    """One client, its history, and what it does.
-
-    Args:
-        reach: the cluster.
-        zone: where it is.
-        history: its history's file.
-        tally: where it counts.
-        seed: what it does.
-    """
+    """One client that runs random operations on named values and blocks."""
 
     def __init__(
         self, reach: ClientFactory, zone: str, history: Path, tally: StrongCounters, seed: int
@@ -100,7 +89,7 @@ class StrongClient:
         self._misses.close()
 
     async def work(self, number: Callable[[], int], over: asyncio.Event, rest_s: float) -> None:
-        """Work on the keys of whatever round is on, until it is over, with rests in between."""
+        """Use the current round's keys until `over` is set, pausing `rest_s` in between."""
         while not over.is_set():
             act = self._on_value if self._draw.random() < 0.75 else self._on_block
             await self._try(act, number())
@@ -121,7 +110,7 @@ class StrongClient:
             self._tally.wrong += 1
         except KvorumError as error:
             self._tally.failed[error.code.name] += 1
-            await asyncio.sleep(0.05)  # as a client that is not in a hurry would
+            await asyncio.sleep(0.05)  # back off
 
     async def _on_value(self, number: int) -> str:
         draw, name = self._draw, f"{number}/{self._draw.randrange(VALUES)}"
@@ -150,7 +139,7 @@ class StrongClient:
         return kind
 
     async def _on_block(self, number: int) -> str:
-        """Do something to a block; return what, or nothing if a read had no answer."""
+        """Run a random block operation; return its name, or "" if a read was inconclusive."""
         draw = self._draw
         tokens = prompt(number, draw.randrange(BLOCKS))
         share = draw.random()
@@ -168,7 +157,7 @@ class StrongClient:
         return "overwrite block" if overwrite else "store block"
 
     async def _read(self, tokens: Sequence[int]) -> bool:
-        """Read a block, and record if it is not there; return whether that is known now."""
+        """Read a block, recording a definite miss; return whether the result is definite."""
         begun_ns = self._misses.now_ns()
         hit = await self._client.lookup(tokens, budget_s=CALL_S)
         if hit:
@@ -184,14 +173,14 @@ class StrongClient:
             return False
         view = self._client.use().view
         if view is None:
-            raise InternalError("a cluster answered that nobody knows")
+            raise InternalError("a lookup completed without cluster metadata")
         key = view.chain(np.asarray(tokens, dtype=np.uint32)).keys[0]
         begun = self._misses.begin(Kind.GET, f"{key.hex()}/0", invoke_ns=begun_ns)
         self._misses.end(begun, Outcome.OK)
         return True
 
     async def audit(self, number: int) -> None:
-        """Read every key of a round that is over, and delete it; patiently."""
+        """Read and delete every key of a finished round, with retries."""
         end = time.monotonic() + AUDIT_S
         for at in range(VALUES):
             await self._surely(partial(self._values.get, f"{number}/{at}"), end)
@@ -212,7 +201,7 @@ class StrongClient:
                 await act()
             except KvorumError as error:
                 if time.monotonic() > end:
-                    self._tally.defects.append(f"an audit ended after {AUDIT_S} s: {error}")
+                    self._tally.defects.append(f"audit failed after {AUDIT_S} s: {error}")
                     return
                 await asyncio.sleep(0.1)
             else:
@@ -225,15 +214,7 @@ def prompt(number: int, at: int) -> list[int]:
 
 
 class StrongWorkload:
-    """All clients.
-
-    Args:
-        reach: the cluster.
-        folder: where histories go.
-        seed: what the clients do.
-        per_zone: clients of each zone.
-        rest_s: seconds that a client rests between two operations.
-    """
+    """Runs `per_zone` clients in every zone, and the auditor."""
 
     def __init__(
         self,
@@ -271,7 +252,7 @@ class StrongWorkload:
             await actor.close()
 
     async def run(self, over: asyncio.Event) -> None:
-        """Work until it is over, round by round; then audit what is left."""
+        """Run rounds until `over` is set, then audit the last one."""
         lanes = [
             asyncio.ensure_future(actor.work(lambda: self._number, over, self._rest_s))
             for actor in self._actors
@@ -281,7 +262,7 @@ class StrongWorkload:
         while not over.is_set():
             await _either(over, ROUND_S)
             if not over.is_set():
-                # What began in the round before ends within its deadline.
+                # Operations of the previous round end within their deadline.
                 audits.append(asyncio.create_task(self._audit_later(self._number)))
                 self._number += 1
         await asyncio.gather(*lanes)
@@ -292,13 +273,13 @@ class StrongWorkload:
         await self._audit(number)
 
     async def _audit(self, number: int) -> None:
-        # One by one: where a cluster is slow, audits that pile up would make it slower.
+        # One at a time, so that audits do not pile up on a slow cluster.
         async with self._auditing:
             await self.auditor.audit(number)
 
 
 async def _either(over: asyncio.Event, seconds: float) -> None:
-    """Wait until it is over, for some seconds at most."""
+    """Wait until `over` is set, for at most `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             await over.wait()
