@@ -38,7 +38,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         replicas = ReplicaComparer(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
         await stack.enter_async_context(replicas)
         await kept.fill((given.mib << 10) * ZONES // REPLICAS // given.block_kib)
-        await until(replicas.are_alike, "replicas are alike")
+        await until(replicas.is_converged, "replicas are alike")
         held = {node.info.name: node.blocks for node in await kept.clients[0].status()}
         sums = await replicas.sums(others)
 

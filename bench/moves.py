@@ -153,7 +153,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         strong = await Blocks.open(stack, cluster, "strong", _SMALL_BYTES, policy)
         await kept.fill((given.mib << 10) // given.block_kib)
         await strong.fill(STRONG_BLOCKS)
-        await until(replicas.are_alike, "replicas are alike")
+        await until(replicas.is_converged, "replicas are alike")
         sums, sent = await replicas.sums(), await sent_bytes(kept)
         least = least_bytes(kept, there, given)
         chase = Chase(strong, file.map)

@@ -27,8 +27,8 @@ class ExitCode(enum.IntEnum):
 
 
 MEANING: dict[ExitCode, str] = {
-    ExitCode.OK: "Success. For `up`, `node`, `status --watch` and `named watch`: stopped on request.",
-    ExitCode.FAILURE: "A check failed, the request was rejected permanently, or an internal error occurred.",
+    ExitCode.OK: "Success, or a long-running command was stopped on request.",
+    ExitCode.FAILURE: "A failed check, a permanent rejection, or an internal error.",
     ExitCode.USAGE: "Invalid command line, file or value.",
     ExitCode.NOT_FOUND: "Not found in the cache.",
     ExitCode.UNAVAILABLE: "The cluster is unreachable, full or too slow; a retry may succeed.",
@@ -50,6 +50,9 @@ class CommandError(Exception):
         self.field = field
         self.limit = limit
         self.hint = hint
+
+    def __str__(self) -> str:
+        return f"{self.message}; hint: {self.hint}" if self.hint else self.message
 
 
 class NotFoundError(CommandError):

@@ -172,7 +172,7 @@ def connection_options(function: FunctionT) -> FunctionT:
             if endpoints != ENDPOINTS_DEFAULT or any(map(_listens, nodes)):
                 raise
             raise UnavailableError(
-                f"{error.message}; `kvorum up` starts a cluster here, --endpoint names another one"
+                error.message, hint="start a local cluster with `kvorum up`, or pass --endpoint"
             ) from error
         return result
 

@@ -1,4 +1,29 @@
-"""Kvorum's exception classes; docs/reference/errors.md lists the tree.
+"""Kvorum's exception classes.
+
+KvorumError
+├── InvalidArgumentError          the request cannot succeed unchanged
+│   ├── TooLargeError             a size or count is over its limit
+│   ├── FingerprintError          a fingerprint field is missing or differs from the namespace's
+│   └── ChecksumError             received bytes do not match their checksum or format
+├── UnauthenticatedError          no valid credentials
+├── PermissionDeniedError         valid credentials of another tenant
+├── NamespaceNotFoundError
+├── NamespaceConflictError        the name exists with another definition
+├── ProtocolVersionError          client and server use different protocol versions
+├── MapMismatchError              client and server hold different cluster maps
+├── NotOwnerError                 this shard does not own the block's slot
+├── IncarnationError              the node restarted since the caller last contacted it
+├── LeaseExpiredError             a view of shared memory was used for longer than its lease
+├── OutcomeUnknownError           a write may or may not have been applied
+├── OverloadedError       (retry) a bounded queue is full
+│   ├── ArenaFullError    (retry) eviction cannot free enough memory
+│   ├── QuotaError        (retry) the namespace or its tenant is at its quota
+│   └── DrainingError     (retry) the node accepts no new work
+├── DeadlineError         (retry) the caller's deadline passed
+├── UnavailableError      (retry) no connection, or the connection broke
+│   ├── NotLeaderError    (retry) this replica is not the leader; nothing was proposed
+│   └── ReplicaStoppedError (retry) this replica is closed or has failed; nothing was proposed
+└── InternalError                 a bug in Kvorum
 
 `retryable` says whether the same request may succeed later or on another replica. Each class has
 one `code`, which only `kvorum.v1.status` maps to a gRPC status.

@@ -132,7 +132,7 @@ def test_what_is_not_there_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
     assert looked.code == 3
     assert (looked.value["found"], looked.value["reason"]) == (False, "NEVER_STORED")
     line = kvorum("get", "never stored", "-o", str(out)).err
-    assert line == "kvorum: NOT_FOUND: there is no file 'never stored'; reason: NEVER_STORED\n"
+    assert line == "kvorum: NOT_FOUND: file 'never stored' not found; reason: NEVER_STORED\n"
 
 
 def test_a_namespace_that_is_not_there_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ def test_a_file_that_is_no_cluster_file_is_not_overwritten(tmp_path: Path) -> No
     path = tmp_path / "notes.txt"
     path.write_text("dear diary")
     settings = LocalSettings(zones=1, cluster_file=path)
-    with pytest.raises(FileError, match="no cluster file"):
+    with pytest.raises(FileError, match="not a cluster file"):
         LocalCluster(settings).start()
     assert path.read_text() == "dear diary"
 
@@ -156,12 +156,12 @@ def test_misuse_is_refused() -> None:
     cluster = LocalCluster(SMALL)
     with pytest.raises(UnavailableError):
         _ = cluster.cluster_file
-    with pytest.raises(InvalidArgumentError, match="not a member"):
+    with pytest.raises(InvalidArgumentError, match="unknown member"):
         cluster.kill("kvorum-a-0")
     with LocalCluster(LocalSettings(zones=1, memory_bytes=16 * MIB)) as running:
         with pytest.raises(UnavailableError, match="already"):
             running.start()
-        with pytest.raises(InvalidArgumentError, match="no zone"):
+        with pytest.raises(InvalidArgumentError, match="unknown zone"):
             running.kill_zone("z")
         assert running.process("kvorum-a-0").running
 

@@ -11,7 +11,7 @@ from kvorum.cli.options import read_cluster_file
 
 
 @pytest.mark.parametrize(
-    ("content", "what"), [(None, "cannot be read: No such file or directory"), (b"\xff", "UTF-8")]
+    ("content", "what"), [(None, "No such file or directory"), (b"\xff", "is not UTF-8 text")]
 )
 def test_a_file_that_cannot_be_read_is_named_once(
     tmp_path: Path, content: bytes | None, what: str
@@ -22,6 +22,5 @@ def test_a_file_that_cannot_be_read_is_named_once(
     with pytest.raises(FileError) as caught:
         read_cluster_file(path)
     assert caught.value.field == "--cluster"
-    assert caught.value.message.startswith(f"{path} ")
     assert caught.value.message.count(str(path)) == 1
     assert caught.value.message.endswith(what)

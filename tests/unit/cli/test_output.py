@@ -26,7 +26,7 @@ def test_text_names_code_field_and_limit_on_one_line(capsys: pytest.CaptureFixtu
 
 
 def test_json_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
-    assert report(ArenaFullError("full"), as_json=True) is ExitCode.UNAVAILABLE
+    assert report(ArenaFullError("full", hint="add memory"), as_json=True) is ExitCode.UNAVAILABLE
     out, err = capsys.readouterr()
     assert err == ""
     assert json.loads(out) == {
@@ -35,6 +35,7 @@ def test_json_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
             "message": "full",
             "field": None,
             "limit": None,
+            "hint": "add memory",
             "retryable": True,
         }
     }
@@ -75,7 +76,9 @@ def test_of_a_group_the_first_error_counts(capsys: pytest.CaptureFixture[str]) -
 def test_a_defect_is_one_line_too(capsys: pytest.CaptureFixture[str]) -> None:
     assert report(ZeroDivisionError("by zero"), as_json=False) is ExitCode.FAILURE
     err = capsys.readouterr().err
-    assert err == "kvorum: INTERNAL: ZeroDivisionError: by zero; --debug shows where\n"
+    assert (
+        err == "kvorum: INTERNAL: ZeroDivisionError: by zero; hint: --debug shows the traceback\n"
+    )
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_a_plugin_is_found_tested_and_started(install: Install) -> None:
     assert isinstance(found, StartedEngine)
     assert found.capabilities.name == "stub"
     found.engine.close()
-    found.guard.close()
+    found.thread.close()
 
 
 def test_a_name_that_nobody_has() -> None:
@@ -114,7 +114,7 @@ def test_one_that_lies_or_fails(
     with caplog.at_level(logging.WARNING):
         refusal = refused("vendor")
     assert refusal.reason is RefusalReason.SELF_TEST_FAILED
-    assert "offload engine refused: engine=vendor reason=self_test_failed" in caplog.text
+    assert "offload engine rejected: engine=vendor reason=self_test_failed" in caplog.text
 
 
 def test_one_that_does_not_come_to_an_end(install: Install) -> None:

@@ -262,5 +262,5 @@ def test_nothing_listens_beyond_the_machine_without_tls(address: str) -> None:
         exposed.check_exposure(tls=False)
     assert (caught.value.field, caught.value.limit) == (
         "members.address",
-        "a loopback address, or TLS",
+        "loopback addresses only",
     )

@@ -120,7 +120,7 @@ A0 = Member("a-0", "a", 0, "10.0.0.1:7000")
 @pytest.mark.parametrize(
     ("second", "field", "limit"),
     [
-        (Member("b-0", "a", 0, "10.0.0.2:7000"), "members[1].zone", "one member of a shard"),
+        (Member("b-0", "a", 0, "10.0.0.2:7000"), "members[1].zone", "one member per shard"),
         (Member("a-0", "b", 0, "10.0.0.2:7000"), "members[1].name", "unique"),
         (Member("b-0", "b", 0, "10.0.0.1:7000"), "members[1].address", "unique"),
     ],

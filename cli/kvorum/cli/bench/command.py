@@ -94,12 +94,12 @@ def command(  # noqa: PLR0913  # one per flag
     Mooncake and memcpy. Rounds are interleaved and medians are shown. See
     docs/testing/benchmarks.md.
     """
-    from kvorum.cli.bench import report as picture  # noqa: PLC0415  # only this command needs it
+    from kvorum.cli.bench import report as plots  # noqa: PLC0415  # only this command needs it
     from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
 
     if plot is not None:
-        picture.check_path(plot)
+        plots.check_path(plot)
     wanted = sorted(set(clients)) or list(range(1, CLIENTS_MAX + 1))
     plan = BenchPlan(
         cells=_cells(sizes, wanted, _CRC[crc], quick=quick),
@@ -108,13 +108,13 @@ def command(  # noqa: PLR0913  # one per flag
         quick=quick,
         load=Load.CONTROL if control_load else Load.NONE,
     )
-    bench = Benchmark(systems or SYSTEMS, paths, _tell, is_separated=not shared_cores)
+    bench = Benchmark(systems or SYSTEMS, paths, _print_progress, is_separated=not shared_cores)
     run = bench.run(plan)
     if not run.subjects:
-        raise UsageError(_why_nothing(run), field="--system")
+        raise UsageError(_skip_reasons(run), field="--system")
     judged = check_targets(run.rows, run.absent) if check else []
     if plot is not None:
-        picture.draw(run.rows, run.subjects, plot)
+        plots.draw(run.rows, run.subjects, plot)
     if as_json:
         print_json(
             {
@@ -144,11 +144,11 @@ def _cells(
     ]
 
 
-def _tell(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _why_nothing(run: BenchResult) -> str:
+def _skip_reasons(run: BenchResult) -> str:
     reasons = "; ".join(f"{each.system} {each.path}: {each.reason}" for each in run.skipped)
     return f"nothing to measure: {reasons or 'no system has such a path'}"
 

@@ -94,7 +94,7 @@ def measure(
 def _steps(plan: BenchPlan) -> list[Callable[[Subject, int, Samples], None]]:
     lookups = LOOKUPS // _LOADED_LOOKUPS_SHARE if plan.quick else LOOKUPS
     steps: list[Callable[[Subject, int, Samples], None]] = [
-        lambda subject, number, samples, cell=cell: _move(  # type: ignore[misc]
+        lambda subject, number, samples, cell=cell: _transfer(  # type: ignore[misc]
             subject, cell, number, samples, plan.load
         )
         for cell in plan.cells
@@ -102,13 +102,13 @@ def _steps(plan: BenchPlan) -> list[Callable[[Subject, int, Samples], None]]:
     for clients in plan.lookups:
         cell = replace(PROBE, clients=clients, quick=plan.quick)
         steps.append(
-            lambda subject, number, samples, cell=cell: _look(  # type: ignore[misc]
+            lambda subject, number, samples, cell=cell: _lookup(  # type: ignore[misc]
                 subject, cell, lookups, number, samples, plan.load
             )
         )
     if plan.lookups and plan.load is Load.NONE:
         steps.append(
-            lambda subject, number, samples: _look_beside_bulk(
+            lambda subject, number, samples: _lookup_beside_bulk(
                 subject, plan.quick, lookups // _LOADED_LOOKUPS_SHARE, number, samples
             )
         )
@@ -128,50 +128,50 @@ def _key(subject: Subject, op: Op, cell: Cell, load: Load) -> RowKey:
     )
 
 
-def _move(subject: Subject, cell: Cell, number: int, samples: Samples, load: Load) -> None:
+def _transfer(subject: Subject, cell: Cell, number: int, samples: Samples, load: Load) -> None:
     """Put every slot, get every slot, and compare some of them with what was put."""
     if not subject.supports(crc=cell.crc):
         return
     clients = cell.clients
-    subject.ask(clients, "open", cell=cell.to_json(), turn=number)
+    subject.call(clients, "open", cell=cell.to_json(), turn=number)
     if subject.puts:
         answers, cpu = subject.timed(clients, "put")
         samples.add(_key(subject, Op.PUT, cell, load), sample_of(answers, cell.call_bytes, cpu))
     else:
-        subject.ask(clients, "put")
-    subject.ask(clients, "locate")
+        subject.call(clients, "put")
+    subject.call(clients, "locate")
     answers, cpu = subject.timed(clients, "get")
     samples.add(_key(subject, Op.GET, cell, load), sample_of(answers, cell.call_bytes, cpu))
-    subject.ask(clients, "check", slots=1 if number else cell.calls)
+    subject.call(clients, "check", slots=1 if number else cell.calls)
 
 
-def _look(
+def _lookup(
     subject: Subject, cell: Cell, times: int, number: int, samples: Samples, load: Load
 ) -> None:
-    subject.ask(cell.clients, "open", cell=cell.to_json(), turn=number)
-    subject.ask(cell.clients, "put")
+    subject.call(cell.clients, "open", cell=cell.to_json(), turn=number)
+    subject.call(cell.clients, "put")
     answers, cpu = subject.timed(cell.clients, "lookup", times=times)
     samples.add(_key(subject, Op.LOOKUP, cell, load), sample_of(answers, 0, cpu))
 
 
-def _look_beside_bulk(
+def _lookup_beside_bulk(
     subject: Subject, quick: bool, times: int, number: int, samples: Samples
 ) -> None:
     """Look up while another client reads large blocks as fast as it can."""
-    asking, loading = subject.hands[:2]
+    prober, loading = subject.workers[:2]
     cell = replace(PROBE, quick=quick)
-    asking.ask("open", cell=cell.to_json(), turn=number)
-    asking.ask("put")
-    loading.ask("open", cell=replace(SATURATION, quick=quick).to_json(), turn=number)
-    loading.ask("put")
-    loading.ask("locate")
-    loading.order("load", kind="bulk")
+    prober.call("open", cell=cell.to_json(), turn=number)
+    prober.call("put")
+    loading.call("open", cell=replace(SATURATION, quick=quick).to_json(), turn=number)
+    loading.call("put")
+    loading.call("locate")
+    loading.send("load", kind="bulk")
     try:
-        answer = asking.ask("lookup", times=times)
+        answer = prober.call("lookup", times=times)
     finally:  # always stop the load
-        loading.order("stop_load")
-        done = loading.answer()
-        loading.answer()
+        loading.send("stop_load")
+        done = loading.receive()
+        loading.receive()
     if not done:
         raise SubjectError("the bulk load moved nothing")
     samples.add(_key(subject, Op.LOOKUP, cell, Load.BULK), sample_of([answer], 0))
@@ -248,7 +248,7 @@ class Benchmark:
         try:
             with _stoppable(), contextlib.ExitStack() as stack:
                 subjects, servers = self._started(stack, scratch.path)
-                clients = [hand.pid for subject in subjects for hand in subject.hands]
+                clients = [worker.pid for subject in subjects for worker in subject.workers]
                 with self._loaded(plan.load, servers, scratch.path) as loading:
                     self._place(clients, servers, loading)
                     samples = measure(subjects, plan, self._progress, self._failed)
@@ -296,12 +296,12 @@ class Benchmark:
             yield None
             return
         with start_workers(_OWN, "grpc", servers[_OWN], scratch / "source", scratch) as subject:
-            (hand, *_) = subject.hands
-            hand.order("load", kind="control")
-            yield hand
-            hand.order("stop_load")
-            self._run.machine["control_calls"] = 2 * hand.answer()
-            hand.answer()
+            (worker, *_) = subject.workers
+            worker.send("load", kind="control")
+            yield worker
+            worker.send("stop_load")
+            self._run.machine["control_calls"] = 2 * worker.receive()
+            worker.receive()
 
     def _place(
         self, clients: Sequence[int], servers: dict[str, Server], loading: WorkerProcess | None

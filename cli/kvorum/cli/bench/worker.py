@@ -33,9 +33,9 @@ _PAUSE_S: Final = 0.01
 class Worker:
     """Executes commands with one client."""
 
-    def __init__(self, orders: socket.socket) -> None:
-        self._orders = orders
-        self._lane: BenchClient
+    def __init__(self, commands: socket.socket) -> None:
+        self._commands = commands
+        self._client: BenchClient
         self._buffers: Buffers
         self._cell = Cell(size_bytes=1, count=1)
         self._slots: list[list[memoryview]] = []
@@ -49,7 +49,7 @@ class Worker:
         into = np.zeros(TARGET_BYTES, dtype=np.uint8)
         into.fill(1)
         self._buffers = Buffers(memoryview(shared), into.data)
-        self._lane = create_client(system, path, client, target, self._buffers)
+        self._client = create_client(system, path, client, target, self._buffers)
 
     def open(self, cell: Mapping[str, Any], turn: int) -> None:
         """Prepare a cell; `turn` rotates which bytes each slot holds."""
@@ -61,20 +61,20 @@ class Worker:
         ]
         turn %= calls
         self._slots = [*slots[turn:], *slots[:turn]]
-        self._lane.open(self._cell, self._slots)
+        self._client.open(self._cell, self._slots)
 
     def put(self) -> dict[str, Any]:
         """Put every slot."""
-        return _timed(self._lane.put, range(len(self._slots)))
+        return _timed(self._client.put, range(len(self._slots)))
 
     def locate(self) -> None:
         """Get ready to read what was put."""
-        self._lane.locate()
+        self._client.locate()
 
     def get(self) -> dict[str, Any]:
         """Get every slot."""
         into = self._into()
-        return _timed(lambda slot: self._lane.get(slot, into), range(len(self._slots)))
+        return _timed(lambda slot: self._client.get(slot, into), range(len(self._slots)))
 
     def check(self, slots: int) -> None:
         """Get some slots and compare every byte with what was put.
@@ -85,26 +85,26 @@ class Worker:
         into = self._into()
         for slot in range(len(self._slots))[-slots:]:
             np.frombuffer(into, dtype=np.uint8).fill(0)
-            found = self._lane.get(slot, into)
+            found = self._client.get(slot, into)
             for block, wanted in zip(found, self._slots[slot], strict=True):
                 if not np.array_equal(
                     np.frombuffer(block, np.uint8), np.frombuffer(wanted, np.uint8)
                 ):
                     raise WrongBytesError(f"wrong bytes in slot {slot}")
 
-    def look(self, times: int) -> dict[str, Any]:
+    def lookup(self, times: int) -> dict[str, Any]:
         """Look slots up, one after the other."""
         slots = len(self._slots)
-        return _timed(self._lane.look, (turn % slots for turn in range(times)))
+        return _timed(self._client.lookup, (turn % slots for turn in range(times)))
 
     def load(self, kind: str) -> int:
         """Generate load until the next command arrives; return the number of requests."""
         into, done = self._into(), 0
-        while not select.select([self._orders], [], [], 0 if kind == "bulk" else _PAUSE_S)[0]:
+        while not select.select([self._commands], [], [], 0 if kind == "bulk" else _PAUSE_S)[0]:
             if kind == "bulk":
-                self._lane.get(done % len(self._slots), into)
+                self._client.get(done % len(self._slots), into)
             else:
-                self._lane.load()
+                self._client.load()
             done += 1
         return done
 
@@ -113,7 +113,7 @@ class Worker:
 
     def close(self) -> None:
         """Disconnect."""
-        self._lane.close()
+        self._client.close()
 
     def _into(self) -> memoryview:
         return self._buffers.target[: self._cell.call_bytes]
@@ -139,10 +139,10 @@ def _timed(call: Callable[[int], object], turns: Iterable[int]) -> dict[str, Any
 
 def main(descriptor: str) -> None:
     """Execute commands until the socket closes."""
-    orders = socket.socket(fileno=int(descriptor))
-    worker = Worker(orders)
+    commands = socket.socket(fileno=int(descriptor))
+    worker = Worker(commands)
     # Unbuffered, so that `load` sees the next command with `select`.
-    for line in orders.makefile("rb", buffering=0):
+    for line in commands.makefile("rb", buffering=0):
         order = json.loads(line)
         answer: dict[str, Any] = {}
         try:
@@ -150,7 +150,7 @@ def main(descriptor: str) -> None:
         except Exception as error:  # noqa: BLE001  # reported to the parent
             answer["error"] = f"{type(error).__name__}: {error}"[:500]
             answer["is_wrong"] = isinstance(error, WrongBytesError)
-        orders.sendall(json.dumps(answer).encode() + b"\n")
+        commands.sendall(json.dumps(answer).encode() + b"\n")
 
 
 if __name__ == "__main__":

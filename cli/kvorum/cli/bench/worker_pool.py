@@ -80,7 +80,7 @@ class WorkerProcess:
     def __init__(self, name: str, scratch: Path) -> None:
         ours, theirs = socket.socketpair()
         ours.settimeout(ANSWER_S)
-        self._orders = ours
+        self._commands = ours
         self._answers = ours.makefile("rb")
         command = [sys.executable, "-m", "kvorum.cli.bench.worker", str(theirs.fileno())]
         self._log = scratch / f"{name}.log"
@@ -94,20 +94,20 @@ class WorkerProcess:
         """The process id."""
         return self._process.pid
 
-    def order(self, do: str, **arguments: Any) -> None:  # noqa: ANN401  # JSON
+    def send(self, do: str, **arguments: Any) -> None:  # noqa: ANN401  # JSON
         """Send a command; `receive` must follow.
 
         Raises:
             SubjectError: the worker has exited.
         """
         try:
-            self._orders.sendall(json.dumps({"do": do, "with": arguments}).encode() + b"\n")
+            self._commands.sendall(json.dumps({"do": do, "with": arguments}).encode() + b"\n")
         except OSError as error:
             raise SubjectError(
                 f"lost the connection to a worker: {error}; see {self._log}"
             ) from error
 
-    def answer(self) -> Any:  # noqa: ANN401  # JSON
+    def receive(self) -> Any:  # noqa: ANN401  # JSON
         """Wait for the result of the last command.
 
         Raises:
@@ -128,15 +128,15 @@ class WorkerProcess:
             raise SubjectError(answer["error"], is_wrong=answer["is_wrong"])
         return answer["value"]
 
-    def ask(self, do: str, **arguments: Any) -> Any:  # noqa: ANN401  # JSON
+    def call(self, do: str, **arguments: Any) -> Any:  # noqa: ANN401  # JSON
         """Send a command and return its result."""
-        self.order(do, **arguments)
-        return self.answer()
+        self.send(do, **arguments)
+        return self.receive()
 
     def end(self) -> None:
         """Close the socket and wait for the process, killing it after a timeout."""
         self._answers.close()
-        self._orders.close()
+        self._commands.close()
         try:
             self._process.wait(_END_S)
         except subprocess.TimeoutExpired:
@@ -151,7 +151,7 @@ class Subject:
     system: str
     path: str
     server_pids: tuple[int, ...] = ()
-    hands: list[WorkerProcess] = field(default_factory=list)
+    workers: list[WorkerProcess] = field(default_factory=list)
 
     @property
     def name(self) -> str:
@@ -170,15 +170,15 @@ class Subject:
     def timed(self, clients: int, do: str, **arguments: Any) -> tuple[list[Any], int]:  # noqa: ANN401  # JSON
         """Like `call`, and also return the servers' CPU time in nanoseconds."""
         before = cpu_ns(self.server_pids)
-        answers = self.ask(clients, do, **arguments)
+        answers = self.call(clients, do, **arguments)
         return answers, cpu_ns(self.server_pids) - before
 
-    def ask(self, clients: int, do: str, **arguments: Any) -> list[Any]:  # noqa: ANN401  # JSON
+    def call(self, clients: int, do: str, **arguments: Any) -> list[Any]:  # noqa: ANN401  # JSON
         """Run a command on the first `clients` workers concurrently and return their results."""
-        hands = self.hands[:clients]
-        for hand in hands:
-            hand.order(do, **arguments)
-        return [hand.answer() for hand in hands]
+        workers = self.workers[:clients]
+        for worker in workers:
+            worker.send(do, **arguments)
+        return [worker.receive() for worker in workers]
 
 
 @contextlib.contextmanager
@@ -193,9 +193,9 @@ def start_workers(
     subject = Subject(system, path, server.pids)
     try:
         for client in range(CLIENTS_MAX):
-            subject.hands.append(WorkerProcess(f"worker-{system}-{path}-{client}", scratch))
-        for client, hand in enumerate(subject.hands):
-            hand.order(
+            subject.workers.append(WorkerProcess(f"worker-{system}-{path}-{client}", scratch))
+        for client, worker in enumerate(subject.workers):
+            worker.send(
                 "connect",
                 system=system,
                 path=path,
@@ -203,9 +203,9 @@ def start_workers(
                 target=dict(server.target),
                 source=str(source),
             )
-        for hand in subject.hands:
-            hand.answer()
+        for worker in subject.workers:
+            worker.receive()
         yield subject
     finally:
-        for hand in subject.hands:
-            hand.end()
+        for worker in subject.workers:
+            worker.end()

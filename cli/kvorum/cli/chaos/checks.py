@@ -96,11 +96,11 @@ class ReplicaComparer:
         answers = await asyncio.gather(*map(self._sums, members))
         return {name: found for name, found in answers if found}
 
-    async def are_alike(self) -> bool:
+    async def is_converged(self) -> bool:
         """Return whether all replicas agree on every bucket."""
-        return await self.alike() == self.places
+        return await self.converged() == self.places
 
-    async def alike(self) -> frozenset[Place]:
+    async def converged(self) -> frozenset[Place]:
         """Return the buckets on which all replicas currently agree."""
         sums = await self.sums()
         return frozenset(place for place in self.places if self._agree(place, sums))
@@ -149,10 +149,10 @@ class QueueMonitor:
         """Sample until `over` is set."""
         while not over.is_set():
             with contextlib.suppress(KvorumError):  # all nodes may be down
-                self._look(await self._watcher.status())
+                self._sample(await self._watcher.status())
             await asyncio.sleep(_PERIOD_S)
 
-    def _look(self, nodes: Sequence[NodeStatus]) -> None:
+    def _sample(self, nodes: Sequence[NodeStatus]) -> None:
         for node in nodes:
             for peer in node.peers:
                 self.fill = max(self.fill or 0.0, peer.fill)

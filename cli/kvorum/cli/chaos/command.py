@@ -156,8 +156,8 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
             hint="pass --permit-faults to confirm",
         )
     check_machine(chosen)
-    with output_directory(log_dir) as folder:
-        plan = RunPlan(duration_s, seed, folder, _tell, fault_s, blocks)
+    with output_directory(log_dir) as directory:
+        plan = RunPlan(duration_s, seed, directory, _print_progress, fault_s, blocks)
         if cluster is None:
             outcome = run_on_local_cluster(chosen, plan, shards)
         else:
@@ -165,9 +165,9 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     if report is not None:
         _write(report, outcome)
     if plot is not None:
-        from kvorum.cli.chaos import report as picture  # noqa: PLC0415  # an extra
+        from kvorum.cli.chaos import report as plots  # noqa: PLC0415  # an extra
 
-        picture.draw(outcome, plot)
+        plots.draw(outcome, plot)
     if as_json:
         print_json(outcome.as_json())
     else:
@@ -199,7 +199,7 @@ def _listed(rows: list[dict[str, Any]]) -> str:
     return Table("scenarios", columns, lines, left=columns).plain()
 
 
-def _tell(what: str) -> None:
+def _print_progress(what: str) -> None:
     """Print progress if stderr is a terminal."""
     if sys.stderr.isatty():
         print(what, file=sys.stderr, flush=True)

@@ -116,7 +116,7 @@ class ChaosReport:
     scenario: str
     limits: Mapping[str, float]
     measured: Mapping[str, float | None]
-    journal: Timeline
+    timeline: Timeline
     errors: Mapping[str, int]
     troubles: Sequence[str]
     load_per_core: float
@@ -137,7 +137,7 @@ class ChaosReport:
             "scenario": self.scenario,
             "passed": self.passed,
             "criteria": [criterion.as_json() for criterion in self.criteria],
-            **{f"hit_ratio_{phase}": _rounded(self.journal.hit_ratio(phase)) for phase in Phase},
+            **{f"hit_ratio_{phase}": _rounded(self.timeline.hit_ratio(phase)) for phase in Phase},
             **{f"p99_ms_{phase}": _rounded(self._took_ms(phase, 0.99)) for phase in Phase},
             **{name: _rounded(self.measured[name]) for name in _SHOWN},
             "errors": dict(self.errors),
@@ -149,13 +149,13 @@ class ChaosReport:
         """Return the eventual tier's hit ratio and latency in each phase."""
         rows: list[tuple[str, ...]] = []
         for phase in Phase:
-            begin, end = self.journal.span(phase)
+            begin, end = self.timeline.span(phase)
             rows.append(
                 (
                     phase.value,
                     f"{end - begin:.1f}",
-                    str(len(self.journal.read_in(phase))),
-                    _text(self.journal.hit_ratio(phase)),
+                    str(len(self.timeline.read_in(phase))),
+                    _text(self.timeline.hit_ratio(phase)),
                     *(_text(self._took_ms(phase, share)) for share in (0.5, 0.99)),
                 )
             )
@@ -163,7 +163,7 @@ class ChaosReport:
         return Table(f"{self.scenario}: prompts", columns, rows, left=("phase",))
 
     def _took_ms(self, phase: Phase, share: float) -> float | None:
-        return took_ms(share, self.journal.read_in(phase))
+        return took_ms(share, self.timeline.read_in(phase))
 
     def verdicts(self) -> Table:
         """Return the criteria."""
@@ -203,9 +203,11 @@ def draw(outcome: ChaosReport, path: Path) -> None:
     from matplotlib.figure import Figure  # noqa: PLC0415  # an extra
     from matplotlib.ticker import LogFormatter  # noqa: PLC0415  # as above
 
-    journal = outcome.journal
-    step_s = max(journal.end_s / _BINS, _BIN_S_MIN)
-    bins = binned([one.at_s for one in journal.readings], journal.readings, journal.end_s, step_s)
+    timeline = outcome.timeline
+    step_s = max(timeline.end_s / _BINS, _BIN_S_MIN)
+    bins = binned(
+        [one.at_s for one in timeline.readings], timeline.readings, timeline.end_s, step_s
+    )
     middles = [(at + 0.5) * step_s for at in range(len(bins))]
     figure = Figure(figsize=(11, 7), layout="constrained")
     hits, latency, strong = figure.subplots(3, 1, sharex=True)
@@ -224,15 +226,15 @@ def draw(outcome: ChaosReport, path: Path) -> None:
     latency.yaxis.set_major_formatter("{x:g}")
     latency.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(2, 0.5)))
     latency.legend(loc="upper left", fontsize="small")
-    times = [one.at_s for one in journal.answers]
-    rates = [len(found) / step_s for found in binned(times, times, journal.end_s, step_s)]
+    times = [one.at_s for one in timeline.responses]
+    rates = [len(found) / step_s for found in binned(times, times, timeline.end_s, step_s)]
     strong.plot(middles, rates, color="tab:purple")
     strong.set_ylabel("strong tier, responses/s")
     strong.set_ylim(bottom=0)
     strong.set_xlabel("s")
     for axes in figure.axes:
-        axes.axvspan(journal.fault_s, journal.healed_s, color="tab:red", alpha=0.12, lw=0)
-        for harm in journal.harms:
+        axes.axvspan(timeline.fault_s, timeline.healed_s, color="tab:red", alpha=0.12, lw=0)
+        for harm in timeline.injections:
             axes.axvline(harm, color="tab:red", lw=0.8)
         axes.grid(alpha=0.3)
     hits.legend(

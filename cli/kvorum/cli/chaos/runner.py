@@ -76,8 +76,8 @@ class RunPlan:
 
     duration_s: float
     seed: int
-    folder: Path
-    tell: Callable[[str], None] = lambda _: None
+    directory: Path
+    progress: Callable[[str], None] = lambda _: None
     fault_s: float | None = None
     blocks: int = 0
 
@@ -96,28 +96,30 @@ class ScenarioRun:
     """Runs one scenario once."""
 
     def __init__(
-        self, scenario: Scenario, ground: TargetCluster, reach: ClientFactory, plan: RunPlan
+        self, scenario: Scenario, target: TargetCluster, factory: ClientFactory, plan: RunPlan
     ) -> None:
         self._scenario = scenario
-        self._ground = ground
+        self._target = target
         self._plan = plan
-        self._zones = reach.zones
+        self._zones = factory.zones
         self._begun = 0.0
-        self._journal = Timeline()
+        self._timeline = Timeline()
         self._strong = StrongWorkload(
-            reach, plan.folder, plan.seed, per_zone=1, rest_s=_STRONG_REST_S
+            factory, plan.directory, plan.seed, per_zone=1, rest_s=_STRONG_REST_S
         )
         self._strong.tally.on_done = self._answered
-        self._prompts = EventualWorkload(reach, plan.folder, self._journal, self._now_s, plan.seed)
-        self._replicas = ReplicaComparer(
-            ground.file, reach.name(PROMPTS), min(REPLICAS, len(reach.zones)), reach.tenant
+        self._prompts = EventualWorkload(
+            factory, plan.directory, self._timeline, self._now_s, plan.seed
         )
-        self._writers = ZoneClients(reach, PROMPTS, policy_of(reach), _WRITE_S)
-        self._rivals = ConflictWorkload(self._writers, self._prompts.marker)
-        self._crowd = BurstWorkload(self._writers, plan.blocks)
+        self._replicas = ReplicaComparer(
+            target.file, factory.name(PROMPTS), min(REPLICAS, len(factory.zones)), factory.tenant
+        )
+        self._writers = ZoneClients(factory, PROMPTS, policy_of(factory), _WRITE_S)
+        self._conflicts = ConflictWorkload(self._writers, self._prompts.marker)
+        self._burst = BurstWorkload(self._writers, plan.blocks)
         policy = NamespacePolicy(tier="strong")
-        self._watcher = reach.client(STRONG, policy, "", None, CONNECT_S)
-        self._pipes = QueueMonitor(self._watcher)
+        self._watcher = factory.client(STRONG, policy, "", None, CONNECT_S)
+        self._queues = QueueMonitor(self._watcher)
 
     async def run(self) -> ChaosReport:
         """Run the scenario.
@@ -128,7 +130,7 @@ class ScenarioRun:
         """
         async with self._replicas:
             try:
-                self._plan.tell("connecting clients and storing prompts")
+                self._plan.progress("connecting clients and storing prompts")
                 await self._watcher.connect(CONNECT_S)
                 await self._strong.start(CONNECT_S)
                 await self._prompts.start(CONNECT_S)
@@ -143,51 +145,51 @@ class ScenarioRun:
                 await self._watcher.close()
 
     def _answered(self, zone: str) -> None:
-        self._journal.answers.append(StrongResponse(self._now_s(), zone))
+        self._timeline.responses.append(StrongResponse(self._now_s(), zone))
 
     @contextmanager
     def _down(self, names: Collection[str]) -> Iterator[None]:
         outage = Outage(frozenset(names), self._now_s())
-        self._journal.outages.append(outage)
+        self._timeline.outages.append(outage)
         try:
             yield
         finally:
             outage.end_s = self._now_s()
 
-    def _proven(self) -> None:
-        self._journal.proven += 1
+    def _confirm(self) -> None:
+        self._timeline.confirmed += 1
 
     def _now_s(self) -> float:
         return time.monotonic() - self._begun
 
     async def _work(self) -> ChaosReport:
-        over, journal = asyncio.Event(), self._journal
-        journal.errors.clear()
+        over, timeline = asyncio.Event(), self._timeline
+        timeline.errors.clear()
         self._begun = time.monotonic()
         async with asyncio.TaskGroup() as group:
             strong = group.create_task(self._strong.run(over))
             others = [
                 group.create_task(self._prompts.run(over, self._plan.whole_s)),
-                group.create_task(self._rivals.run(over, self._plan.whole_s)),
-                group.create_task(self._pipes.watch(over)),
+                group.create_task(self._conflicts.run(over, self._plan.whole_s)),
+                group.create_task(self._queues.watch(over)),
             ]
             try:
-                restored_s = await self._hurt()
-                least_s = journal.healed_s + self._plan.duration_s * _AFTER
+                restored_s = await self._inject()
+                least_s = timeline.healed_s + self._plan.duration_s * _AFTER
                 await asyncio.sleep(max(self._plan.whole_s, least_s) - self._now_s())
             finally:
-                journal.end_s = self._now_s()
+                timeline.end_s = self._now_s()
                 over.set()
-            self._plan.tell("stopping clients and auditing all data")
+            self._plan.progress("stopping clients and auditing all data")
             await asyncio.gather(*others)
-            equal_s = await self._wait(self._replicas.are_alike)
+            equal_s = await self._wait(self._replicas.is_converged)
             kept = await self._audit()
             await strong
         await self._strong.close()
         await self._prompts.close()
-        return await self._judged(
+        return await self._report(
             {
-                "serves_again_s": journal.serves_again_s(self._zones),
+                "serves_again_s": timeline.serves_again_s(self._zones),
                 "replication_restored_s": restored_s,
                 "digests_equal_s": equal_s,
                 **kept,
@@ -196,52 +198,52 @@ class ScenarioRun:
 
     async def _audit(self) -> dict[str, float | None]:
         """Read back everything that the eventual tier acknowledged."""
-        patience = RetryWindow(self._now_s, self._now_s() + SETTLE_S)
-        lost = await self._prompts.audit(SETTLE_S) + await self._crowd.audit(patience)
-        rivals = await self._rivals.audit(patience)
-        self._journal.wrong += rivals.wrong
+        retry_window = RetryWindow(self._now_s, self._now_s() + SETTLE_S)
+        lost = await self._prompts.audit(SETTLE_S) + await self._burst.audit(retry_window)
+        conflicts = await self._conflicts.audit(retry_window)
+        self._timeline.wrong += conflicts.wrong
         return {
-            "blocks_lost": lost + rivals.lost,
-            "blocks_stored": self._prompts.stored + self._crowd.stored + rivals.keys,
-            "keys_contested": rivals.keys,
-            "blocks_split": rivals.split,
-            "deletes_undone": rivals.returned,
-            "values_unsettled": rivals.unsettled,
-            "pipe_fill": self._pipes.fill,
-            "pipe_overflows": self._pipes.overflows,
+            "blocks_lost": lost + conflicts.lost,
+            "blocks_stored": self._prompts.stored + self._burst.stored + conflicts.keys,
+            "keys_contested": conflicts.keys,
+            "blocks_split": conflicts.split,
+            "deletes_undone": conflicts.returned,
+            "values_unsettled": conflicts.unsettled,
+            "pipe_fill": self._queues.fill,
+            "pipe_overflows": self._queues.overflows,
         }
 
-    async def _hurt(self) -> float | None:
+    async def _inject(self) -> float | None:
         """Run the fault; return the time from its end until all copies were restored."""
-        journal, plan = self._journal, self._plan
-        plan.tell("running the workload")
+        timeline, plan = self._timeline, self._plan
+        plan.progress("running the workload")
         await asyncio.sleep(plan.duration_s * _BEFORE)
-        plan.tell(f"injecting the fault: {self._scenario.summary}")
+        plan.progress(f"injecting the fault: {self._scenario.summary}")
         harm = FaultInjector(
-            ground=self._ground,
+            target=self._target,
             watcher=self._watcher,
             marker=self._prompts.marker,
             span_s=plan.span_s,
             restored=self._restored,
-            draw=random.Random(plan.seed),  # noqa: S311  # no secret
-            begin=lambda: journal.harms.append(self._now_s()),
+            rng=random.Random(plan.seed),  # noqa: S311  # no secret
+            begin=lambda: timeline.injections.append(self._now_s()),
             down=self._down,
-            prove=self._proven,
+            confirm=self._confirm,
         )
-        journal.fault_s = self._now_s()
-        crowd = asyncio.create_task(self._crowd.run(plan.span_s))
+        timeline.fault_s = self._now_s()
+        burst = asyncio.create_task(self._burst.run(plan.span_s))
         try:
             await self._scenario.act(harm)
-            journal.healed_s = self._now_s()
-            plan.tell("fault removed; waiting for recovery")
+            timeline.healed_s = self._now_s()
+            plan.progress("fault removed; waiting for recovery")
             restored_s = await self._restored()
         finally:
-            await crowd  # a busy machine may not store them all while the fault lasts
+            await burst  # a busy machine may not store them all while the fault lasts
         await self._wait(self._serves)
         return restored_s
 
     async def _serves(self) -> bool:
-        return self._journal.serves_again_s(self._zones) is not None
+        return self._timeline.serves_again_s(self._zones) is not None
 
     async def _restored(self) -> float | None:
         """Return the time until every bucket has converged once and no strong copy is missing.
@@ -251,7 +253,7 @@ class ScenarioRun:
         missing = set(self._replicas.places)
 
         async def whole() -> bool:
-            missing.difference_update(await self._replicas.alike())
+            missing.difference_update(await self._replicas.converged())
             return not missing and not await self._under_replicated()
 
         return await self._wait(whole)
@@ -271,33 +273,33 @@ class ScenarioRun:
             await asyncio.sleep(_POLL_S)
         return time.monotonic() - begun
 
-    async def _judged(self, measured: dict[str, float | None]) -> ChaosReport:
+    async def _report(self, measured: dict[str, float | None]) -> ChaosReport:
         histories = [*self._strong.histories, *self._prompts.histories]
         audit = self._strong.auditor.history
         report, lost = await asyncio.to_thread(check_histories, histories, audit)
-        journal, tally = self._journal, self._strong.tally
+        timeline, tally = self._timeline, self._strong.tally
         errors = Counter({f"strong: {code}": count for code, count in tally.failed.items()})
-        before, during = (journal.hit_ratio(phase) for phase in (Phase.BEFORE, Phase.DURING))
+        before, during = (timeline.hit_ratio(phase) for phase in (Phase.BEFORE, Phase.DURING))
         measured |= {
-            "faults": journal.proven,
-            "prompts_read": min(len(journal.read_in(phase)) for phase in Phase),
+            "faults": timeline.confirmed,
+            "prompts_read": min(len(timeline.read_in(phase)) for phase in Phase),
             "operations_checked": report.operations,
             "keys_audited": lost.keys,
             "acked_lost": lost.violated,
-            "wrong_bytes": invented(report) + journal.wrong + tally.wrong,
+            "wrong_bytes": invented(report) + timeline.wrong + tally.wrong,
             "impossible_keys": report.violated,
             "undecided_keys": len(report.gave_up) + len(lost.gave_up),
             "unread_keys": len(tally.defects),
             "hit_ratio_dip": None if before is None or during is None else before - during,
-            "stale_window_s": journal.stale_window_s(),
-            "strong_silence_s": journal.silence_s(),
+            "stale_window_s": timeline.stale_window_s(),
+            "strong_silence_s": timeline.silence_s(),
         }
         return ChaosReport(
             scenario=self._scenario.name,
             limits=self._scenario.limits,
             measured=measured,
-            journal=journal,
-            errors=dict(sorted((errors + journal.errors).items())),
+            timeline=timeline,
+            errors=dict(sorted((errors + timeline.errors).items())),
             troubles=[
                 *tally.defects,
                 *(f"{one.key}: {one.kind}" for one in report.violations),
@@ -318,11 +320,11 @@ def run_on_local_cluster(scenario: Scenario, plan: RunPlan, shards: int) -> Chao
     settings = LocalSettings(
         shards=shards,
         memory_bytes=_MEMORY_BYTES + plan.blocks * ARENA_BYTES_EACH,
-        directory=plan.folder,
+        directory=plan.directory,
         start_s=_START_S,
     )
-    with LocalTargetCluster(settings, scenario.needs) as ground:
-        return _run(scenario, ground, plan, DEFAULT_TENANT, None)
+    with LocalTargetCluster(settings, scenario.needs) as target:
+        return _run(scenario, target, plan, DEFAULT_TENANT, None)
 
 
 def run_on_existing_cluster(
@@ -346,11 +348,11 @@ def run_on_existing_cluster(
 
 
 def _run(
-    scenario: Scenario, ground: TargetCluster, plan: RunPlan, tenant: str, token: str | None
+    scenario: Scenario, target: TargetCluster, plan: RunPlan, tenant: str, token: str | None
 ) -> ChaosReport:
-    reach = ClientFactory(
-        endpoints=tuple(member.address for member in ground.members),
-        zones=tuple(sorted({member.zone for member in ground.members})),
+    factory = ClientFactory(
+        endpoints=tuple(member.address for member in target.members),
+        zones=tuple(sorted({member.zone for member in target.members})),
         run=f"chaos-{secrets.token_hex(_NAME_BYTES)}",
         tenant=tenant,
         token=token,
@@ -358,19 +360,19 @@ def _run(
 
     async def whole() -> ChaosReport:
         try:
-            return await ScenarioRun(scenario, ground, reach, plan).run()
+            return await ScenarioRun(scenario, target, factory, plan).run()
         finally:
-            if not isinstance(ground, LocalTargetCluster):
-                await _clean(reach)
+            if not isinstance(target, LocalTargetCluster):
+                await _clean(factory)
 
     return asyncio.run(whole())
 
 
-async def _clean(reach: ClientFactory) -> None:
+async def _clean(factory: ClientFactory) -> None:
     """Delete the run's namespaces."""
-    async with AsyncAdmin(reach.endpoints, token=reach.token) as admin:
+    async with AsyncAdmin(factory.endpoints, token=factory.token) as admin:
         for namespace in NAMESPACES:
-            await admin.delete(reach.name(namespace))
+            await admin.delete(factory.name(namespace))
 
 
 def _tenant(file: ClusterFile, token: str | None) -> str:

@@ -52,38 +52,38 @@ class FaultInjector:
         confirm: records that an injection had its effect.
     """
 
-    ground: TargetCluster
+    target: TargetCluster
     watcher: AsyncClient
     marker: bytes
     span_s: float
     restored: Callable[[], Awaitable[object]]
-    draw: random.Random
+    rng: random.Random
     begin: Callable[[], None]
     down: Callable[[Collection[str]], AbstractContextManager[None]]
-    prove: Callable[[], None]
+    confirm: Callable[[], None]
 
     @property
     def local(self) -> LocalTargetCluster:
         """The cluster, if it was started for the run."""
-        if not isinstance(self.ground, LocalTargetCluster):
+        if not isinstance(self.target, LocalTargetCluster):
             raise UnsupportedError(
                 "this scenario needs a test cluster", hint="run it without --cluster"
             )
-        return self.ground
+        return self.target
 
     def zone(self) -> list[str]:
         """Return the nodes of a random zone."""
-        return self.of_zone(self.draw.choice(self.ground.members).zone)
+        return self.of_zone(self.rng.choice(self.target.members).zone)
 
     def of_zone(self, zone: str) -> list[str]:
         """Return the nodes of a zone."""
-        return [member.name for member in self.ground.members if member.zone == zone]
+        return [member.name for member in self.target.members if member.zone == zone]
 
     def others(self, names: Collection[str]) -> list[str]:
         """Return all other nodes."""
-        return [member.name for member in self.ground.members if member.name not in names]
+        return [member.name for member in self.target.members if member.name not in names]
 
-    async def last(self) -> None:
+    async def hold(self) -> None:
         """Sleep for the fault's duration."""
         await asyncio.sleep(self.span_s)
 
@@ -92,7 +92,7 @@ class FaultInjector:
         kill = self.local.cluster.kill
         self.begin()
         await asyncio.gather(*(asyncio.to_thread(kill, name) for name in names))
-        self.prove()
+        self.confirm()
 
     async def restart(self, names: Iterable[str]) -> None:
         """Restart nodes, stopping running ones gracefully."""
@@ -100,54 +100,54 @@ class FaultInjector:
         await asyncio.gather(*(asyncio.to_thread(restart, name) for name in names))
 
 
-async def zone_kill(harm: FaultInjector) -> None:
+async def zone_kill(fault: FaultInjector) -> None:
     """Kill all nodes of a zone."""
-    await _kill_for_a_while(harm, harm.zone())
+    await _kill_for_a_while(fault, fault.zone())
 
 
-async def leader_kill(harm: FaultInjector) -> None:
+async def leader_kill(fault: FaultInjector) -> None:
     """Kill the leader of the first shard's group."""
-    await _kill_for_a_while(harm, [await leader_of(harm.watcher, "shard-0")])
+    await _kill_for_a_while(fault, [await leader_of(fault.watcher, "shard-0")])
 
 
-async def all_at_once(harm: FaultInjector) -> None:
+async def all_at_once(fault: FaultInjector) -> None:
     """Kill all nodes and restart them at once."""
-    names = harm.others(())
-    with harm.down(names):
-        await harm.kill(names)
-        await harm.restart(names)
+    names = fault.others(())
+    with fault.down(names):
+        await fault.kill(names)
+        await fault.restart(names)
 
 
-async def rolling_restart(harm: FaultInjector) -> None:
+async def rolling_restart(fault: FaultInjector) -> None:
     """Restart the nodes one by one, waiting for their copies in between."""
-    for name in harm.others(()):
-        harm.begin()
-        with harm.down([name]):
-            await harm.restart([name])
-        harm.prove()
-        await harm.restored()
+    for name in fault.others(()):
+        fault.begin()
+        with fault.down([name]):
+            await fault.restart([name])
+        fault.confirm()
+        await fault.restored()
 
 
-async def pause(harm: FaultInjector) -> None:
+async def pause(fault: FaultInjector) -> None:
     """Pause all processes of a zone, leaving their connections open."""
-    names = harm.zone()
-    harm.begin()
-    with harm.down(names):
+    names = fault.zone()
+    fault.begin()
+    with fault.down(names):
         try:
-            _send(harm, names, signal.SIGSTOP)
-            await harm.last()
-            if all(is_stopped(harm.ground.pid(name)) for name in names):
-                harm.prove()
+            _send(fault, names, signal.SIGSTOP)
+            await fault.hold()
+            if all(is_stopped(fault.target.pid(name)) for name in names):
+                fault.confirm()
         finally:
-            _send(harm, names, signal.SIGCONT)
+            _send(fault, names, signal.SIGCONT)
 
 
-async def slow_node(harm: FaultInjector) -> None:
+async def slow_node(fault: FaultInjector) -> None:
     """Pause a node for nine tenths of the time."""
-    name = harm.draw.choice(harm.ground.members).name
-    pid, end_s = harm.ground.pid(name), time.monotonic() + harm.span_s
+    name = fault.rng.choice(fault.target.members).name
+    pid, end_s = fault.target.pid(name), time.monotonic() + fault.span_s
     stopped = False
-    harm.begin()
+    fault.begin()
     try:
         while time.monotonic() < end_s:
             send(pid, signal.SIGSTOP)
@@ -156,72 +156,72 @@ async def slow_node(harm: FaultInjector) -> None:
             send(pid, signal.SIGCONT)
             await asyncio.sleep(_SLOW_TURN_S * SLOW_SHARE)
         if stopped:
-            harm.prove()
+            fault.confirm()
     finally:
         send(pid, signal.SIGCONT)
 
 
-async def partition(harm: FaultInjector) -> None:
+async def partition(fault: FaultInjector) -> None:
     """Partition one zone from the others."""
-    names = harm.zone()
-    there = _between(names, harm.others(names))
-    await _cut(harm, there + [link[::-1] for link in there])
+    names = fault.zone()
+    there = _between(names, fault.others(names))
+    await _cut(fault, there + [link[::-1] for link in there])
 
 
-async def one_way_partition(harm: FaultInjector) -> None:
+async def one_way_partition(fault: FaultInjector) -> None:
     """Block the traffic from one zone to the others, but not the reverse."""
-    names = harm.zone()
-    await _cut(harm, _between(names, harm.others(names)))
+    names = fault.zone()
+    await _cut(fault, _between(names, fault.others(names)))
 
 
-async def flapping(harm: FaultInjector) -> None:
+async def flapping(fault: FaultInjector) -> None:
     """Partition and heal one zone repeatedly."""
-    names = harm.zone()
-    there = _between(names, harm.others(names))
-    links, rest_s = there + [link[::-1] for link in there], harm.span_s
+    names = fault.zone()
+    there = _between(names, fault.others(names))
+    links, rest_s = there + [link[::-1] for link in there], fault.span_s
     while rest_s > 0:
-        await _cut(harm, links, _FLAP_S)
+        await _cut(fault, links, _FLAP_S)
         await asyncio.sleep(_FLAP_S)
         rest_s -= 2 * _FLAP_S
 
 
-async def disk_full(harm: FaultInjector) -> None:
+async def disk_full(fault: FaultInjector) -> None:
     """Fill a node's disk, then free it and restart the node."""
-    disk, name = harm.local.disk, harm.local.odd
-    harm.begin()
+    disk, name = fault.local.disk, fault.local.victim
+    fault.begin()
     try:
         await asyncio.to_thread(disk.fill)
-        await harm.last()
-        if await _told(harm, name, lambda node: any(group.halted for group in node.groups)):
-            harm.prove()
+        await fault.hold()
+        if await _reports(fault, name, lambda node: any(group.halted for group in node.groups)):
+            fault.confirm()
     finally:
         disk.free()
-    with harm.down([name]):
-        await harm.restart([name])
+    with fault.down([name]):
+        await fault.restart([name])
 
 
-async def clock_skew(harm: FaultInjector) -> None:
+async def clock_skew(fault: FaultInjector) -> None:
     """Set a node's clock one hour ahead."""
-    dial = harm.local.dial
-    harm.begin()
+    clock = fault.local.clock
+    fault.begin()
     try:
-        dial.turn(_SKEW_S)
-        await harm.last()
+        clock.set_offset(_SKEW_S)
+        await fault.hold()
     finally:
-        dial.turn(0.0)
-    if dial.misread:
-        harm.prove()
+        clock.set_offset(0.0)
+    if clock.misread:
+        fault.confirm()
 
 
-async def bit_flip(harm: FaultInjector) -> None:
+async def bit_flip(fault: FaultInjector) -> None:
     """Flip a bit in every block that a node holds in memory."""
-    name = harm.draw.choice(harm.ground.members).name
-    (before,) = (_damaged(node) for node in await harm.watcher.status() if node.info.name == name)
-    harm.begin()
-    flipped = await harm.ground.flip(name, harm.marker)
-    await harm.last()
-    if flipped and await _told(harm, name, lambda node: _damaged(node) > before):
-        harm.prove()
+    name = fault.rng.choice(fault.target.members).name
+    (before,) = (_damaged(node) for node in await fault.watcher.status() if node.info.name == name)
+    fault.begin()
+    flipped = await fault.target.flip(name, fault.marker)
+    await fault.hold()
+    if flipped and await _reports(fault, name, lambda node: _damaged(node) > before):
+        fault.confirm()
 
 
 async def leader_of(watcher: AsyncClient, group: str) -> str:
@@ -239,11 +239,11 @@ async def leader_of(watcher: AsyncClient, group: str) -> str:
     raise DeadlineError(f"group {group} has no leader", limit=f"{_LEADER_S:g} s")
 
 
-async def _told(harm: FaultInjector, name: str, of: Callable[[NodeStatus], bool]) -> bool:
+async def _reports(fault: FaultInjector, name: str, of: Callable[[NodeStatus], bool]) -> bool:
     """Return whether a node's status satisfies `of` within `_NOTICE_S`."""
     end_s = time.monotonic() + _NOTICE_S
     while time.monotonic() < end_s:
-        if any(node.info.name == name and of(node) for node in await harm.watcher.status()):
+        if any(node.info.name == name and of(node) for node in await fault.watcher.status()):
             return True
         await asyncio.sleep(_POLL_S)
     return False
@@ -254,34 +254,34 @@ def _damaged(node: NodeStatus) -> int:
     return node.counters.get("corrupt_blocks", 0) + node.counters.get("mended_blocks", 0)
 
 
-async def _kill_for_a_while(harm: FaultInjector, names: Collection[str]) -> None:
-    with harm.down(names):
-        await harm.kill(names)
-        await harm.last()
-        await harm.restart(names)
+async def _kill_for_a_while(fault: FaultInjector, names: Collection[str]) -> None:
+    with fault.down(names):
+        await fault.kill(names)
+        await fault.hold()
+        await fault.restart(names)
 
 
-async def _cut(harm: FaultInjector, cut: Collection[Link], seconds: float | None = None) -> None:
-    links, held = harm.local.links, harm.local.links.held
-    harm.begin()
+async def _cut(fault: FaultInjector, cut: Collection[Link], seconds: float | None = None) -> None:
+    links, held = fault.local.links, fault.local.links.held
+    fault.begin()
     if not links.carried >= set(cut):
         raise UnsupportedError("the links to cut have carried no traffic")
     try:
         links.cut(cut)
-        await asyncio.sleep(harm.span_s if seconds is None else seconds)
+        await asyncio.sleep(fault.span_s if seconds is None else seconds)
     finally:
         links.heal()
     if links.held > held:
-        harm.prove()
+        fault.confirm()
 
 
 def _between(sources: Iterable[str], targets: Collection[str]) -> list[Link]:
     return [(source, target) for source in sources for target in targets]
 
 
-def _send(harm: FaultInjector, names: Iterable[str], number: signal.Signals) -> None:
+def _send(fault: FaultInjector, names: Iterable[str], number: signal.Signals) -> None:
     for name in names:
-        send(harm.ground.pid(name), number)
+        send(fault.target.pid(name), number)
 
 
 @dataclass(frozen=True, slots=True)

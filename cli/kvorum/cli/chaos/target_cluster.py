@@ -88,21 +88,21 @@ class LocalTargetCluster(TargetCluster):
         self._stack = ExitStack()
         self._links: PartitionProxy | None = None
         self._disk: SmallDisk | None = None
-        self._dial: ClockOffset | None = None
-        self._odd = ""
+        self._clock: ClockOffset | None = None
+        self._victim = ""
         self.cluster = LocalCluster(replace(settings, wrap=self._wrapped))
 
     def __enter__(self) -> Self:
-        folder = self.cluster.settings.directory
-        if folder is None:
+        directory = self.cluster.settings.directory
+        if directory is None:
             raise UnsupportedError("a test cluster needs a directory")
         with ExitStack() as stack:
             if Capability.LINKS in self._needs:
                 self._links = stack.enter_context(PartitionProxy(self._addresses))
             if Capability.DISKS in self._needs:
-                self._disk = stack.enter_context(SmallDisk(folder / "disk", DISK_BYTES))
+                self._disk = stack.enter_context(SmallDisk(directory / "disk", DISK_BYTES))
             if Capability.CLOCKS in self._needs:
-                self._dial = ClockOffset(folder / "clock", create=True)
+                self._clock = ClockOffset(directory / "clock", create=True)
             stack.enter_context(self.cluster)
             super().__init__(ClusterFile.parse(self.cluster.cluster_file.read_text("utf-8")))
             self._stack = stack.pop_all()
@@ -117,24 +117,24 @@ class LocalTargetCluster(TargetCluster):
         self._stack.close()
 
     @property
-    def odd(self) -> str:
+    def victim(self) -> str:
         """The node with the small disk and the skewed clock."""
-        return self._odd
+        return self._victim
 
     @property
     def links(self) -> PartitionProxy:
         """The proxies between the nodes."""
-        return _there(self._links, Capability.LINKS)
+        return _require(self._links, Capability.LINKS)
 
     @property
     def disk(self) -> SmallDisk:
         """The victim's disk."""
-        return _there(self._disk, Capability.DISKS)
+        return _require(self._disk, Capability.DISKS)
 
     @property
-    def dial(self) -> ClockOffset:
+    def clock(self) -> ClockOffset:
         """The victim's clock offset."""
-        return _there(self._dial, Capability.CLOCKS)
+        return _require(self._clock, Capability.CLOCKS)
 
     def pid(self, name: str) -> int:
         """Return the process of a node."""
@@ -148,23 +148,23 @@ class LocalTargetCluster(TargetCluster):
 
     def _wrapped(self, name: str, command: list[str]) -> list[str]:
         """Wrap a node's command to enable the required faults."""
-        self._odd = self._odd or name
+        self._victim = self._victim or name
         if self._links is not None:
             command = ["env", *self._links.environment(name), *command]
-        if name == self._odd and self._dial is not None:
+        if name == self._victim and self._clock is not None:
             runner = [
                 sys.executable,
                 "-m",
                 "kvorum.cli.chaos.faults.clock_skew",
-                str(self._dial.path),
+                str(self._clock.path),
             ]
             command = [*runner, *command]
-        if name == self._odd and self._disk is not None:
-            command = [*self._disk.prefix, *command, f"--state-dir={self._disk.folder / name}"]
+        if name == self._victim and self._disk is not None:
+            command = [*self._disk.prefix, *command, f"--state-dir={self._disk.directory / name}"]
         return command
 
 
-def _there(thing: T | None, ability: Capability) -> T:
+def _require(thing: T | None, ability: Capability) -> T:
     if thing is None:
         raise UnsupportedError(f"the cluster was started without {ability}")
     return thing

@@ -76,10 +76,10 @@ class Timeline:
     """
 
     readings: list[ReadSample] = field(default_factory=list)
-    harms: list[float] = field(default_factory=list)
-    proven: int = 0
+    injections: list[float] = field(default_factory=list)
+    confirmed: int = 0
     outages: list[Outage] = field(default_factory=list)
-    answers: list[StrongResponse] = field(default_factory=list)
+    responses: list[StrongResponse] = field(default_factory=list)
     fault_s: float = math.inf
     healed_s: float = math.inf
     end_s: float = math.inf
@@ -119,7 +119,7 @@ class Timeline:
 
     def silence_s(self) -> float:
         """Return the longest gap between strong-tier responses since the fault began."""
-        times = [one.at_s for one in self.answers if self.fault_s <= one.at_s < self.end_s]
+        times = [one.at_s for one in self.responses if self.fault_s <= one.at_s < self.end_s]
         edges = [self.fault_s, *sorted(times), self.end_s]
         return max(later - earlier for earlier, later in itertools.pairwise(edges))
 
@@ -127,7 +127,7 @@ class Timeline:
         """Return the time from the fault's end until every zone got a response; None if never."""
         first = {
             one.zone: one.at_s - self.healed_s
-            for one in reversed(self.answers)
+            for one in reversed(self.responses)
             if one.at_s >= self.healed_s
         }
         return max(first.values()) if first.keys() >= set(zones) else None

@@ -37,7 +37,7 @@ class LookupSummary:
     zones: dict[str, int] = field(default_factory=dict)
     reason: MissReason | None = None
 
-    def look(
+    def add_lookup(
         self, client: Client, tokens: TokenArray, timeout_s: float, extras: KeyExtras | None = None
     ) -> None:
         """Look up one chain and add its result."""
@@ -73,10 +73,10 @@ def command(*, name: str | None, naming: FileAddress, connection: Connection, as
     try:
         with connection.files(naming.namespace, create=False) as client:
             if isinstance(key, str):
-                record_size = _look_name(client, key, connection.timeout_s, found)
+                record_size = _lookup_name(client, key, connection.timeout_s, found)
             else:
                 block_format.full_blocks(key)
-                found.look(client, key, connection.timeout_s, naming.extras)
+                found.add_lookup(client, key, connection.timeout_s, naming.extras)
     except NamespaceNotFoundError:
         found.blocks_total = 1 if isinstance(key, str) else block_format.full_blocks(key)
         found.reason = MissReason.NEVER_STORED
@@ -98,16 +98,18 @@ def command(*, name: str | None, naming: FileAddress, connection: Connection, as
     return ExitCode.OK if good else ExitCode.NOT_FOUND
 
 
-def _look_name(client: Client, name: str, timeout_s: float, found: LookupSummary) -> int | None:
+def _lookup_name(client: Client, name: str, timeout_s: float, found: LookupSummary) -> int | None:
     """Look up a name and the extents of its file; return the file's size if the name is there."""
     tokens = block_format.name_tokens(name)
-    found.look(client, tokens, timeout_s)
+    found.add_lookup(client, tokens, timeout_s)
     if not found.blocks:
         return None
     record, _ = FileStore(client, timeout_s, TransferProgress("reading")).read_record(tokens)
     if not record.shares:
         for extent, size in enumerate(block_format.extent_sizes(record.size)):
-            found.look(client, block_format.extent_tokens(record.sha256, extent, size), timeout_s)
+            found.add_lookup(
+                client, block_format.extent_tokens(record.sha256, extent, size), timeout_s
+            )
     return record.size
 
 

@@ -26,7 +26,7 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.config import parse_size
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """Interval between progress requests."""
 SILENCE_S: Final = 60.0
 """`--wait` fails after this long without a response; the migration itself continues."""
@@ -178,22 +178,22 @@ async def _followed(admin: AsyncAdmin) -> Moves:
     Raises:
         KvorumError: a permanent error, or no response for `SILENCE_S`.
     """
-    shown, heard = "", time.monotonic()
+    shown, responded_at = "", time.monotonic()
     while True:
         try:
             moves = await admin.shards.moves()
         except KvorumError as error:
-            if not error.retryable or time.monotonic() - heard > SILENCE_S:
+            if not error.retryable or time.monotonic() - responded_at > SILENCE_S:
                 raise
         else:
-            heard = time.monotonic()
+            responded_at = time.monotonic()
             text = _described(moves).partition("\n")[0]
             if text != shown and sys.stderr.isatty():
                 print(text, file=sys.stderr, flush=True)
                 shown = text
             if moves.is_over:
                 return moves
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 def _weight(text: str) -> tuple[int, int]:

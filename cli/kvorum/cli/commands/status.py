@@ -34,7 +34,7 @@ _LEFT: Final = frozenset(
 _DISPENSABLE: Final = ("address", "arena", "memory", "shard", "up for", "blocks", "log", "term")
 """Columns to drop, in this order, on a narrow terminal."""
 
-Look: TypeAlias = "Callable[[], dict[str, Any]]"
+ReportSource: TypeAlias = "Callable[[], dict[str, Any]]"
 
 
 class Health(enum.StrEnum):
@@ -408,15 +408,15 @@ def command(
     """Show zones, shards, health, fill, hit ratio and replication lag."""
     with connection.observer() as client:
 
-        def look() -> dict[str, Any]:
+        def fetch_report() -> dict[str, Any]:
             topology, nodes = client.topology(), client.status()
             check_admitted(nodes)
             return report(topology, nodes, gib_price)
 
         if watch:
-            _watch(look, interval_s, as_json)
+            _watch(fetch_report, interval_s, as_json)
             return ExitCode.OK
-        value = look()
+        value = fetch_report()
         if as_json:
             print_json(value)
         elif is_terminal():
@@ -439,11 +439,15 @@ def check_admitted(nodes: Sequence[NodeStatus]) -> None:
             raise node.error
 
 
-def _watch(look: Look, interval_s: float, as_json: bool) -> None:
+def _watch(fetch_report: ReportSource, interval_s: float, as_json: bool) -> None:
     """Refresh the report until Ctrl-C."""
     try:
         if as_json or not is_terminal():
-            _repeat(look, interval_s, print_json if as_json else lambda value: print(plain(value)))
+            _repeat(
+                fetch_report,
+                interval_s,
+                print_json if as_json else lambda value: print(plain(value)),
+            )
             return
         from rich.live import Live  # noqa: PLC0415  # only a terminal needs rich
 
@@ -452,12 +456,14 @@ def _watch(look: Look, interval_s: float, as_json: bool) -> None:
             def show(value: dict[str, Any]) -> None:
                 live.update(rich_view(value, live.console.width), refresh=True)
 
-            _repeat(look, interval_s, show)
+            _repeat(fetch_report, interval_s, show)
     except KeyboardInterrupt:
         return
 
 
-def _repeat(look: Look, interval_s: float, show: Callable[[dict[str, Any]], None]) -> None:
+def _repeat(
+    fetch_report: ReportSource, interval_s: float, show: Callable[[dict[str, Any]], None]
+) -> None:
     while True:
-        show(look())
+        show(fetch_report())
         time.sleep(interval_s)

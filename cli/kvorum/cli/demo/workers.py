@@ -158,11 +158,11 @@ def _serve(pipe: Connection, spec: WorkerSpec) -> None:
         ) as generator,
     ):
         client.connect(_CONNECT_S)
-        desk = WorkerServer(generator, client, prompts, spec.max_new_tokens)
-        desk.warm_up()
+        server = WorkerServer(generator, client, prompts, spec.max_new_tokens)
+        server.warm_up()
         pipe.send(Started(time.perf_counter() - began))
         while True:
-            pipe.send(desk.handle(pipe.recv()))
+            pipe.send(server.handle(pipe.recv()))
 
 
 def _load(spec: WorkerSpec) -> tuple[Any, Any]:

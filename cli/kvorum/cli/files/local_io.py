@@ -67,7 +67,7 @@ def open_target(path: str) -> Iterator[BinaryIO]:
             with tempfile.TemporaryFile() as spool:
                 yield spool
                 spool.seek(0)
-                _pour(spool, path)
+                _copy_out(spool, path)
         else:
             with _replacing(Path(path)) as file:
                 yield file
@@ -81,7 +81,7 @@ def _is_special(path: Path) -> bool:
     return path.exists() and not path.is_file() and not path.is_dir()
 
 
-def _pour(spool: BinaryIO, path: str) -> None:
+def _copy_out(spool: BinaryIO, path: str) -> None:
     if path == STANDARD:
         shutil.copyfileobj(spool, sys.stdout.buffer)
         sys.stdout.buffer.flush()

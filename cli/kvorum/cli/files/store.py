@@ -29,7 +29,7 @@ from kvorum.core.errors import (
 
 _READ_BYTES: Final = 1 << 20
 
-_UNASKED: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED)
+_INCONCLUSIVE: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED)
 """Miss reasons that do not show whether a block exists."""
 
 
@@ -159,7 +159,6 @@ def check_content(record: FileRecord, digest: hashlib._Hash) -> None:
         raise ChecksumError(
             f"SHA-256 mismatch: expected {record.sha256.hex()}, got {digest.hexdigest()}",
             field="payload",
-            ,
         )
 
 
@@ -268,7 +267,7 @@ class FileStore:
             tokens = block_format.extent_tokens(record.sha256, extent, size)
             count = block_format.full_blocks(tokens)
             hit = self._chains.find(tokens)
-            if len(hit.blocks) < count and hit.reason in _UNASKED:
+            if len(hit.blocks) < count and hit.reason in _INCONCLUSIVE:
                 raise miss_error(hit.reason, "cannot verify that all blocks were kept")
             kept += len(hit.blocks)
             wanted += count

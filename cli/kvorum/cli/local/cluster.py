@@ -220,7 +220,7 @@ class LocalCluster:
         deadline = time.monotonic() + settings.start_s
         for draw in range(1, _PORT_DRAWS_MAX + 1):
             ports = self._ports()
-            self._found(directory, ports)
+            self._write_cluster_file(directory, ports)
             try:
                 self._launch(directory, deadline, cancelled)
             except UnavailableError:
@@ -251,7 +251,7 @@ class LocalCluster:
             )
         return ports
 
-    def _found(self, directory: Path, ports: Sequence[int]) -> None:
+    def _write_cluster_file(self, directory: Path, ports: Sequence[int]) -> None:
         """Write the cluster file for `ports`."""
         file = ClusterFile.local(
             self.settings.zones,
@@ -372,7 +372,7 @@ def _end(
     """Send SIGTERM to all, wait `drain_s` seconds, and kill the rest."""
     try:
         for process in processes:
-            process.ask_to_stop()
+            process.terminate()
         deadline = time.monotonic() + drain_s + _END_S
         for process in processes:
             process.wait(deadline, hurried)

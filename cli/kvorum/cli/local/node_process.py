@@ -97,7 +97,7 @@ class NodeProcess:
             DeadlineError: the deadline passed. All three include the end of the log.
             CancelledError: `cancelled` returned True.
         """
-        while not self._said_ready():
+        while not self._is_ready():
             if not self.running:
                 usage = self.returncode == ExitCode.USAGE
                 raise (InvalidArgumentError if usage else UnavailableError)(
@@ -112,7 +112,7 @@ class NodeProcess:
                 )
             time.sleep(POLL_S)
 
-    def _said_ready(self) -> bool:
+    def _is_ready(self) -> bool:
         line = f"ready {self.name} ".encode()
         with self.log.open("rb") as log:
             log.seek(self._log_start)
@@ -162,11 +162,13 @@ class NodeProcess:
         self._signal(signal.SIGCONT)
         self._paused = False
 
-    def ask_to_stop(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM, resuming a paused process; does not wait."""
         self._signal(signal.SIGTERM)
         if self._paused:
             self.resume()
+
+    ask_to_stop = terminate  # the name in 0.1.0
 
     def wait(self, deadline: float, cancelled: Callable[[], bool] = never) -> bool:
         """Wait until the process exits, `deadline` passes or the wait is cancelled.

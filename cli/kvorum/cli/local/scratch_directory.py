@@ -20,7 +20,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _PREFIX: Final = "kvorum-"
 _LOCK: Final = "lock"
-_LOOKED_AT_MAX: Final = 256
+_SWEEP_MAX: Final = 256
 
 
 class ScratchDirectory:
@@ -46,7 +46,7 @@ def sweep() -> list[Path]:
     It looks at no more than 256 directories, and only at this user's own.
     """
     candidates = Path(tempfile.gettempdir()).glob(f"{_PREFIX}*/{_LOCK}")
-    return [lock.parent for lock in islice(candidates, _LOOKED_AT_MAX) if _sweep(lock)]
+    return [lock.parent for lock in islice(candidates, _SWEEP_MAX) if _sweep(lock)]
 
 
 def _sweep(path: Path) -> bool:

@@ -17,17 +17,17 @@ CELL = Cell(size_bytes=MIB, count=1)
 TOLD: list[tuple[str, str]] = []
 
 
-class FakeHand:
+class FakeWorker:
     def __init__(self, subject: str, fails_at: str = "") -> None:
         self._subject = subject
         self._fails_at = fails_at
         self._ordered: list[str] = []
 
-    def order(self, do: str, **_: Any) -> None:
+    def send(self, do: str, **_: Any) -> None:
         TOLD.append((self._subject, do))
         self._ordered.append(do)
 
-    def answer(self) -> Any:
+    def receive(self) -> Any:
         do = self._ordered.pop(0)
         if do == self._fails_at:
             raise SubjectError("broken")
@@ -35,14 +35,14 @@ class FakeHand:
             return 1
         return {"taken_ns": [1_000, 2_000], "begin_ns": 0, "end_ns": 3_000, "cpu_ns": 1}
 
-    def ask(self, do: str, **arguments: Any) -> Any:
-        self.order(do, **arguments)
+    def call(self, do: str, **arguments: Any) -> Any:
+        self.send(do, **arguments)
         return self.answer()
 
 
 def subject(system: str, path: str = "tcp", fails_at: str = "") -> Subject:
-    hands: Any = [FakeHand(system, fails_at) for _ in range(2)]
-    return Subject(system, path, (), hands)
+    workers: Any = [FakeWorker(system, fails_at) for _ in range(2)]
+    return Subject(system, path, (), workers)
 
 
 @pytest.fixture(autouse=True)

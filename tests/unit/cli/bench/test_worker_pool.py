@@ -26,24 +26,24 @@ def source(tmp_path: Path) -> Path:
 
 def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
     with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
-        assert len(subject.hands) == 2
-        subject.ask(2, "open", cell=CELL, turn=3)
-        for answer in subject.ask(2, "put") + subject.ask(2, "get"):
+        assert len(subject.workers) == 2
+        subject.call(2, "open", cell=CELL, turn=3)
+        for answer in subject.call(2, "put") + subject.call(2, "get"):
             assert len(answer["taken_ns"]) == Cell(**CELL).calls
             assert answer["begin_ns"] < answer["end_ns"]
-        subject.ask(2, "check", slots=4)
-        subject.hands[0].order("load", kind="bulk")
-        subject.hands[0].order("rest")
-        assert subject.hands[0].answer() >= 0
-        subject.hands[0].answer()
-    assert [hand._process.returncode for hand in subject.hands] == [0, 0]
+        subject.call(2, "check", slots=4)
+        subject.workers[0].send("load", kind="bulk")
+        subject.workers[0].send("rest")
+        assert subject.workers[0].receive() >= 0
+        subject.workers[0].receive()
+    assert [worker._process.returncode for worker in subject.workers] == [0, 0]
 
 
 def test_wrong_bytes_are_told_as_such(tmp_path: Path, source: Path) -> None:
     with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
-        subject.ask(1, "open", cell={**CELL, "crc": False}, turn=0)
-        with pytest.raises(SubjectError, match="other bytes came back") as caught:
-            subject.ask(1, "check", slots=1)  # nothing was put
+        subject.call(1, "open", cell={**CELL, "crc": False}, turn=0)
+        with pytest.raises(SubjectError, match="wrong bytes") as caught:
+            subject.call(1, "check", slots=1)  # nothing was put
         assert caught.value.is_wrong
 
 
@@ -57,8 +57,8 @@ def test_a_system_that_cannot_be_reached_is_an_error(tmp_path: Path, source: Pat
 
 
 def test_a_worker_that_died_is_noticed(tmp_path: Path) -> None:
-    hand = WorkerProcess("worker", tmp_path)
-    os.kill(hand.pid, signal.SIGKILL)
+    worker = WorkerProcess("worker", tmp_path)
+    os.kill(worker.pid, signal.SIGKILL)
     with pytest.raises(SubjectError):
-        hand.ask("rest")
-    hand.end()
+        worker.call("rest")
+    worker.end()

@@ -17,14 +17,14 @@ MEASURED: Mapping[str, float | None] = {
 
 
 def outcome(**measured: float | None) -> ChaosReport:
-    journal = Timeline(fault_s=1.0, healed_s=2.0, end_s=3.0, harms=[1.0])
-    journal.readings = [ReadSample(at_s / 4, 0.01 * at_s, 4, 4, 4 - at_s % 2) for at_s in range(8)]
-    journal.answers = [StrongResponse(at_s / 4, "a") for at_s in range(12)]
+    timeline = Timeline(fault_s=1.0, healed_s=2.0, end_s=3.0, injections=[1.0])
+    timeline.readings = [ReadSample(at_s / 4, 0.01 * at_s, 4, 4, 4 - at_s % 2) for at_s in range(8)]
+    timeline.responses = [StrongResponse(at_s / 4, "a") for at_s in range(12)]
     return ChaosReport(
         scenario="pause",
         limits={"stale_window_s": 1.0},
         measured={**MEASURED, **measured},
-        journal=journal,
+        timeline=timeline,
         errors={"strong: DEADLINE": 3},
         troubles=["one"] * 20,
         load_per_core=0.5,
@@ -58,7 +58,7 @@ def test_a_picture_shows_it(tmp_path: Path) -> None:
     report.draw(outcome(), tmp_path / "run.svg")
     text = (tmp_path / "run.svg").read_text(encoding="utf-8")
     assert "<svg" in text
-    assert "<!-- harm under way; a line for each -->" in text
+    assert "<!-- fault phase; a line for each injection -->" in text
 
 
 def test_what_happens_falls_into_its_span_of_time() -> None:

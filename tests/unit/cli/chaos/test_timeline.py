@@ -7,12 +7,12 @@ import pytest
 from kvorum.cli.chaos.timeline import Outage, Phase, ReadSample, StrongResponse, Timeline
 
 
-def journal() -> Timeline:
+def timeline() -> Timeline:
     return Timeline(fault_s=10.0, healed_s=20.0, end_s=30.0)
 
 
 def test_a_hit_ratio_counts_what_arrived_in_its_phase() -> None:
-    kept = journal()
+    kept = timeline()
     kept.readings = [
         ReadSample(1.0, 0.1, 4, 4, 4),
         ReadSample(9.9, 20.0, 4, 4, 2),
@@ -23,7 +23,7 @@ def test_a_hit_ratio_counts_what_arrived_in_its_phase() -> None:
 
 
 def test_a_stale_window_is_how_long_promises_by_a_node_outlive_it() -> None:
-    kept = journal()
+    kept = timeline()
     kept.outages = [Outage(frozenset("a"), 10.0, 15.0), Outage(frozenset("b"), 16.0)]
     kept.readings = [
         ReadSample(12.0, 0.1, 4, 2, 2),  # fewer were found, and all of them arrived
@@ -39,15 +39,19 @@ def test_a_stale_window_is_how_long_promises_by_a_node_outlive_it() -> None:
 
 
 def test_silence_counts_from_the_fault_to_the_end() -> None:
-    kept = journal()
+    kept = timeline()
     assert kept.silence_s() == 20.0
-    kept.answers = [StrongResponse(at_s, "a") for at_s in (3.0, 11.0, 18.5, 29.0)]
+    kept.responses = [StrongResponse(at_s, "a") for at_s in (3.0, 11.0, 18.5, 29.0)]
     assert kept.silence_s() == 10.5
 
 
 def test_all_zones_serve_again_when_the_last_one_does() -> None:
-    kept = journal()
-    kept.answers = [StrongResponse(19.0, "b"), StrongResponse(21.0, "a"), StrongResponse(22.0, "a")]
+    kept = timeline()
+    kept.responses = [
+        StrongResponse(19.0, "b"),
+        StrongResponse(21.0, "a"),
+        StrongResponse(22.0, "a"),
+    ]
     assert kept.serves_again_s(("a", "b")) is None
-    kept.answers.append(StrongResponse(24.0, "b"))
+    kept.responses.append(StrongResponse(24.0, "b"))
     assert kept.serves_again_s(("a", "b")) == pytest.approx(4.0)

@@ -71,7 +71,7 @@ def test_what_is_cut_off_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert run(["check", *recorded(tmp_path, bytes_max=200), "--json"]) == ExitCode.FAILURE
     found = report(capsys)
     assert found["violations"] == []
-    assert found["gave_up"] == ["the history of w is cut off"]
+    assert found["gave_up"] == ["the history of w is truncated"]
 
 
 def test_giving_up_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

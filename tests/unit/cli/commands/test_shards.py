@@ -56,7 +56,7 @@ class Cluster:
 def called(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
     def call(cluster: Cluster, *args: str, code: int = ExitCode.OK) -> str:
         monkeypatch.setattr(options, "AsyncAdmin", lambda *_, **__: cluster)
-        monkeypatch.setattr(shards, "LOOK_S", 0.0)
+        monkeypatch.setattr(shards, "POLL_S", 0.0)
         assert run(["shards", *args]) == code
         return capsys.readouterr().out
 
@@ -95,12 +95,12 @@ def test_who_waits_hears_how_it_ended(called: Any) -> None:
     assert cluster.states == []
     sent_back = Cluster(over(cancelled=97))
     text = called(sent_back, "rebalance", "--wait", *TOKEN, code=ExitCode.FAILURE)
-    assert "4000 of 4097 slots moved, 97 sent back" in text
+    assert "4000 of 4097 slots moved, 97 cancelled" in text
 
 
 def test_the_status_says_what_is_under_way_and_how_long_it_takes(called: Any) -> None:
     text = called(Cluster(HALF_WAY), "status", *TOKEN)
-    assert "2000 of 4097 slots moved, time left: 62 s, at most 64.0 MiB a second" in text
+    assert "2000 of 4097 slots moved, time left: 62 s, at most 64.0 MiB per second" in text
     assert "driven by kvorum-a-0\nbatch 7: shard 0 -> 3, 256 slots, copy for 2 s\n" in text
     value = json.loads(called(Cluster(HALF_WAY), "status", "--json", *TOKEN))
     assert (value["moved"], value["eta_s"], value["batches"][0]["step"]) == (2_000, 61.7, "copy")
@@ -108,7 +108,7 @@ def test_the_status_says_what_is_under_way_and_how_long_it_takes(called: Any) ->
 
 def test_batches_are_sent_back(called: Any) -> None:
     cluster = Cluster()
-    assert called(cluster, "cancel", "7", *TOKEN) == "1 batch sent back\n"
+    assert called(cluster, "cancel", "7", *TOKEN) == "1 batch cancelled\n"
     assert cluster.asked == [{"cancel": (7,)}]
 
 

@@ -203,7 +203,7 @@ def test_a_group_is_led_by_whom_the_highest_term_names() -> None:
     assert (shard["leader"], shard["term"], shard["commit_index"]) == ("kvorum-c-0", 3, 40)
     assert [each["node"] for each in shard["replicas"]] == [n.info.name for n in nodes]
     rows = next(table for table in tables(value) if table.title == "Consensus groups").rows
-    assert rows[0][1] == "nobody"
+    assert rows[0][1] == "none"
     assert rows[1] == (
         *("shard-0", "kvorum-c-0", "3", "2 of 3 vote", "40", "2"),
         *(format_size(4_096), "kvorum-c-0 refuses x: stranger"),

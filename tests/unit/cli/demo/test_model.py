@@ -18,7 +18,9 @@ def test_model_names():
 
 def test_missing_library_has_an_install_hint(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: name != "torch")
-    with pytest.raises(UsageError, match=r"needs torch; run `pip install '\.\[demo\]'` in the"):
+    with pytest.raises(
+        UsageError, match=r"needs torch; hint: run `pip install '\.\[demo\]'` in the"
+    ):
         model.check_installed()
 
 

@@ -79,7 +79,7 @@ def test_a_request_to_a_dead_worker_is_an_error(monkeypatch: pytest.MonkeyPatch)
     with Worker(spec("worker-x")) as worker:
         with pytest.raises(CommandError):
             worker.started(WAIT_S)
-        with pytest.raises(CommandError, match="worker-x ended"):
+        with pytest.raises(CommandError, match="worker-x exited"):
             worker.ask("?", plain_first=True, timeout_s=WAIT_S)
 
 
@@ -89,7 +89,7 @@ def test_a_worker_that_hangs_is_given_up_and_killed(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(workers, "_STOP_S", 0.1)
     with Worker(spec("worker-x")) as worker:
         worker.started(WAIT_S)
-        with pytest.raises(CommandError, match="did not answer") as caught:
+        with pytest.raises(CommandError, match="did not respond") as caught:
             worker.ask("?", plain_first=True, timeout_s=0.1)
         process = worker._process
     assert caught.value.limit == "0.1 s"

@@ -150,5 +150,5 @@ def test_numpy_files_with_objects_are_refused(tmp_path: Path) -> None:
 
 
 def test_two_lists_are_bad_usage(tmp_path: Path) -> None:
-    with pytest.raises(CommandError, match="exclude"):
+    with pytest.raises(CommandError, match="exclusive"):
         read_tokens("1", tmp_path / "t.json")

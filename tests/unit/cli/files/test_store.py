@@ -158,7 +158,7 @@ def test_a_lost_block_is_a_miss_with_its_reason() -> None:
     blocks = Blocks()
     store_of(blocks).put("n", io.BytesIO(content_of(LARGE)), overwrite=False)
     del blocks.held[list(blocks.held)[3]]
-    with pytest.raises(NotFoundError, match="3 of 16 blocks are there") as caught:
+    with pytest.raises(NotFoundError, match="3 of 16 blocks found") as caught:
         get(blocks, "n")
     assert caught.value.reason == "EVICTED"
 
@@ -217,7 +217,7 @@ def test_part_of_a_file_is_a_miss() -> None:
     blocks = Blocks()
     tokens_of(blocks).put(TOKENS, io.BytesIO(b"content"))
     del blocks.held[TOKENS.tobytes()]
-    with pytest.raises(NotFoundError, match="2 of 3 blocks are there"):
+    with pytest.raises(NotFoundError, match="2 of 3 blocks found"):
         tokens_of(blocks).get(TOKENS, io.BytesIO())
 
 
@@ -254,5 +254,5 @@ class Late(Blocks):
 
 def test_blocks_that_nobody_was_asked_for_in_time_are_not_said_to_be_gone() -> None:
     files = store_of(Late())
-    with pytest.raises(DeadlineError, match="not known"):
+    with pytest.raises(DeadlineError, match="cannot verify"):
         files.put("late", io.BytesIO(bytes(LARGE)), overwrite=False)

@@ -112,7 +112,7 @@ def test_a_paused_process_can_be_asked_to_stop(spawn: Spawn) -> None:
     process = spawn(READY + SLEEP)
     process.wait_ready(deadline())
     process.pause()
-    process.ask_to_stop()
+    process.terminate()
     assert process.wait(deadline())
     assert process.returncode == -15
 
@@ -120,7 +120,7 @@ def test_a_paused_process_can_be_asked_to_stop(spawn: Spawn) -> None:
 def test_waiting_for_a_deaf_process_ends(spawn: Spawn) -> None:
     process = spawn(DEAF + READY + SLEEP)
     process.wait_ready(deadline())
-    process.ask_to_stop()
+    process.terminate()
     assert not process.wait(time.monotonic() + 0.1)
     assert process.running
 
@@ -137,13 +137,13 @@ def test_kill_reaches_what_the_process_started(spawn: Spawn) -> None:
 
 def test_misuse_is_refused(spawn: Spawn, tmp_path: Path) -> None:
     process = spawn(SLEEP)
-    with pytest.raises(UnavailableError, match="running already"):
+    with pytest.raises(UnavailableError, match="already running"):
         process.start()
     process.kill()
     with pytest.raises(UnavailableError, match="not running"):
         process.pause()
     absent = NodeProcess("n", [str(tmp_path / "absent")], tmp_path / "n.log")
     assert (absent.pid, absent.running, absent.returncode) == (None, False, None)
-    with pytest.raises(UnavailableError, match="cannot be started"):
+    with pytest.raises(UnavailableError, match="cannot start"):
         absent.start()
     absent.kill()

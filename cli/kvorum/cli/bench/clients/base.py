@@ -35,7 +35,7 @@ class BenchClient(Protocol):
             WrongBytesError: a CRC-32C differs.
         """
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Check that a slot's first block exists."""
 
     def load(self) -> None:
@@ -51,7 +51,7 @@ class Checksums:
     def __init__(self) -> None:
         self._wanted: dict[int, list[int]] = {}
 
-    def note(self, slot: int, blocks: Blocks) -> None:
+    def record(self, slot: int, blocks: Blocks) -> None:
         """Compute the checksums of a slot that is being put."""
         self._wanted[slot] = [crc32c(block) for block in blocks]
 
@@ -76,8 +76,8 @@ def create_client(
     """Import a system's client and connect it to `target` over the transport `path`."""
     name = "raw_socket" if system == "socket" else system
     module = importlib.import_module(f"kvorum.cli.bench.clients.{name}")
-    lane: BenchClient = module.connect(path, client, target, buffers)
-    return lane
+    connected: BenchClient = module.connect(path, client, target, buffers)
+    return connected
 
 
 class Buffers:

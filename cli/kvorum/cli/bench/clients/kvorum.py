@@ -88,7 +88,7 @@ class KvorumClient:
             raise RuntimeError(f"expected {self._transport}, got {fetched.bytes_by_transport}")
         return cut(into, self._cell.size_bytes)
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Look up the chain of a slot."""
         self._found(slot)
 
@@ -119,7 +119,7 @@ class KvorumViewClient(KvorumClient):
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
         """Close the last view and generate new chains."""
-        self._give_back()
+        self._close_view()
         super().open(cell, slots)
 
     def locate(self) -> None:
@@ -128,7 +128,7 @@ class KvorumViewClient(KvorumClient):
 
     def get(self, slot: int, into: memoryview) -> Blocks:  # noqa: ARG002  # nothing is copied
         """Close the last view and open one of this slot."""
-        self._give_back()
+        self._close_view()
         view = self._view = self._client.view(self._hits[slot], verify=self._cell.crc)
         if view.tokens != BLOCK_TOKENS * self._cell.count or not view.shared:
             raise RuntimeError(f"expected a shared view of {self._cell.count} blocks, got {view!r}")
@@ -137,10 +137,10 @@ class KvorumViewClient(KvorumClient):
 
     def close(self) -> None:
         """Close the last view and disconnect."""
-        self._give_back()
+        self._close_view()
         super().close()
 
-    def _give_back(self) -> None:
+    def _close_view(self) -> None:
         if self._view is not None:
             self._view.close()
             self._view = None

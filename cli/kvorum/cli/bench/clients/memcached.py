@@ -37,7 +37,7 @@ class MemcachedClient:
         """Store the blocks."""
         blocks = self._slots[slot]
         if self._cell.crc:
-            self._checksums.note(slot, blocks)
+            self._checksums.record(slot, blocks)
         parts: list[memoryview] = []
         for key, block in zip(self._keys(slot), blocks, strict=True):
             line = f"set {key} 0 0 {block.nbytes}\r\n".encode()
@@ -64,7 +64,7 @@ class MemcachedClient:
             self._checksums.check(slot, blocks)
         return blocks
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Touch the first key, which does not return its value."""
         self._connection.sendall(f"touch {self._keys(slot)[0]} 0\r\n".encode())
         self._expect(b"TOUCHED\r\n")

@@ -29,7 +29,7 @@ class MemcpyClient:
         for kept, block in zip(self._kept(slot), self._slots[slot], strict=True):
             _copy(kept, block)
         if self._cell.crc:
-            self._checksums.note(slot, self._slots[slot])
+            self._checksums.record(slot, self._slots[slot])
 
     def locate(self) -> None:
         """Do nothing."""
@@ -43,7 +43,7 @@ class MemcpyClient:
             self._checksums.check(slot, blocks)
         return blocks
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Locate a slot in the store."""
         self._kept(slot)
 

@@ -47,7 +47,7 @@ class MooncakeClient:
     def put(self, slot: int) -> None:
         """Store the blocks."""
         if self._cell.crc:
-            self._checksums.note(slot, self._slots[slot])
+            self._checksums.record(slot, self._slots[slot])
         keys, pointers, size = self._keys[slot], self._pointers[slot], self._cell.size_bytes
         if len(keys) > 1:
             codes = self._store.batch_put_from(keys, pointers, [size] * len(keys))
@@ -74,7 +74,7 @@ class MooncakeClient:
             self._checksums.check(slot, blocks)
         return blocks
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Check that the first key exists."""
         if self._store.is_exist(self._keys[slot][0]) != 1:
             raise WrongBytesError("a stored key is missing from Mooncake")

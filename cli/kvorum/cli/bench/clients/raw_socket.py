@@ -101,14 +101,14 @@ class SocketClient:
                     raise WrongBytesError(f"CRC-32C mismatch in slot {slot}")
         return blocks
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """Do one empty round trip."""
         self._connection.sendall(self._request(LOOK, slot))
         self._await_done()
 
     def load(self) -> None:
         """Do one empty round trip."""
-        self.look(0)
+        self.lookup(0)
 
     def close(self) -> None:
         """Disconnect."""

@@ -43,7 +43,7 @@ class RedisClient:
         """Store the blocks."""
         blocks, keys = self._slots[slot], self._keys[slot]
         if self._cell.crc:
-            self._checksums.note(slot, blocks)
+            self._checksums.record(slot, blocks)
         if len(keys) > 1:
             self._connection.mset(dict(zip(keys, blocks, strict=True)))
         else:
@@ -66,7 +66,7 @@ class RedisClient:
             self._checksums.check(slot, blocks)
         return blocks
 
-    def look(self, slot: int) -> None:
+    def lookup(self, slot: int) -> None:
         """EXISTS."""
         if self._connection.exists(self._keys[slot][0]) != 1:
             raise WrongBytesError("a stored key is missing from Redis")

@@ -13,7 +13,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.bench.clients import raw_socket as lane
+from kvorum.cli.bench.clients import raw_socket as protocol
 from kvorum.cli.bench.results import SOURCE_BYTES
 from kvorum.cli.local.ports import LOOPBACK
 from kvorum.core.checksum import crc32c
@@ -31,34 +31,34 @@ class Connection:
 
     def serve(self) -> None:
         """Serve requests until the client disconnects."""
-        head = memoryview(bytearray(lane.REQUEST.size))
+        head = memoryview(bytearray(protocol.REQUEST.size))
         with self._connection:
-            while lane.receive(self._connection, head):
-                operation, count, offset, size = lane.REQUEST.unpack(head)
+            while protocol.receive(self._connection, head):
+                operation, count, offset, size = protocol.REQUEST.unpack(head)
                 data = self._buffer[offset : offset + count * size]
-                if operation == lane.LOOK:
-                    self._connection.sendall(lane.DONE)
-                elif operation in (lane.PUT, lane.PUT_CHECKED):
-                    self._put(data, offset, size, checked=operation == lane.PUT_CHECKED)
+                if operation == protocol.LOOK:
+                    self._connection.sendall(protocol.DONE)
+                elif operation in (protocol.PUT, protocol.PUT_CHECKED):
+                    self._put(data, offset, size, checked=operation == protocol.PUT_CHECKED)
                 else:
-                    self._get(data, offset, checked=operation == lane.GET_CHECKED)
+                    self._get(data, offset, checked=operation == protocol.GET_CHECKED)
 
     def _put(self, data: memoryview, offset: int, size: int, *, checked: bool) -> None:
-        answer = lane.DONE
+        answer = protocol.DONE
         if checked:
             checksums = memoryview(bytearray(4 * (data.nbytes // size))).cast("I")
-            lane.receive(self._connection, checksums.cast("B"))
-            lane.receive(self._connection, data)
+            protocol.receive(self._connection, checksums.cast("B"))
+            protocol.receive(self._connection, data)
             for at, wanted in enumerate(checksums):
                 if crc32c(data[at * size : (at + 1) * size]) != wanted:
-                    answer = lane.CORRUPT
+                    answer = protocol.CORRUPT
             self._checksums[offset] = checksums.cast("B")
         else:
-            lane.receive(self._connection, data)
+            protocol.receive(self._connection, data)
         self._connection.sendall(answer)
 
     def _get(self, data: memoryview, offset: int, *, checked: bool) -> None:
-        lane.send(self._connection, [self._checksums[offset], data] if checked else [data])
+        protocol.send(self._connection, [self._checksums[offset], data] if checked else [data])
 
 
 def _accept(listener: socket.socket) -> None:

@@ -33,7 +33,7 @@ class ClockOffset:
         """The number of skewed clock reads."""
         return int(_FIELDS.unpack_from(self._map)[1])
 
-    def turn(self, by_s: float) -> None:
+    def set_offset(self, by_s: float) -> None:
         """Set the offset in seconds."""
         struct.pack_into("=q", self._map, 0, round(by_s * 1e9))
 
@@ -48,10 +48,10 @@ class ClockOffset:
 def main() -> None:
     """Run a module with a skewed clock."""
     _, file, _python, _flag, module, *arguments = sys.argv
-    dial, true_ns = ClockOffset(Path(file)), time.time_ns
+    clock, true_ns = ClockOffset(Path(file)), time.time_ns
 
     def time_ns() -> int:
-        return true_ns() + dial.skew_ns()
+        return true_ns() + clock.skew_ns()
 
     time.time_ns = time_ns
     time.time = lambda: time_ns() / 1e9

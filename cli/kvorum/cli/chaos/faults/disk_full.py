@@ -24,14 +24,14 @@ _HOLD: Final = 'mount -t tmpfs -o "size=$1" kvorum "$0" && echo mounted && exec 
 class SmallDisk:
     """A tmpfs of `size_bytes` mounted at `directory`; a context manager."""
 
-    def __init__(self, folder: Path, size_bytes: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, size_bytes: int) -> None:
+        self.directory = directory
         self._size_bytes = size_bytes
         self._holder: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
-        self.folder.mkdir(parents=True, exist_ok=True)
-        command = [*_UNSHARE, "sh", "-c", _HOLD, str(self.folder), str(self._size_bytes)]
+        self.directory.mkdir(parents=True, exist_ok=True)
+        command = [*_UNSHARE, "sh", "-c", _HOLD, str(self.directory), str(self._size_bytes)]
         try:
             # It exits when its stdin closes, so it cannot outlive this process.
             self._holder = subprocess.Popen(  # noqa: S603  # our own command
@@ -82,7 +82,7 @@ class SmallDisk:
 
     @property
     def _inside(self) -> Path:
-        return Path(f"/proc/{self._pid}/root{self.folder.absolute()}")
+        return Path(f"/proc/{self._pid}/root{self.directory.absolute()}")
 
 
 def fill(path: Path) -> None:

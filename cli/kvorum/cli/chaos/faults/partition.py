@@ -129,12 +129,12 @@ class PartitionProxy:
     ) -> None:
         writers = [writer]
         try:
-            address = await _asked_for(reader)
+            address = await _connect_target(reader)
             target = self._addresses().get(address)
             if target is None:
                 return
             there, back = (source, target), (target, source)
-            if not await self._meet(there, back, reader):
+            if not await self._wait_for_link(there, back, reader):
                 return
             host, _, port = address.rpartition(":")
             far_reader, far_writer = await asyncio.open_connection(host, int(port))
@@ -149,7 +149,7 @@ class PartitionProxy:
             for end in writers:
                 end.transport.abort()
 
-    async def _meet(self, there: Link, back: Link, reader: asyncio.StreamReader) -> bool:
+    async def _wait_for_link(self, there: Link, back: Link, reader: asyncio.StreamReader) -> bool:
         """Wait until neither direction is cut; return False if the caller disconnects first."""
         while {there, back} & self._cuts:
             self.held += 1
@@ -181,7 +181,7 @@ class PartitionProxy:
         writer.close()
 
 
-async def _asked_for(reader: asyncio.StreamReader) -> str:
+async def _connect_target(reader: asyncio.StreamReader) -> str:
     """Return the host:port of a CONNECT request, or "" for any other request."""
     try:
         async with asyncio.timeout(_HEAD_S):

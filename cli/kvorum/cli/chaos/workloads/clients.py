@@ -71,14 +71,16 @@ class ZoneClients:
     """One client per zone, without a history, which could not describe their conflicting writes."""
 
     def __init__(
-        self, reach: ClientFactory, namespace: str, policy: NamespacePolicy, call_s: float
+        self, factory: ClientFactory, namespace: str, policy: NamespacePolicy, call_s: float
     ) -> None:
-        self.clients = [reach.client(namespace, policy, zone, None, call_s) for zone in reach.zones]
+        self.clients = [
+            factory.client(namespace, policy, zone, None, call_s) for zone in factory.zones
+        ]
 
-    async def start(self, patience_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Connect."""
         for client in self.clients:
-            await client.connect(patience_s)
+            await client.connect(timeout_s)
 
     async def close(self) -> None:
         """Disconnect."""
@@ -125,7 +127,7 @@ class RetryingReader:
     """Reads prompts, retrying misses until the window ends."""
 
     client: AsyncClient
-    patience: RetryWindow
+    retry_window: RetryWindow
 
     async def read(self, tokens: Sequence[int], blocks: int) -> PromptRead:
         """Read a prompt that should have `blocks` blocks."""
@@ -134,7 +136,7 @@ class RetryingReader:
             fetched = await self.client.fetch(hit, deadline_s=FETCH_S) if hit else None
             found = [bytes(block) for block in fetched.blocks] if fetched else []
             is_evicted = hit.reason is MissReason.EVICTED
-            if len(found) == blocks or is_evicted or self.patience.is_over:
+            if len(found) == blocks or is_evicted or self.retry_window.is_over:
                 return PromptRead(found, is_lost=len(found) < blocks and not is_evicted)
             await asyncio.sleep(RETRY_S)
 
@@ -142,6 +144,6 @@ class RetryingReader:
         """Return whether any node has the prompt's first block."""
         while True:
             hit = await self.client.lookup(tokens, budget_s=LOOKUP_S)
-            if hit or hit.reason in _ABSENT or self.patience.is_over:
+            if hit or hit.reason in _ABSENT or self.retry_window.is_over:
                 return bool(hit)
             await asyncio.sleep(RETRY_S)

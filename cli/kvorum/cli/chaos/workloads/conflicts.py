@@ -46,10 +46,10 @@ class ConflictingWrites:
 
     def is_settled(self, found: Sequence[NamedValue | None]) -> bool:
         """Return whether all zones have the latest value, given what a client of each read."""
-        told = {None if one is None else (one.version, one.value) for one in found}
-        if len(told) != 1:
+        observed = {None if one is None else (one.version, one.value) for one in found}
+        if len(observed) != 1:
             return False
-        (one,) = told
+        (one,) = observed
         latest, _ = max(self.acknowledged)
         if one is None or one[0] < latest:
             return False
@@ -137,23 +137,25 @@ class ConflictWorkload:
         heads = [b"%s%08d%08d" % (self._marker, number, at) for at in range(_BLOCKS)]
         return [head.ljust(_BLOCK_BYTES - 1, b"\0") + bytes([writer]) for head in heads]
 
-    async def audit(self, patience: RetryWindow) -> ConflictResult:
+    async def audit(self, retry_window: RetryWindow) -> ConflictResult:
         """Read everything from every zone and count the anomalies."""
         found = ConflictResult()
         for number in self._kept:
-            await self._judge_kept(number, found, patience)
+            await self._judge_kept(number, found, retry_window)
         for number in self._deleted:
-            readers = [RetryingReader(client, patience) for client in self._writers.clients]
+            readers = [RetryingReader(client, retry_window) for client in self._writers.clients]
             there = await asyncio.gather(*(one.has(tokens_of(number)) for one in readers))
             found.returned += any(there)
         for name, contest in self._contests.items():
             if contest.acknowledged:
                 found.keys += 1
-                found.unsettled += not await self._is_settled(name, contest, patience)
+                found.unsettled += not await self._is_settled(name, contest, retry_window)
         return found
 
-    async def _judge_kept(self, number: int, found: ConflictResult, patience: RetryWindow) -> None:
-        readers = [RetryingReader(client, patience) for client in self._writers.clients]
+    async def _judge_kept(
+        self, number: int, found: ConflictResult, retry_window: RetryWindow
+    ) -> None:
+        readers = [RetryingReader(client, retry_window) for client in self._writers.clients]
         copies = await asyncio.gather(*(one.read(tokens_of(number), _BLOCKS) for one in readers))
         written = [self.payloads(number, at) for at in range(len(copies))]
         for at in range(_BLOCKS):
@@ -164,9 +166,9 @@ class ConflictWorkload:
             found.wrong += not seen <= {blocks[at] for blocks in written}
 
     async def _is_settled(
-        self, name: str, contest: ConflictingWrites, patience: RetryWindow
+        self, name: str, contest: ConflictingWrites, retry_window: RetryWindow
     ) -> bool:
-        read = [patience.call(values.get, name) for values in self._values]
+        read = [retry_window.call(values.get, name) for values in self._values]
         try:
             return contest.is_settled(await asyncio.gather(*read))
         except KvorumError:

@@ -62,36 +62,36 @@ class EventualWorkload:
 
     def __init__(
         self,
-        reach: ClientFactory,
-        folder: Path,
-        journal: Timeline,
+        factory: ClientFactory,
+        directory: Path,
+        timeline: Timeline,
         now_s: Callable[[], float],
         seed: int,
     ) -> None:
-        self.histories = [folder / f"prompts-{zone}.jsonl" for zone in reach.zones]
-        self.marker = hashlib.blake2b(reach.run.encode(), digest_size=32).digest()
+        self.histories = [directory / f"prompts-{zone}.jsonl" for zone in factory.zones]
+        self.marker = hashlib.blake2b(factory.run.encode(), digest_size=32).digest()
         self._filler = random.Random(seed).randbytes(_BLOCK_BYTES)  # noqa: S311  # no secret
-        self._draw = random.Random(seed)  # noqa: S311  # no secret
-        self._journal = journal
+        self._rng = random.Random(seed)  # noqa: S311  # no secret
+        self._timeline = timeline
         self._now_s = now_s
         self._clients = [
-            reach.client(NAMESPACE, policy_of(reach), zone, path, _CALL_S)
-            for zone, path in zip(reach.zones, self.histories, strict=True)
+            factory.client(NAMESPACE, policy_of(factory), zone, path, _CALL_S)
+            for zone, path in zip(factory.zones, self.histories, strict=True)
         ]
         self._fresh: list[int] = []
 
-    async def start(self, patience_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Connect all clients and store the fixed prompts.
 
         Raises:
             UnavailableError: a store failed.
         """
         for client in self._clients:
-            await client.connect(patience_s)
+            await client.connect(timeout_s)
         for number, client in zip(range(PROMPTS), itertools.cycle(self._clients), strict=False):
             if not await self._store(client, number):
                 raise UnavailableError(
-                    f"the prompts could not be stored: {dict(self._journal.errors)}"
+                    f"the prompts could not be stored: {dict(self._timeline.errors)}"
                 )
 
     async def close(self) -> None:
@@ -118,12 +118,12 @@ class EventualWorkload:
 
     async def _read(self, client: AsyncClient, over: asyncio.Event) -> None:
         while not over.is_set():
-            number, begun_s = self._draw.randrange(PROMPTS), self._now_s()
+            number, begun_s = self._rng.randrange(PROMPTS), self._now_s()
             hit = await client.lookup(tokens_of(number), budget_s=_LOOKUP_S)
             fetched = await self._fetch(client, hit, number)
             took_s = self._now_s() - begun_s
             holders = hit.blocks[fetched].nodes if fetched < len(hit.blocks) else ()
-            self._journal.readings.append(
+            self._timeline.readings.append(
                 ReadSample(begun_s, took_s, _BLOCKS, len(hit.blocks), fetched, holders)
             )
             if fetched < _BLOCKS:
@@ -133,15 +133,15 @@ class EventualWorkload:
     async def _fetch(self, client: AsyncClient, hit: Hit, number: int) -> int:
         """Fetch and verify a hit; return how many blocks arrived."""
         if len(hit.blocks) < _BLOCKS and hit.reason is not None:
-            self._journal.errors[f"miss: {hit.reason.name}"] += 1
+            self._timeline.errors[f"miss: {hit.reason.name}"] += 1
         if not hit:
             return 0
         fetched = await client.fetch(hit, deadline_s=_FETCH_S)
         if fetched.reason is not None:
-            self._journal.errors[f"fetch: {fetched.reason.name}"] += 1
+            self._timeline.errors[f"fetch: {fetched.reason.name}"] += 1
         blocks = fetched.blocks if fetched else []
         right = self.payloads(number)
-        self._journal.wrong += sum(a != b for a, b in zip(blocks, right, strict=False))
+        self._timeline.wrong += sum(a != b for a, b in zip(blocks, right, strict=False))
         return len(blocks)
 
     async def _store(self, client: AsyncClient, number: int, first: int = 0) -> bool:
@@ -149,12 +149,12 @@ class EventualWorkload:
         data = self.payloads(number)[first:]
         result = await client.store(tokens_of(number), data, first_block=first, deadline_s=_CALL_S)
         errors = [block.error for block in result.blocks if block.error is not None]
-        self._journal.errors.update(f"store: {error.code.name}" for error in errors)
+        self._timeline.errors.update(f"store: {error.code.name}" for error in errors)
         return not errors
 
-    async def audit(self, patience_s: float) -> int:
+    async def audit(self, timeout_s: float) -> int:
         """Return how many acknowledged blocks are missing without having been evicted."""
-        end_s = self._now_s() + patience_s
+        end_s = self._now_s() + timeout_s
         waiting = iter(self._fresh)
 
         async def lane() -> int:
@@ -184,9 +184,9 @@ class EventualWorkload:
         return [head + self._filler[len(head) :] for head in heads]
 
 
-def policy_of(reach: ClientFactory) -> NamespacePolicy:
+def policy_of(factory: ClientFactory) -> NamespacePolicy:
     """Return the policy of the prompts' namespace."""
-    return NamespacePolicy(replicas=min(REPLICAS, len(reach.zones)))
+    return NamespacePolicy(replicas=min(REPLICAS, len(factory.zones)))
 
 
 def tokens_of(number: int) -> list[int]:
@@ -219,13 +219,13 @@ class BurstWorkload:
             if await next(clients).store(_tokens_of(number, size), data, deadline_s=_BURST_CALL_S):
                 self._stored.append(number)
 
-    async def audit(self, patience: RetryWindow) -> int:
+    async def audit(self, retry_window: RetryWindow) -> int:
         """Return how many blocks are missing or wrong."""
         waiting = iter(self._stored)
 
         async def lane(at: int) -> int:
             reader = RetryingReader(
-                self._writers.clients[at % len(self._writers.clients)], patience
+                self._writers.clients[at % len(self._writers.clients)], retry_window
             )
             return sum([await self._missing(reader, number) for number in waiting])
 

@@ -67,21 +67,21 @@ class StrongClient:
     """One client that runs random operations on named values and blocks."""
 
     def __init__(
-        self, reach: ClientFactory, zone: str, history: Path, tally: StrongCounters, seed: int
+        self, factory: ClientFactory, zone: str, history: Path, tally: StrongCounters, seed: int
     ) -> None:
         self.history = history
         self._zone = zone
-        self._draw = random.Random(seed)  # noqa: S311  # no secret
+        self._rng = random.Random(seed)  # noqa: S311  # no secret
         self._tally = tally
         self._misses = Recorder(history, f"misses-{history.stem}")
         policy = NamespacePolicy(tier="strong")
-        self._client = reach.client(NAMESPACE, policy, zone, history, CALL_S)
+        self._client = factory.client(NAMESPACE, policy, zone, history, CALL_S)
         self._values = AsyncNamedValues(self._client)
         self._versions: dict[str, int] = {}
 
-    async def start(self, patience_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Connect."""
-        await self._client.connect(patience_s)
+        await self._client.connect(timeout_s)
 
     async def close(self) -> None:
         """Write the history's end, and disconnect."""
@@ -91,7 +91,7 @@ class StrongClient:
     async def work(self, number: Callable[[], int], over: asyncio.Event, rest_s: float) -> None:
         """Use the current round's keys until `over` is set, pausing `rest_s` in between."""
         while not over.is_set():
-            act = self._on_value if self._draw.random() < 0.75 else self._on_block
+            act = self._on_value if self._rng.random() < 0.75 else self._on_block
             await self._try(act, number())
             await asyncio.sleep(rest_s)
 
@@ -113,7 +113,7 @@ class StrongClient:
             await asyncio.sleep(0.05)  # back off
 
     async def _on_value(self, number: int) -> str:
-        draw, name = self._draw, f"{number}/{self._draw.randrange(VALUES)}"
+        draw, name = self._rng, f"{number}/{self._rng.randrange(VALUES)}"
         kind = draw.choices(
             ("get", "put", "put_if_absent", "put_if_version", "delete", "delete_if_version"),
             (50, 16, 10, 16, 4, 4),
@@ -140,7 +140,7 @@ class StrongClient:
 
     async def _on_block(self, number: int) -> str:
         """Run a random block operation; return its name, or "" if a read was inconclusive."""
-        draw = self._draw
+        draw = self._rng
         tokens = prompt(number, draw.randrange(BLOCKS))
         share = draw.random()
         if share < 0.6:
@@ -183,7 +183,7 @@ class StrongClient:
         """Read and delete every key of a finished round, with retries."""
         end = time.monotonic() + AUDIT_S
         for at in range(VALUES):
-            await self._surely(partial(self._values.get, f"{number}/{at}"), end)
+            await self._retry(partial(self._values.get, f"{number}/{at}"), end)
         for at in range(BLOCKS):
             tokens = prompt(number, at)
             while not await self._read(tokens):
@@ -191,11 +191,11 @@ class StrongClient:
                     self._tally.defects.append(f"block {at} of round {number} could not be read")
                     break
         for at in range(VALUES):
-            await self._surely(partial(self._values.delete, f"{number}/{at}"), end)
+            await self._retry(partial(self._values.delete, f"{number}/{at}"), end)
         for at in range(BLOCKS):
-            await self._surely(partial(self._client.delete, prompt(number, at)), end)
+            await self._retry(partial(self._client.delete, prompt(number, at)), end)
 
-    async def _surely(self, act: Callable[[], Awaitable[object]], end: float) -> None:
+    async def _retry(self, act: Callable[[], Awaitable[object]], end: float) -> None:
         while True:
             try:
                 await act()
@@ -218,8 +218,8 @@ class StrongWorkload:
 
     def __init__(
         self,
-        reach: ClientFactory,
-        folder: Path,
+        factory: ClientFactory,
+        directory: Path,
         seed: int,
         *,
         per_zone: int = 2,
@@ -227,40 +227,40 @@ class StrongWorkload:
     ) -> None:
         self.tally = StrongCounters()
         self._rest_s = rest_s
-        zones = [zone for zone in reach.zones for _ in range(per_zone)]
-        self._actors = [
-            StrongClient(reach, zone, folder / f"client-{at}.jsonl", self.tally, seed + at)
+        zones = [zone for zone in factory.zones for _ in range(per_zone)]
+        self._clients = [
+            StrongClient(factory, zone, directory / f"client-{at}.jsonl", self.tally, seed + at)
             for at, zone in enumerate(zones)
         ]
-        self.auditor = StrongClient(reach, "", folder / "audit.jsonl", self.tally, seed - 1)
+        self.auditor = StrongClient(factory, "", directory / "audit.jsonl", self.tally, seed - 1)
         self._number = 0
         self._auditing = asyncio.Lock()
 
     @property
     def histories(self) -> list[Path]:
         """Where the histories are."""
-        return [actor.history for actor in (*self._actors, self.auditor)]
+        return [client.history for client in (*self._clients, self.auditor)]
 
-    async def start(self, patience_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Connect all clients."""
-        for actor in (*self._actors, self.auditor):
-            await actor.start(patience_s)
+        for client in (*self._clients, self.auditor):
+            await client.start(timeout_s)
 
     async def close(self) -> None:
         """Disconnect all clients."""
-        for actor in (*self._actors, self.auditor):
-            await actor.close()
+        for client in (*self._clients, self.auditor):
+            await client.close()
 
     async def run(self, over: asyncio.Event) -> None:
         """Run rounds until `over` is set, then audit the last one."""
         lanes = [
-            asyncio.ensure_future(actor.work(lambda: self._number, over, self._rest_s))
-            for actor in self._actors
+            asyncio.ensure_future(client.work(lambda: self._number, over, self._rest_s))
+            for client in self._clients
             for _ in range(LANES)
         ]
         audits: list[asyncio.Task[None]] = []
         while not over.is_set():
-            await _either(over, ROUND_S)
+            await _wait_for(over, ROUND_S)
             if not over.is_set():
                 # Operations of the previous round end within their deadline.
                 audits.append(asyncio.create_task(self._audit_later(self._number)))
@@ -278,7 +278,7 @@ class StrongWorkload:
             await self.auditor.audit(number)
 
 
-async def _either(over: asyncio.Event, seconds: float) -> None:
+async def _wait_for(over: asyncio.Event, seconds: float) -> None:
     """Wait until `over` is set, for at most `seconds`."""
     try:
         async with asyncio.timeout(seconds):

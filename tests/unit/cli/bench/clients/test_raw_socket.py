@@ -37,7 +37,7 @@ def test_what_is_put_comes_back(served: tuple[SocketClient, Connection], crc: bo
     into = memoryview(bytearray(3 * SIZE))
     for slot, blocks in enumerate(SLOTS):
         lane.put(slot)
-        lane.look(slot)
+        lane.lookup(slot)
         assert lane.get(slot, into) == list(blocks)
 
 
@@ -56,5 +56,5 @@ def test_a_bit_that_flips_on_the_way_in_is_found(
     lane, _ = served
     lane.open(Cell(size_bytes=SIZE, count=3), SLOTS)
     monkeypatch.setattr("kvorum.cli.bench.clients.raw_socket.crc32c", lambda _: 1)
-    with pytest.raises(WrongBytesError, match="arrived at the server"):
+    with pytest.raises(WrongBytesError, match="server reported"):
         lane.put(0)

@@ -19,8 +19,8 @@ for line in sys.stdin:
 
 def test_a_clock_goes_wrong_and_right_again(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
-    dial = ClockOffset(tmp_path / "dial", create=True)
-    runner = [sys.executable, "-m", "kvorum.cli.chaos.faults.clock_skew", str(dial.path)]
+    clock = ClockOffset(tmp_path / "dial", create=True)
+    runner = [sys.executable, "-m", "kvorum.cli.chaos.faults.clock_skew", str(clock.path)]
     command = [*runner, sys.executable, "-m", "program", "--flag"]
     with subprocess.Popen(
         command, env={**os.environ, "PYTHONPATH": ":".join([str(tmp_path), *sys.path])},
@@ -39,10 +39,10 @@ def test_a_clock_goes_wrong_and_right_again(tmp_path: Path) -> None:
             return [round((float(a) - b) / 100) for a, b in zip(told, true, strict=True)]
 
         assert wrong_by_s() == [0, 0, 0]
-        assert dial.misread == 0
-        dial.turn(3_600.0)
+        assert clock.misread == 0
+        clock.set_offset(3_600.0)
         assert wrong_by_s() == [36, 36, 0]
-        assert dial.misread == 2
-        dial.turn(0.0)
+        assert clock.misread == 2
+        clock.set_offset(0.0)
         assert wrong_by_s() == [0, 0, 0]
         process.stdin.close()

@@ -15,7 +15,7 @@ WRITE = 'printf "$1" >> "$0/file" && cat "$0/file"'
 
 def write(disk: SmallDisk, text: str) -> tuple[int, str]:
     """Write as a node would that is started on the disk, and read what is there."""
-    command = [*disk.prefix, "sh", "-c", WRITE, str(disk.folder), text]
+    command = [*disk.prefix, "sh", "-c", WRITE, str(disk.directory), text]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     return done.returncode, done.stdout
 

@@ -29,7 +29,7 @@ def links(server: socket.socket) -> Iterator[PartitionProxy]:
         yield carried
 
 
-def dial(links: PartitionProxy, port: int) -> socket.socket:
+def clock(links: PartitionProxy, port: int) -> socket.socket:
     """Ask the proxy of the node a for a connection, as gRPC does."""
     proxy = links.environment("a")[0].rpartition(":")[2]
     caller = socket.create_connection((LOOPBACK, int(proxy)), PATIENCE_S)
@@ -39,7 +39,7 @@ def dial(links: PartitionProxy, port: int) -> socket.socket:
 
 def met(links: PartitionProxy, server: socket.socket) -> tuple[socket.socket, socket.socket]:
     """Return both ends of a connection from a to b."""
-    caller = dial(links, server.getsockname()[1])
+    caller = clock(links, server.getsockname()[1])
     assert caller.recv(100).startswith(b"HTTP/1.1 200 ")
     callee, _ = server.accept()
     callee.settimeout(PATIENCE_S)
@@ -96,14 +96,14 @@ def test_no_connection_begins_across_a_cut_whichever_way_it_goes(
     links: PartitionProxy, server: socket.socket, cut: tuple[str, str]
 ) -> None:
     links.cut([cut])
-    with dial(links, server.getsockname()[1]) as caller:
+    with clock(links, server.getsockname()[1]) as caller:
         assert is_silent(caller)
         links.heal()
         assert caller.recv(100).startswith(b"HTTP/1.1 200 ")
 
 
 def test_nobody_is_reached_who_is_no_node(links: PartitionProxy) -> None:
-    with dial(links, 1) as caller:
+    with clock(links, 1) as caller:
         assert caller.recv(100) == b""
 
 
