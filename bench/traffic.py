@@ -118,7 +118,7 @@ class Blocks:
 
     def slots(self) -> list[int]:
         """Return the slot of each prompt that `fill` stored."""
-        view = self.clients[0].operations.view
+        view = self.clients[0].operations.meta
         if view is None:
             raise UnavailableError("the cluster is not known")
         prompts = (np.full(BLOCK_TOKENS, number, np.uint32) for number in range(self.count))

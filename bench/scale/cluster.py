@@ -23,7 +23,7 @@ from bench.scale.popularity import INTERVAL_READS, Population, Steering
 from bench.scale.wires import Channels, Pool, Wires
 from bench.scale.work import FINGERPRINT, NAMESPACE, NEW
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt
@@ -156,13 +156,13 @@ class Cluster:
         client = AsyncClient(
             addresses, namespace=NAMESPACE, fingerprint=FINGERPRINT, zone=zone, settings=settings
         )
-        client.operations.caller.pool = cast("Any", Pool(self.wires, zone))
+        client.operations.rpc.pool = cast("Any", Pool(self.wires, zone))
         return client
 
-    def view(self, zone: str, slots: SlotMap | None = None) -> View:
+    def view(self, zone: str, slots: SlotMap | None = None) -> ClusterMetadata:
         """Return what a client of a zone knows, by this map or another one."""
         known = self.map if slots is None else replace(self.map, slots=slots)
-        return View(
+        return ClusterMetadata(
             map=known,
             map_digest=self._file.digest(),
             zone=zone,
@@ -176,14 +176,14 @@ class Cluster:
     @contextmanager
     def steered(self) -> Iterator[None]:
         """Have clients know the readers of hot slots, which take turns."""
-        plain, readers, turns = View.replicas_of, self.steering.readers, random.Random(1)
+        plain, readers, turns = ClusterMetadata.replicas_of, self.steering.readers, random.Random(1)
 
-        def replicas_of(view: View, slot: int) -> tuple[Member, ...]:
+        def replicas_of(view: ClusterMetadata, slot: int) -> tuple[Member, ...]:
             further = readers.get(slot)
             if further is None:
                 return plain(view, slot)
             shard = turns.choice((view.map.shard_of(slot), *further))
             return view.map.nearest(view.map.shard_members(shard), view.zone)
 
-        with mock.patch.object(View, "replicas_of", replicas_of):
+        with mock.patch.object(ClusterMetadata, "replicas_of", replicas_of):
             yield

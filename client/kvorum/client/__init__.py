@@ -1,4 +1,4 @@
-"""The library that inference workers use: look a prompt up, fetch its KV, store what is new."""
+"""Client library for inference workers: look up a prompt, fetch its KV and store new blocks."""
 
 from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
 from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo

@@ -1,9 +1,4 @@
-"""AsyncAdmin: what operators do: namespaces, draining nodes, and letting them back in.
-
-Shards: what operators do with slots: spread them over shards, and see how far that is.
-
-Anywhere: asks one node after the other what any of them can answer.
-"""
+"""Administrative API: namespaces, quotas, node draining and readmission, and slot rebalancing."""
 
 from __future__ import annotations
 
@@ -17,17 +12,17 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client.cluster.discovery import Maps
-from kvorum.client.cluster.health import Health
+from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.status import node_statuses
-from kvorum.client.errors import write_error
+from kvorum.client.errors import grpc_write_error
 from kvorum.client.ops import validation
 from kvorum.client.policy import NamespacePolicy
 from kvorum.client.security import Tls, call_metadata
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus
-from kvorum.client.transport.rpc import Caller, Link, Pool, request_context
+from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.validation import check_name
@@ -35,65 +30,52 @@ from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
 
 RequestT = TypeVar("RequestT", bound=Any)
-AnswerT = TypeVar("AnswerT", bound=Message)
-Method: TypeAlias = "Callable[[Link], grpc.aio.UnaryUnaryMultiCallable[RequestT, AnswerT]]"
-"""Picks the method from the stubs of a node."""
+ResponseT = TypeVar("ResponseT", bound=Message)
+Method: TypeAlias = "Callable[[NodeStubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
+"""Selects a method from a node's stubs."""
 _CONTROL_SHARD: Final = 0
 _Method: TypeAlias = (
     "Callable[[namespace_pb2_grpc.NamespaceServiceAsyncStub], "
-    "grpc.aio.UnaryUnaryMultiCallable[RequestT, AnswerT]]"
+    "grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
 )
 _INCARNATION_MAX: Final = 2**64 - 1
 
 
-class Anywhere:
-    """Calls of operators.
+class FailoverCaller:
+    """Sends a request that any node can serve to the nodes in random order."""
 
-    Args:
-        caller: calls nodes.
-        maps: says which there are.
-        timeout_s: seconds that one call may take.
-    """
-
-    def __init__(self, caller: Caller, maps: Maps, timeout_s: float) -> None:
-        self._caller = caller
-        self._maps = maps
+    def __init__(self, rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) -> None:
+        self._rpc = rpc
+        self._discovery = discovery
         self._timeout_s = timeout_s
 
-    async def ask(
+    async def call(
         self,
-        method: Method[RequestT, AnswerT],
+        method: Method[RequestT, ResponseT],
         request: RequestT,
         *,
         writes: bool = False,
         shard: int | None = None,
-    ) -> AnswerT:
-        """Ask one node after the other, where that is sure to do no harm.
+    ) -> ResponseT:
+        """Fill in the request's context and try the nodes, of `shard` only if given.
 
-        Args:
-            method: which one.
-            request: its `context` is filled in.
-            writes: whether the call changes something.
-            shard: whose members can answer; None for all.
-
-        Raises:
-            OutcomeUnknownError: something may have changed.
-            KvorumError: no node answers, or what they answered.
+        With `writes`, fails over only if the request certainly had no effect, and otherwise raises
+        `OutcomeUnknownError`.
         """
-        end = time.monotonic() + self._timeout_s
-        cluster_map, digest = await self._maps.current(None)
+        deadline = time.monotonic() + self._timeout_s
+        cluster_map, digest = await self._discovery.current(None)
         request.context.CopyFrom(request_context(digest))
         members = [one for one in cluster_map.members if shard in (None, one.shard)]
-        random.shuffle(members)  # spreads load, guards nothing
+        random.shuffle(members)  # spreads load
         last: KvorumError = UnavailableError("the cluster has no nodes")
         for count, member in enumerate(members):
-            left_s = max(end - time.monotonic(), 0.001)
+            left_s = max(deadline - time.monotonic(), 0.001)
             share_s = left_s if writes else left_s / (len(members) - count)
-            call = method(self._caller.link(member))
+            call = method(self._rpc.link(member))
             try:
-                return await self._caller.anonymous(member.name, call, request, share_s)
+                return await self._rpc.unary_untracked(member.name, call, request, share_s)
             except KvorumError as error:
-                last = write_error(error, error.__cause__, member.name) if writes else error
+                last = grpc_write_error(error, error.__cause__, member.name) if writes else error
                 if not last.retryable:
                     if last is error:
                         raise
@@ -103,13 +85,7 @@ class Anywhere:
 
 @dataclass(frozen=True, slots=True)
 class ShardInfo:
-    """A shard.
-
-    Attributes:
-        shard: its number.
-        slots: how many slots it owns.
-        nodes: names of its members, by zone.
-    """
+    """A shard, the number of slots that it owns, and its members by zone."""
 
     shard: int
     slots: int
@@ -118,7 +94,7 @@ class ShardInfo:
 
 @dataclass(frozen=True, slots=True)
 class PlannedMove:
-    """So many slots go from shard `source` to shard `target`."""
+    """A number of slots that move from shard `source` to shard `target`."""
 
     source: int
     target: int
@@ -127,15 +103,15 @@ class PlannedMove:
 
 @dataclass(frozen=True, slots=True)
 class MoveBatch:
-    """Slots that go together.
+    """Slots that migrate together.
 
     Attributes:
-        number: its name.
-        source: the shard that had them.
-        target: the shard that gets them.
-        slots: how many they are.
+        number: id of the batch.
+        source: shard that they leave.
+        target: shard that they move to.
+        slots: number of slots.
         step: "planned", "prepare", "copy", "verify", "switch", "clean", "done" or "cancel".
-        since_s: seconds since it came to that.
+        since_s: seconds since this step began.
     """
 
     number: int
@@ -148,16 +124,16 @@ class MoveBatch:
 
 @dataclass(frozen=True, slots=True)
 class Moves:
-    """How far the latest plan is.
+    """Progress of the latest migration plan.
 
     Attributes:
-        slots: of the plan; 0 if there was none.
-        moved: those that have their new owner.
-        cancelled: those that stay where they were.
-        eta_s: seconds until the last slot has its new owner; None if that cannot be said yet.
-        bytes_per_s: what all copies together may take.
-        driver: the node that drives the moves; empty if none does.
-        batches: slots that go together.
+        slots: slots in the plan; 0 if there is no plan.
+        moved: slots that have their new owner.
+        cancelled: slots that stay with their old owner.
+        eta_s: estimated seconds until the last slot has moved; None if unknown.
+        bytes_per_s: bandwidth limit for all copies together.
+        driver: node that coordinates the migration; empty if none does.
+        batches: the batches of the plan.
     """
 
     slots: int
@@ -170,29 +146,24 @@ class Moves:
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing is left to do, tidying up included."""
+        """Whether all batches are done, including cleanup."""
         return all(batch.step == "done" for batch in self.batches)
 
 
 class Shards:
-    """The shards of a cluster; everything but `infos` needs the operator's token.
+    """Shard administration. Every method except `infos` needs the operator token.
 
-    Args:
-        anywhere: asks nodes.
-        maps: says which nodes there are.
+    Methods raise `PermissionDeniedError` for any other token, and `KvorumError` if no node
+    responds.
     """
 
-    def __init__(self, anywhere: Anywhere, maps: Maps) -> None:
-        self._anywhere = anywhere
-        self._maps = maps
+    def __init__(self, failover: FailoverCaller, discovery: MapDiscovery) -> None:
+        self._call = failover
+        self._discovery = discovery
 
     async def infos(self) -> list[ShardInfo]:
-        """Return all shards, those without slots included.
-
-        Raises:
-            KvorumError: no node answers.
-        """
-        cluster_map, _ = await self._maps.current(None)
+        """Return all shards, including those without slots."""
+        cluster_map, _ = await self._discovery.current(None)
         counts = cluster_map.slots.counts()
         return [
             ShardInfo(
@@ -212,79 +183,61 @@ class Shards:
         bytes_per_s: int = 0,
         dry_run: bool = False,
     ) -> list[PlannedMove]:
-        """Have slots move until they are balanced; return the plan, and don't wait for it.
+        """Start migrating slots until they are balanced, and return the plan without waiting.
 
         Args:
-            add: shards that shall own slots besides those that do.
-            remove: shards that shall own none any more.
-            weights: share of a shard, by its number; 1 where absent.
-            bytes_per_s: what all copies together may take; 0 leaves it as it is.
-            dry_run: whether to return the plan alone.
+            add: shards that should start owning slots.
+            remove: shards that should give up all their slots.
+            weights: relative share by shard; the default is 1.
+            bytes_per_s: bandwidth limit for all copies together; 0 keeps the current limit.
+            dry_run: only return the plan.
 
         Raises:
-            InvalidArgumentError: it cannot be, or slots move already.
-            PermissionDeniedError: the token is not the operator's.
-            OutcomeUnknownError: the plan may be under way.
-            KvorumError: it is not.
+            InvalidArgumentError: the plan is impossible, or a migration is already running.
+            OutcomeUnknownError: the migration may have started.
+            KvorumError: it did not start.
         """
         request = shard_pb2.RebalanceRequest(
             add=add, remove=remove, weights=weights, bytes_per_s=bytes_per_s, dry_run=dry_run
         )
-        answer = await self._anywhere.ask(
+        response = await self._call.call(
             lambda link: link.shards.Rebalance, request, writes=not dry_run, shard=_CONTROL_SHARD
         )
-        return [PlannedMove(one.source, one.target, one.slots) for one in answer.moves]
+        return [PlannedMove(one.source, one.target, one.slots) for one in response.moves]
 
     async def moves(self) -> Moves:
-        """Return how far the latest plan is.
-
-        Raises:
-            PermissionDeniedError: the token is not the operator's.
-            KvorumError: no node answers, or what they answered.
-        """
-        answer = await self._anywhere.ask(
+        """Return the progress of the latest plan."""
+        response = await self._call.call(
             lambda link: link.shards.GetMoves, shard_pb2.GetMovesRequest(), shard=_CONTROL_SHARD
         )
         return Moves(
-            answer.slots,
-            answer.moved,
-            answer.cancelled,
-            answer.eta_s if answer.HasField("eta_s") else None,
-            answer.bytes_per_s,
-            answer.driver,
+            response.slots,
+            response.moved,
+            response.cancelled,
+            response.eta_s if response.HasField("eta_s") else None,
+            response.bytes_per_s,
+            response.driver,
             tuple(
                 MoveBatch(one.number, one.source, one.target, one.slots, one.step, one.since_s)
-                for one in answer.batches
+                for one in response.batches
             ),
         )
 
     async def throttle(self, bytes_per_s: int) -> None:
-        """Let all copies together take so many bytes a second from now on.
-
-        Raises:
-            PermissionDeniedError: the token is not the operator's.
-            KvorumError: no node confirmed it; to ask again does no harm.
-        """
+        """Set the bandwidth limit for all copies together. Safe to retry."""
         request = shard_pb2.ThrottleMovesRequest(bytes_per_s=bytes_per_s)
-        await self._anywhere.ask(
-            lambda link: link.shards.ThrottleMoves, request, shard=_CONTROL_SHARD
-        )
+        await self._call.call(lambda link: link.shards.ThrottleMoves, request, shard=_CONTROL_SHARD)
 
     async def cancel(self, batches: Sequence[int] = ()) -> int:
-        """Send slots back that have not their new owner yet; return how many batches go.
+        """Cancel batches that have not switched owner, by default all; return how many.
 
-        Args:
-            batches: their numbers; none for all.
-
-        Raises:
-            PermissionDeniedError: the token is not the operator's.
-            KvorumError: no node confirmed it; to ask again does no harm.
+        Safe to retry.
         """
         request = shard_pb2.CancelMovesRequest(batches=batches)
-        answer = await self._anywhere.ask(
+        response = await self._call.call(
             lambda link: link.shards.CancelMoves, request, shard=_CONTROL_SHARD
         )
-        return answer.batches
+        return response.batches
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,12 +245,12 @@ class NamespaceInfo:
     """A namespace.
 
     Attributes:
-        name: its name within the tenant.
-        tenant: who owns it.
-        fingerprint: what made its blocks.
-        policy: how they are kept.
-        revision: counts its changes, from 1.
-        created: number of its creation, or of what it was since last invalidated.
+        name: name, unique within the tenant.
+        tenant: owning tenant.
+        fingerprint: identity of the computation that produced its blocks.
+        policy: storage policy.
+        revision: incremented by every change, from 1.
+        created: creation number; changes when the namespace is recreated or invalidated.
     """
 
     name: str
@@ -310,12 +263,11 @@ class NamespaceInfo:
 
 @dataclass(frozen=True, slots=True)
 class Invalidation:
-    """What an invalidation came to.
+    """Result of an invalidation.
 
     Attributes:
-        generation: of the namespace now, from 1; older ones are unreadable on the strong tier.
-        behind: nodes that could not be reached: they may serve older blocks of the eventual tier
-            until they hear of it.
+        generation: the new generation, from 1. Older ones are unreadable on the strong tier.
+        behind: unreachable nodes, which may serve older eventual-tier blocks until they catch up.
     """
 
     generation: int
@@ -323,19 +275,21 @@ class Invalidation:
 
 
 class AsyncAdmin:
-    """Operates a cluster, as an asynchronous context manager.
+    """Administers a cluster. Use it as an asynchronous context manager.
+
+    Every method raises `KvorumError` if no node responds or the cluster rejects the request.
 
     Args:
-        endpoints: host:port of some nodes.
-        token: of the tenant for namespaces, of the operator for nodes.
-        tls: certificates; None for plain text, which a token takes on loopback addresses only.
-        timeout_s: seconds that one call may take.
+        endpoints: host:port of one or more nodes.
+        token: the tenant's token for namespaces, the operator's for nodes and quotas.
+        tls: certificates. None selects plain text, which allows a token only on loopback.
+        timeout_s: time limit of each call, in seconds.
 
     Attributes:
-        shards: how slots are spread over shards.
+        shards: slot distribution and migration.
 
     Raises:
-        InvalidArgumentError: an argument is malformed, or the token would travel in plain text.
+        InvalidArgumentError: an argument is invalid, or the token would be sent in plain text.
 
     Example:
         >>> async with AsyncAdmin("127.0.0.1:7411") as admin:  # doctest: +SKIP
@@ -351,16 +305,18 @@ class AsyncAdmin:
         timeout_s: float = 10.0,
     ) -> None:
         self._timeout_s = validation.check_seconds(timeout_s, 0.001, "timeout_s")
-        health = Health(replace(ClientSettings(), call_deadline_s=self._timeout_s), ClientStats())
-        self._caller = Caller(Pool(tls, 1), health, call_metadata(token), lambda _: None)
-        self._maps = Maps(
+        health = HealthTracker(
+            replace(ClientSettings(), call_deadline_s=self._timeout_s), ClientStats()
+        )
+        self._rpc = RpcClient(ChannelPool(tls, 1), health, call_metadata(token), lambda _: None)
+        self._discovery = MapDiscovery(
             validation.check_endpoints(endpoints, token=token, tls=tls),
-            self._caller,
+            self._rpc,
             self._timeout_s,
             loopback_only=token is not None and tls is None,
         )
-        self._nodes = Anywhere(self._caller, self._maps, self._timeout_s)
-        self.shards = Shards(self._nodes, self._maps)
+        self._failover = FailoverCaller(self._rpc, self._discovery, self._timeout_s)
+        self.shards = Shards(self._failover, self._discovery)
 
     async def __aenter__(self) -> Self:
         return self
@@ -374,182 +330,154 @@ class AsyncAdmin:
         await self.close()
 
     async def close(self) -> None:
-        """Close every channel."""
-        await self._caller.pool.close()
-
-    # ------------------------------------------------------------ namespaces
+        """Close all connections."""
+        await self._rpc.pool.close()
 
     async def namespaces(self) -> list[NamespaceInfo]:
-        """Return the namespaces of the tenant, by name.
-
-        Raises:
-            KvorumError: no node answers, or what they answered.
-        """
+        """Return the tenant's namespaces, sorted by name."""
         request = namespace_pb2.ListNamespacesRequest()
-        answer = await self._anywhere(lambda stub: stub.ListNamespaces, request)
-        return [_info(one) for one in answer.namespaces]
+        response = await self._call(lambda stub: stub.ListNamespaces, request)
+        return [_info(one) for one in response.namespaces]
 
     async def namespace(self, name: str) -> NamespaceInfo:
-        """Return one namespace.
-
-        Raises:
-            NamespaceNotFoundError: there is none of that name.
-            KvorumError: no node answers, or what they answered.
-        """
+        """Return one namespace; raises `NamespaceNotFoundError` if it does not exist."""
         check_name(name, "name")
         request = namespace_pb2.GetNamespaceRequest(name=name)
-        answer = await self._anywhere(lambda stub: stub.GetNamespace, request)
-        return _info(answer.namespace)
+        response = await self._call(lambda stub: stub.GetNamespace, request)
+        return _info(response.namespace)
 
     async def update(
         self, name: str, policy: NamespacePolicy, *, if_revision: int = 0
     ) -> NamespaceInfo:
-        """Give a namespace another policy; its tier and fingerprint stay.
+        """Replace the policy of a namespace. Its tier and fingerprint cannot change.
 
         Args:
-            name: of the namespace.
-            policy: the whole new policy.
-            if_revision: revision that must be current; 0 for any.
+            name: the namespace.
+            policy: the complete new policy.
+            if_revision: required current revision; 0 for any.
 
         Raises:
-            NamespaceNotFoundError: there is none of that name.
-            NamespaceConflictError: it has another revision, or another tier.
-            OutcomeUnknownError: it may have taken effect.
-            KvorumError: it took no effect.
+            NamespaceNotFoundError: the namespace does not exist.
+            NamespaceConflictError: the revision or the tier differs.
+            OutcomeUnknownError: the update may have taken effect.
+            KvorumError: it had no effect.
         """
         check_name(name, "name")
         _check_count(if_revision, "if_revision")
         request = namespace_pb2.UpdateNamespaceRequest(
             name=name, policy=policy.to_message(), if_revision=if_revision
         )
-        answer = await self._anywhere(lambda stub: stub.UpdateNamespace, request, writes=True)
-        return _info(answer.namespace)
+        response = await self._call(lambda stub: stub.UpdateNamespace, request, writes=True)
+        return _info(response.namespace)
 
     async def delete(self, name: str) -> bool:
-        """Delete a namespace with all its blocks and values; return whether there was one.
+        """Delete a namespace with all its blocks and values; return whether it existed.
 
         Raises:
-            OutcomeUnknownError: it may have taken effect.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: the deletion may have taken effect.
+            KvorumError: it had no effect.
         """
         check_name(name, "name")
         request = namespace_pb2.DeleteNamespaceRequest(name=name)
-        answer = await self._anywhere(lambda stub: stub.DeleteNamespace, request, writes=True)
-        return bool(answer.deleted)
+        response = await self._call(lambda stub: stub.DeleteNamespace, request, writes=True)
+        return bool(response.deleted)
 
     async def invalidate(self, name: str, *, if_generation: int = 0) -> Invalidation:
-        """Make everything that was stored in a namespace before unreadable; the namespace stays.
+        """Make everything stored so far in a namespace unreadable, but keep the namespace.
 
         Args:
-            name: of the namespace.
-            if_generation: generation that must be current; 0 for any.
+            name: the namespace.
+            if_generation: required current generation; 0 for any.
 
         Raises:
-            NamespaceNotFoundError: there is none of that name.
-            NamespaceConflictError: it has another generation.
-            OutcomeUnknownError: it may have taken effect.
-            KvorumError: it took no effect.
+            NamespaceNotFoundError: the namespace does not exist.
+            NamespaceConflictError: the generation differs.
+            OutcomeUnknownError: the invalidation may have taken effect.
+            KvorumError: it had no effect.
         """
         check_name(name, "name")
         _check_count(if_generation, "if_generation")
         request = namespace_pb2.InvalidateNamespaceRequest(name=name, if_generation=if_generation)
-        answer = await self._anywhere(lambda stub: stub.InvalidateNamespace, request, writes=True)
-        return Invalidation(answer.generation, tuple(answer.behind))
-
-    # ------------------------------------------------------------ quotas
+        response = await self._call(lambda stub: stub.InvalidateNamespace, request, writes=True)
+        return Invalidation(response.generation, tuple(response.behind))
 
     async def quotas(self) -> dict[str, int]:
-        """Return the bytes that tenants may hold on one node, by name; only of those with a quota.
-
-        Raises:
-            PermissionDeniedError: the token is not the operator's.
-            KvorumError: no node answers, or what they answered.
-        """
-        answer = await self._anywhere(
-            lambda stub: stub.ListQuotas, namespace_pb2.ListQuotasRequest()
-        )
-        return {quota.tenant: quota.quota_bytes for quota in answer.quotas}
+        """Return the per-node quota in bytes of each tenant that has one. Operator only."""
+        response = await self._call(lambda stub: stub.ListQuotas, namespace_pb2.ListQuotasRequest())
+        return {quota.tenant: quota.quota_bytes for quota in response.quotas}
 
     async def set_quota(self, tenant: str, quota_bytes: int) -> tuple[str, ...]:
-        """Bound what all namespaces of a tenant may hold together on one node.
+        """Limit the total size of a tenant's namespaces on each node. Operator only.
 
         Args:
-            tenant: its name; "default" in a cluster without tenants.
-            quota_bytes: arena bytes of the eventual tier; 0 for any number.
+            tenant: the tenant; "default" in a cluster without tenants.
+            quota_bytes: arena bytes on the eventual tier; 0 for no limit.
 
         Returns:
-            Names of the nodes that have not heard of it yet.
+            The nodes that have not applied the quota yet.
 
         Raises:
-            InvalidArgumentError: there is no such tenant, or the number is out of range.
+            InvalidArgumentError: the tenant does not exist, or the quota is out of range.
             PermissionDeniedError: the token is not the operator's.
-            OutcomeUnknownError: it may have taken effect, or may still do so.
-            KvorumError: it took no effect.
+            OutcomeUnknownError: the change may have taken effect, or may still do so.
+            KvorumError: it had no effect.
         """
         _check_count(quota_bytes, "quota_bytes")
         quota = namespace_pb2.Quota(tenant=tenant, quota_bytes=quota_bytes)
         request = namespace_pb2.SetQuotaRequest(quota=quota)
-        answer = await self._anywhere(lambda stub: stub.SetQuota, request, writes=True)
-        return tuple(answer.behind)
-
-    # ------------------------------------------------------------ nodes
+        response = await self._call(lambda stub: stub.SetQuota, request, writes=True)
+        return tuple(response.behind)
 
     async def status(self) -> list[NodeStatus]:
-        """Return the state of every node.
-
-        Raises:
-            KvorumError: no node answers.
-        """
-        cluster_map, digest = await self._maps.current(None)
-        return await node_statuses(self._caller, cluster_map, digest, self._timeout_s)
+        """Return the status of every node."""
+        cluster_map, digest = await self._discovery.current(None)
+        return await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
 
     async def drain(self, node: str, *, timeout_s: float = 0.0) -> int:
-        """Let a node refuse new work, hand leadership on, and pass on what its peers lack.
+        """Make a node reject new work, transfer leadership and flush its replication queues.
 
-        It stays so until it is started again.
+        The node stays drained until it is restarted.
 
         Args:
-            node: its name.
-            timeout_s: seconds that passing on may take; 0 for the node's own setting.
+            node: name of the node.
+            timeout_s: time limit for flushing, in seconds; 0 uses the node's setting.
 
         Returns:
-            How many entries its peers still lack.
+            The number of entries that its peers have not received.
 
         Raises:
-            InvalidArgumentError: there is no such node.
+            InvalidArgumentError: the node does not exist.
             PermissionDeniedError: the token is not the operator's.
-            KvorumError: the node does not answer, or what it answered.
         """
         wait_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
-        cluster_map, digest = await self._maps.current(None)
+        cluster_map, digest = await self._discovery.current(None)
         member = _member(cluster_map, node)
         request = cluster_pb2.DrainNodeRequest(
             context=request_context(digest), timeout_ms=round(wait_s * 1000)
         )
-        method = self._caller.link(member).cluster.DrainNode
-        answer = await self._caller.anonymous(
+        method = self._rpc.link(member).cluster.DrainNode
+        response = await self._rpc.unary_untracked(
             member.name, method, request, max(self._timeout_s, wait_s + self._timeout_s)
         )
-        return answer.remaining_entries
+        return response.remaining_entries
 
     async def readmit(self, node: str, group: str, incarnation: int) -> None:
-        """Let the replica of a node that lost its disk take part in a group again.
+        """Readmit a node that lost its disk to a consensus group.
 
         Args:
-            node: its name.
+            node: name of the node.
             group: name of the group.
-            incarnation: what its new disk is known by; the refusal says it.
+            incarnation: id of its new disk, as given in the rejection message.
 
         Raises:
-            InvalidArgumentError: there is no such node.
-            UnavailableError: nobody leads the group, as far as its replicas know.
+            InvalidArgumentError: the node does not exist.
+            UnavailableError: the group has no leader.
             PermissionDeniedError: the token is not the operator's.
-            KvorumError: the leader does not answer, or what it answered.
         """
         _check_count(incarnation, "incarnation")
-        cluster_map, digest = await self._maps.current(None)
+        cluster_map, digest = await self._discovery.current(None)
         _member(cluster_map, node)
-        nodes = await node_statuses(self._caller, cluster_map, digest, self._timeout_s)
+        nodes = await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
         roles = {
             status.info.name: replica.role
             for status in nodes
@@ -559,21 +487,21 @@ class AsyncAdmin:
         leader = next((name for name, role in roles.items() if role == "leader"), None)
         if leader is None:
             raise UnavailableError(
-                f"nobody leads {group}" if roles else f"no node has a replica of {group}",
+                f"group {group} has no leader" if roles else f"no node has a replica of {group}",
                 field="group",
             )
         request = cluster_pb2.ReadmitVoterRequest(
             context=request_context(digest), group=group, node=node, incarnation=incarnation
         )
-        method = self._caller.link(_member(cluster_map, leader)).cluster.ReadmitVoter
-        await self._caller.anonymous(leader, method, request, self._timeout_s)
+        method = self._rpc.link(_member(cluster_map, leader)).cluster.ReadmitVoter
+        await self._rpc.unary_untracked(leader, method, request, self._timeout_s)
 
-    # ------------------------------------------------------------ what all of them need
-
-    async def _anywhere(
-        self, method: _Method[RequestT, AnswerT], request: RequestT, *, writes: bool = False
-    ) -> AnswerT:
-        return await self._nodes.ask(lambda link: method(link.namespaces), request, writes=writes)
+    async def _call(
+        self, method: _Method[RequestT, ResponseT], request: RequestT, *, writes: bool = False
+    ) -> ResponseT:
+        return await self._failover.call(
+            lambda link: method(link.namespaces), request, writes=writes
+        )
 
 
 def _member(cluster_map: ClusterMap, name: str) -> Member:
@@ -581,7 +509,7 @@ def _member(cluster_map: ClusterMap, name: str) -> Member:
         if member.name == name:
             return member
     names = ", ".join(member.name for member in cluster_map.members)
-    raise InvalidArgumentError(f"{name!r} is no node", field="node", limit=names)
+    raise InvalidArgumentError(f"unknown node {name!r}", field="node", limit=names)
 
 
 def _check_count(value: int, field: str) -> None:

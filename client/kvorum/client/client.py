@@ -1,4 +1,4 @@
-"""AsyncClient: the public API, on asyncio. It checks arguments, and delegates."""
+"""`AsyncClient`, the public asyncio API. Validates arguments and delegates to `AsyncDriver`."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from types import TracebackType
 from typing import Self
 
 from kvorum.client.buffers.tensors import Into, Kv
-from kvorum.client.cluster.discovery import Target
+from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.ops import validation
-from kvorum.client.ops.async_driver import Operations
+from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, ViewCall
-from kvorum.client.ops.validation import Preparation
-from kvorum.client.ops.view import copied, show
+from kvorum.client.ops.validation import CallValidator
+from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy, check_consistency
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
 from kvorum.client.security import Tls, call_metadata
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
-from kvorum.client.transport.rpc import Pool
+from kvorum.client.transport.rpc import ChannelPool
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras
@@ -33,40 +33,37 @@ from kvorum.v1.malloc import tune
 
 
 class AsyncClient:
-    """One namespace of a cluster, under one fingerprint, for one event loop.
+    """Client for one namespace and fingerprint, on asyncio.
 
-    Lookups, fetches and stores never raise because the cluster is in trouble: they answer with
-    less, and say why. What is wrong with an argument raises before anything is sent. The client
-    looks for the cluster in the background from its first use on.
-
-    A client belongs to the process and the event loop that first used it. gRPC does not survive
-    `fork`, so nor does a client made in the child: fork first, or start children by `spawn`.
+    Lookups, fetches and stores never raise on cluster failures: they return a partial result with a
+    reason. Invalid arguments raise before anything is sent. The client connects in the background
+    from its first use.
+    A client belongs to the process and event loop that first used it. gRPC does not survive `fork`,
+    even for a client created in the child: fork first, or use the `spawn` start method.
 
     Attributes:
         namespace: name of the namespace.
         fingerprint: identity of the computation whose KV this client reads and writes.
-        preparation: checks arguments.
-        operations: what the methods do.
 
     Args:
-        endpoints: host:port of one or more nodes; any of them leads to all.
+        endpoints: host:port of one or more nodes; the others are discovered.
         namespace: name of the namespace.
         fingerprint: identity of the computation whose KV this client reads and writes.
-        zone: the client's own zone, whose nodes are asked first.
-        token: the tenant's token; without `tls` it goes to loopback addresses only.
+        zone: the client's zone, whose nodes are preferred.
+        token: the tenant's token; without `tls` it is sent to loopback addresses only.
         tls: certificates; None for plain text.
-        policy: policy of the namespace if it has to be made.
-        create: whether to make the namespace if there is none.
+        policy: policy of the namespace if this client creates it.
+        create: whether to create the namespace if it does not exist.
         part: which part of each block this client reads and writes, from 0.
-        writer: name of the engine whose ranks' parts belong together, equal for all its ranks;
-            required for stores if the fingerprint has several parts.
-        settings: deadlines, bounds and thresholds.
+        writer: name shared by all ranks of one engine, whose parts form a block together. Required
+            for stores if the fingerprint has several parts.
+        settings: deadlines, limits and thresholds.
 
     Raises:
-        InvalidArgumentError: an argument is malformed or out of its range.
+        InvalidArgumentError: an argument is malformed or out of range.
     """
 
-    def __init__(  # noqa: PLR0913  # all but one are given by name
+    def __init__(  # noqa: PLR0913  # keyword-only
         self,
         endpoints: str | Sequence[str],
         *,
@@ -84,10 +81,10 @@ class AsyncClient:
         self.namespace = check_name(namespace, "namespace")
         self.fingerprint = validation.check_fingerprint(fingerprint)
         self._digests = fingerprint.digest(), fingerprint.alias().digest()
-        self.preparation = Preparation(
+        self.preparation = CallValidator(
             namespace, fingerprint, settings, validation.check_writer(writer)
         )
-        target = Target(
+        target = ClientTarget(
             endpoints=validation.check_endpoints(endpoints, token=token, tls=tls),
             zone=validation.check_zone(zone),
             namespace=namespace,
@@ -96,10 +93,10 @@ class AsyncClient:
             create=create,
             loopback_only=token is not None and tls is None,
         )
-        self.operations = Operations(
+        self.operations = AsyncDriver(
             target,
             validation.check_part(part, fingerprint),
-            Pool(tls, settings.channels_per_node),
+            ChannelPool(tls, settings.channels_per_node),
             call_metadata(token),
             settings,
         )
@@ -107,19 +104,21 @@ class AsyncClient:
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def use(self) -> Operations:
-        """Return the operations, if the client may be used here.
+    def use(self) -> AsyncDriver:
+        """Internal: return the driver after checking that the client is usable here.
 
         Raises:
             InvalidArgumentError: it is closed, or belongs to another process or event loop.
         """
         if self._closed:
-            raise InvalidArgumentError("the client is closed", field="client", limit="an open one")
+            raise InvalidArgumentError(
+                "the client is closed", field="client", hint="create a new client"
+            )
         if os.getpid() != self._pid:
             raise InvalidArgumentError(
-                f"the client was made in the process {self._pid}",
+                f"the client was created in process {self._pid}, not {os.getpid()}",
                 field="client",
-                limit="one that this process made",
+                hint="create a client in each process",
             )
         loop = asyncio.get_running_loop()
         if self._loop is None:
@@ -129,24 +128,24 @@ class AsyncClient:
             raise InvalidArgumentError(
                 "the client belongs to another event loop",
                 field="client",
-                limit="the event loop that used it first",
+                hint="create a client for each event loop",
             )
         return self.operations
 
     async def connect(self, timeout_s: float = 5.0) -> None:
-        """Reach the cluster and open the namespace, or say why that cannot be.
+        """Connect to the cluster and open the namespace.
 
         Args:
-            timeout_s: seconds to try for.
+            timeout_s: how long to keep trying, in seconds.
 
         Raises:
-            NamespaceNotFoundError: there is no such namespace, and `create` is False.
+            NamespaceNotFoundError: the namespace does not exist and `create` is False.
             NamespaceConflictError: it exists with another fingerprint.
-            UnauthenticatedError: the token is none of a tenant.
+            UnauthenticatedError: the token is invalid.
             PermissionDeniedError: the tenant may not use the namespace.
-            ProtocolVersionError: the cluster speaks another version.
-            UnavailableError: no node can be reached.
-            DeadlineError: the time was too short to know.
+            ProtocolVersionError: the cluster uses an incompatible protocol version.
+            UnavailableError: no node is reachable.
+            DeadlineError: no attempt finished within `timeout_s`.
         """
         operations = self.use()
         timeout_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
@@ -163,28 +162,28 @@ class AsyncClient:
     ) -> Hit:
         """Find the longest prefix of `tokens` that the cluster holds.
 
-        Never raises because the cluster is in trouble: the hit is then empty or shorter, and has
-        a reason. A prompt shorter than a block is a miss without a reason. At most the first
-        8,192 blocks are looked up.
+        Cluster failures never raise: the hit is then shorter or empty and has a reason. A prompt
+        shorter than a block is a miss without a reason. At most the first 8,192 blocks are looked
+        up.
 
         Args:
             tokens: token ids of the prompt: a sequence, array or tensor of integers.
             extras: per-request inputs to the keys; a bare str or bytes is the cache salt.
-            budget_s: seconds to wait for the cluster at most, after hashing the prompt. None for
-                `ClientSettings.lookup_budget_s`. When it ends, the prefix confirmed so far is
+            budget_s: seconds to wait for the cluster, after hashing the prompt; None for
+                `ClientSettings.lookup_budget_s`. When it runs out, the prefix confirmed so far is
                 returned with the reason `TIMEOUT`.
-            lease_s: seconds for which the cluster should keep what was found; 0 for no promise.
-            consistency: of the strong tier; see `Consistency`. A fetch of the hit reads alike.
+            lease_s: seconds to protect the blocks from eviction; 0 for no lease.
+            consistency: read consistency on the strong tier; a fetch of the hit inherits it.
 
         Raises:
-            InvalidArgumentError: an argument is malformed or out of its range.
+            InvalidArgumentError: an argument is malformed or out of range.
         """
         self.use()
         call = self.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
         return await self.finish_lookup(call)
 
     async def finish_lookup(self, call: LookupCall) -> Hit:
-        """Do a lookup, or what is left of it."""
+        """Internal: run or continue a validated lookup."""
         return await self.use().lookup(call)
 
     async def fetch(
@@ -195,28 +194,27 @@ class AsyncClient:
         deadline_s: float | None = None,
         layers: tuple[int, int] | None = None,
     ) -> Fetched:
-        """Read the blocks of a hit: the contiguous prefix that arrives intact and in time.
+        """Read the blocks of a hit and return the contiguous prefix that arrived intact in time.
 
-        Never raises because the cluster is in trouble: the prefix is then shorter, and has a
-        reason. Every byte was checked against its writer's checksums before it counts.
+        Cluster failures never raise: the prefix is then shorter and has a reason. Every byte is
+        verified against its writer's checksums.
 
         Args:
-            hit: what `lookup` found, here or in another process.
-            into: where to put the bytes: an array or tensor [layers, 2, kv_heads, tokens,
-                head_size] in the fingerprint's element type with at least the hit's tokens, or one
-                writable buffer that takes the blocks one after the other; None for fresh memory.
-                Nobody else may use it until the fetch returns.
-            deadline_s: seconds that it may take; None for the setting.
-            layers: a range of layers (begin, end), which `into` then has; None for all.
+            hit: result of `lookup`, from this or another process.
+            into: an array or tensor [layers, 2, kv_heads, tokens, head_size] of the fingerprint's
+                element type with at least the hit's tokens, or a writable buffer for the
+                consecutive blocks; None allocates memory. Do not access it until the fetch returns.
+            deadline_s: time limit in seconds; None for `ClientSettings.fetch_deadline_s`.
+            layers: range (begin, end) of layers to read, and of `into`; None for all.
 
         Raises:
-            InvalidArgumentError: an argument is malformed, too small or of another type.
+            InvalidArgumentError: an argument is malformed, too small or of the wrong type.
         """
         self.use()
         return await self.finish_fetch(self.preparation.fetch(hit, into, deadline_s, layers))
 
     async def finish_fetch(self, call: FetchCall) -> Fetched:
-        """Do a fetch, or what is left of it."""
+        """Internal: run or continue a validated fetch."""
         return await self.use().fetch(call)
 
     async def view(
@@ -227,36 +225,36 @@ class AsyncClient:
         layers: tuple[int, int] | None = None,
         lease_s: float = limits.LEASE_S_DEFAULT,
     ) -> KvView:
-        """Show the blocks of a hit where they lie, if a node on this machine shares its memory.
+        """Map the blocks of a hit without copying, if a node on this machine shares its memory.
 
-        Otherwise they are fetched, and the view is one of the client's own memory. Never raises
-        because the cluster is in trouble.
+        Otherwise the view holds fetched copies. Cluster failures never raise.
 
         Args:
-            hit: what `lookup` found.
-            verify: whether to compare every byte with its writer's checksums before the view is
-                handed out; without, the blocks are what the node holds, and nobody has looked.
-            layers: a range of layers (begin, end); None for all.
-            lease_s: seconds that the view is to last. It may end earlier: where the lookup's lease
-                keeps the blocks, with that lease, or when a block is deleted or written over.
+            hit: result of `lookup`.
+            verify: whether to check every byte against its writer's checksums first.
+            layers: range (begin, end) of layers; None for all.
+            lease_s: seconds that the view should stay valid. If it reuses the lookup's lease, it
+                ends with that lease, or when a block is deleted or overwritten.
 
         Returns:
-            The view: use it in a `with` statement, which raises `LeaseExpiredError` at its end if
-            the blocks did not last that long, or call its `check` and `close`.
+            The view. Use it in a `with` statement, which raises `LeaseExpiredError` on exit if the
+                lease ended early, or call its `check` and `close`.
 
         Raises:
-            InvalidArgumentError: an argument is malformed or out of its range.
+            InvalidArgumentError: an argument is malformed or out of range.
         """
         operations = self.use()
         call = self.preparation.view(hit, layers, lease_s, verify=verify)
-        shown = None
-        if operations.plane.enabled:
-            shown = await operations.plane.threads.work(lambda: show(operations, call))
-        return shown or await self.finish_view(call)
+        shared_view = None
+        if operations.bulk.enabled:
+            shared_view = await operations.bulk.executor.run_transfer(
+                lambda: view_shared(operations, call)
+            )
+        return shared_view or await self.finish_view(call)
 
     async def finish_view(self, call: ViewCall) -> KvView:
-        """Show blocks that no node can show."""
-        return copied(await self.fetch(call.hit, layers=call.layers), call, self.fingerprint)
+        """Internal: serve a view by fetching copies of the blocks."""
+        return view_of_copy(await self.fetch(call.hit, layers=call.layers), call, self.fingerprint)
 
     async def store(
         self,
@@ -270,22 +268,22 @@ class AsyncClient:
     ) -> StoreResult:
         """Store the KV of the full blocks of `tokens`, from `first_block` on.
 
-        Never raises because the cluster is in trouble: the blocks in question are then refused,
-        each with its error.
+        Cluster failures never raise: the affected blocks are reported as refused, each with its
+        error.
 
         Args:
             tokens: token ids of the prompt: a sequence, array or tensor of integers.
+            kv: the KV from block `first_block` on: an array or tensor [layers, 2, kv_heads, tokens,
+                head_size] of the fingerprint's element type, or one buffer per full block. It must
+                not change until the store returns.
             extras: per-request inputs to the keys; a bare str or bytes is the cache salt.
-            kv: the KV of the tokens from the block `first_block` on: an array or tensor [layers, 2,
-                kv_heads, tokens, head_size] in the fingerprint's element type, or a sequence of
-                buffers, one for each full block. It must not change until the store returns.
-            first_block: the first block to store, for example behind a hit.
-            overwrite: whether blocks that are there are replaced.
-            deadline_s: seconds that it may take; None for the setting.
+            first_block: the first block to store, typically the first after a hit.
+            overwrite: whether to replace existing blocks.
+            deadline_s: time limit in seconds; None for `ClientSettings.store_deadline_s`.
 
         Raises:
-            InvalidArgumentError: an argument is malformed, too small or of another type.
-            TooLargeError: a block is over 64 MiB.
+            InvalidArgumentError: an argument is malformed, too small or of the wrong type.
+            TooLargeError: a block exceeds 64 MiB.
         """
         self.use()
         call = self.preparation.store(
@@ -294,59 +292,60 @@ class AsyncClient:
         return await self.finish_store(call)
 
     async def finish_store(self, call: StoreCall) -> StoreResult:
-        """Do a store, or what is left of it."""
+        """Internal: run or continue a validated store."""
         return await self.use().store(call)
 
     async def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Delete the full blocks of `tokens`, and the blocks of their segments that continue them.
+        """Delete the full blocks of `tokens` and their descendants in the same segments.
 
-        A prompt that begins with the same tokens loses the blocks that it shares.
+        Other prompts lose the blocks that they share with this one.
 
         Returns:
-            How many went. One stored just now may not count: a zone may hear it from another first.
+            The number of blocks deleted. A block stored just before may not be counted, if
+                replication delivers the deletion to a zone first.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: no replica of some block could be told; others may be gone.
+            KvorumError: some block has no reachable replica; others may have been deleted.
         """
         return await self.use().delete(token_array(tokens), check_extras(extras))
 
     async def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:
-        """Mark the blocks of a hit as used and renew their lease, at every replica.
+        """Mark the blocks of a hit as used and renew their lease on every replica.
 
-        Never raises because the cluster is in trouble.
+        Cluster failures never raise.
 
         Returns:
-            How many of the blocks are there.
+            The number of blocks that are present.
 
         Raises:
-            InvalidArgumentError: an argument is malformed or out of its range.
+            InvalidArgumentError: an argument is malformed or out of range.
         """
         operations = self.use()
         hit = validation.check_hit(hit, self.namespace, *self._digests)
         return await operations.touch(hit, validation.check_lease(lease_s))
 
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Keep the full blocks of `tokens` from eviction, at every replica that holds them.
+        """Protect the full blocks of `tokens` from eviction on every replica that holds them.
 
         Returns:
-            How many of the blocks are pinned somewhere.
+            The number of blocks pinned on at least one replica.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: no replica of some block could be told, or it has too much under pins.
+            KvorumError: some block has no reachable replica, or the pin limit is exceeded.
         """
         return await self.use().pin(token_array(tokens), check_extras(extras), pinned=True)
 
     async def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """End a pin.
+        """Unpin the full blocks of `tokens`.
 
         Returns:
-            How many of the blocks are there.
+            The number of blocks that are present.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: no replica of some block could be told.
+            KvorumError: some block has no reachable replica.
         """
         return await self.use().pin(token_array(tokens), check_extras(extras), pinned=False)
 
@@ -357,46 +356,39 @@ class AsyncClient:
         extras: KeyExtras | str | bytes | None = None,
         consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> list[BlockStat]:
-        """Describe the full blocks of `tokens`, without reading or touching them.
+        """Describe the full blocks of `tokens` without reading or touching them.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: the cluster is not known, and why.
+            KvorumError: the client is not connected to the cluster.
         """
         return await self.use().stat(
             token_array(tokens), check_extras(extras), check_consistency(consistency)
         )
 
     async def topology(self) -> Topology:
-        """Return the cluster map, freshly asked for.
-
-        Raises:
-            KvorumError: no node answers.
-        """
+        """Fetch the current cluster map; raises `KvorumError` if no node responds."""
         return await self.use().topology()
 
     async def status(self) -> list[NodeStatus]:
-        """Return the state of every node, those that do not answer included.
+        """Return the status of every node, including unreachable ones.
 
         Raises:
-            KvorumError: the cluster is not known, and why.
+            KvorumError: the cluster map cannot be fetched.
         """
         return await self.use().status()
 
     @property
     def stats(self) -> ClientStats:
-        """What this client did so far."""
+        """A snapshot of this client's counters."""
         return self.operations.stats.snapshot()
 
     async def close(self) -> None:
-        """End the calls under way and everything else that this client started.
-
-        It may be called again; nothing else may be called afterwards.
-        """
+        """End calls in flight and release all resources. Only `close` may be called afterwards."""
         if self._closed:
             return
         self._closed = True
-        if self._loop is not None and os.getpid() == self._pid:  # a child shares the sockets
+        if self._loop is not None and os.getpid() == self._pid:  # a forked child shares the sockets
             await self.operations.close()
 
     async def __aenter__(self) -> Self:

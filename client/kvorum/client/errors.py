@@ -1,7 +1,4 @@
-"""Miss reasons: from numbers that arrived, and from errors.
-
-Outcomes: whether a write on the strong tier that failed is sure to have taken no effect.
-"""
+"""Classifies errors: as miss reasons for reads, and as definite or unknown outcomes for writes."""
 
 from __future__ import annotations
 
@@ -37,57 +34,45 @@ _REASONS: Final = (
     (ChecksumError, MissReason.CHECKSUM),
 )
 _KNOWN: Final = {int(reason): reason for reason in MissReason}
-_OPEN: Final = frozenset({ErrorCode.DEADLINE, ErrorCode.INTERNAL, ErrorCode.OUTCOME_UNKNOWN})
-"""What a node says where its handler may have been interrupted."""
+_INDEFINITE: Final = frozenset({ErrorCode.DEADLINE, ErrorCode.INTERNAL, ErrorCode.OUTCOME_UNKNOWN})
+"""Errors that a node may return after its handler was interrupted mid-write."""
 _NOT_CONNECTED: Final = ("failed to connect", "connection refused", "name resolution")
 
 
-def reason_of(error: KvorumError) -> MissReason:
-    """Return the miss reason that an error of a node, or of the whole cluster, stands for."""
+def miss_reason_of(error: KvorumError) -> MissReason:
+    """Return the miss reason that corresponds to an error."""
     for kinds, reason in _REASONS:
         if isinstance(error, kinds):
             return reason
     return MissReason.NODE_DOWN
 
 
-def miss_of(number: int) -> MissReason | None:
-    """Return a miss reason that arrived; one from a later version means that nobody knows."""
+def parse_miss_reason(number: int) -> MissReason | None:
+    """Parse a wire miss reason: None for 0, and `NODE_DOWN` for one from a newer version."""
     return _KNOWN.get(number, MissReason.NODE_DOWN) if number else None
 
 
-def write_error(error: KvorumError, cause: BaseException | None, node: str) -> KvorumError:
-    """Return the error of a write on the strong tier: unless it is definite, nobody knows.
-
-    Args:
-        error: what the call came to.
-        cause: gRPC's error, if there was one.
-        node: name of the node that was asked.
-    """
+def grpc_write_error(error: KvorumError, cause: BaseException | None, node: str) -> KvorumError:
+    """Return `error` if the write certainly had no effect, else an `OutcomeUnknownError`."""
     if _is_definite(error, cause):
         return error
     if isinstance(error, OutcomeUnknownError):
         return error
-    return OutcomeUnknownError(f"{node} did not say what became of the write: {error}")
+    return OutcomeUnknownError(f"write outcome at {node} is unknown: {error}")
 
 
-def answered_error(error: KvorumError, node: str, *, is_answer: bool) -> KvorumError:
-    """Return the error of a write that a node had heard of, over the bulk plane; as `write_error`.
-
-    Args:
-        error: what the exchange came to.
-        node: name of the node that was asked.
-        is_answer: whether the node itself said so.
-    """
-    if isinstance(error, OutcomeUnknownError) or (is_answer and error.code not in _OPEN):
+def bulk_write_error(error: KvorumError, node: str, *, is_node_error: bool) -> KvorumError:
+    """Like `grpc_write_error`, for a bulk write that was already sent."""
+    if isinstance(error, OutcomeUnknownError) or (is_node_error and error.code not in _INDEFINITE):
         return error
-    return OutcomeUnknownError(f"{node} did not say what became of the write: {error}")
+    return OutcomeUnknownError(f"write outcome at {node} is unknown: {error}")
 
 
 def _is_definite(error: KvorumError, cause: BaseException | None) -> bool:
     if not isinstance(cause, grpc.aio.AioRpcError):
         return False
     if any(key == DETAILS_KEY for key, _ in cause.trailing_metadata() or ()):
-        return error.code not in _OPEN
-    told = (cause.details() or "").lower()
-    is_away = cause.code() is grpc.StatusCode.UNAVAILABLE
-    return is_away and any(text in told for text in _NOT_CONNECTED)
+        return error.code not in _INDEFINITE
+    details = (cause.details() or "").lower()
+    is_unavailable = cause.code() is grpc.StatusCode.UNAVAILABLE
+    return is_unavailable and any(text in details for text in _NOT_CONNECTED)

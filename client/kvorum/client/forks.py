@@ -1,8 +1,8 @@
-"""Keeps children that are forked beside a client from crashing or hanging in gRPC.
+"""Keeps processes forked from a client's process from crashing or hanging in gRPC.
 
 gRPC's asyncio API does not support `fork`, yet its C core installs fork handlers by default, which
-restart its threads in the child. This module disables them and, in case that comes too late,
-also works around the crash that they cause. See `docs/environments.md`.
+restart its threads in the child. This module disables them and, in case that comes too late, also
+works around the crash that they cause. See docs/guides/environments.md.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvorum.core.errors import InvalidArgumentError
 _POLLER_STACK_BYTES: Final = 1 << 20
 
 
-class Forks:
+class ForkState:
     """The fork state of this process.
 
     Attributes:
@@ -49,11 +49,11 @@ def check_grpc_usable() -> None:
     Raises:
         InvalidArgumentError: this process was forked while gRPC was running.
     """
-    if Forks.grpc_is_broken:
+    if ForkState.grpc_is_broken:
         raise InvalidArgumentError(
             "cannot use a client in a process that was forked while gRPC was running",
             field="client",
-            limit="fork before opening a client, or use the start method 'spawn' or 'forkserver'",
+            hint="fork before opening a client, or use the start method 'spawn' or 'forkserver'",
         )
 
 
@@ -65,7 +65,7 @@ def small_poller_stack() -> Iterator[None]:
     that thread (`pollset_kick` in `ev_epoll1_linux.cc`). By then glibc has reused the stack for one
     of gRPC's new threads, unless it is too small for them.
     """
-    with Forks.stack_lock, contextlib.ExitStack() as stack:
+    with ForkState.stack_lock, contextlib.ExitStack() as stack:
         if not _poller_is_running():
             stack.callback(threading.stack_size, threading.stack_size(_POLLER_STACK_BYTES))
         yield
@@ -84,10 +84,13 @@ def _thread_names() -> list[bytes]:
 
 
 def _before_fork() -> None:
-    Forks.had_poller, Forks.had_core = _poller_is_running(), b"event_engine\n" in _thread_names()
-    Forks.loop = None
+    ForkState.had_poller, ForkState.had_core = (
+        _poller_is_running(),
+        b"event_engine\n" in _thread_names(),
+    )
+    ForkState.loop = None
     with contextlib.suppress(RuntimeError):
-        Forks.loop = asyncio.get_running_loop()
+        ForkState.loop = asyncio.get_running_loop()
 
 
 def _detach(loop: asyncio.AbstractEventLoop) -> None:
@@ -105,16 +108,16 @@ def _detach(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _after_fork_in_child() -> None:
-    Forks.count += 1
-    Forks.stack_lock = threading.Lock()
+    ForkState.count += 1
+    ForkState.stack_lock = threading.Lock()
     # gRPC's fork handlers, if they are on, have restarted the core's threads but not the poller.
-    if Forks.had_poller or (Forks.had_core and len(_thread_names()) == 1):
-        Forks.grpc_is_broken = True
+    if ForkState.had_poller or (ForkState.had_core and len(_thread_names()) == 1):
+        ForkState.grpc_is_broken = True
         # Finalizers of inherited channels would use the parent's connections, and the last one
         # would wait forever for the poller thread.
         gc.freeze()
-        if Forks.loop is not None:
-            _detach(Forks.loop)
+        if ForkState.loop is not None:
+            _detach(ForkState.loop)
 
 
 # grpcio 1.85 reads this at import, 1.86 at its first use.

@@ -1,4 +1,4 @@
-"""The public face of named values, with asyncio and without."""
+"""Public API for named values: small mutable entries in a client's namespace."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
 from kvorum.client.client import AsyncClient
-from kvorum.client.cluster.metadata import View
-from kvorum.client.history.recording import ValueRecording
-from kvorum.client.ops.named import Naming, check_value_name, prepare_put
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.history.recording import NamedValueRecorder
+from kvorum.client.ops.named import NamedValueOps, check_value_name, prepare_put
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.sync import Client
@@ -17,13 +17,13 @@ T = TypeVar("T")
 
 
 class AsyncNamedValues:
-    """The named values of a client's namespace.
+    """The named values of a client's namespace, on asyncio.
 
-    On the strong tier they are versioned and linearizable. On the eventual tier the latest write
-    wins, a cache may forget them, and there are no conditions, times to live, lists and watches.
+    On the strong tier they are versioned and linearizable. On the eventual tier the last write
+    wins, values may be evicted, and conditions, TTLs, `list` and `watch` are unavailable.
 
     Args:
-        client: whose namespace, deadlines and connections are used.
+        client: provides the namespace, deadlines and connections.
 
     Example:
         >>> values = AsyncNamedValues(client)  # doctest: +SKIP
@@ -42,96 +42,107 @@ class AsyncNamedValues:
         if_version: int | None = None,
         ttl_s: float = 0.0,
     ) -> NamedWrite:
-        """Write a value, and return whether its condition held.
+        """Write a value and return whether its condition held.
 
         Args:
             name: 1 to 512 bytes of UTF-8.
             value: 0 bytes to 64 MiB.
-            if_absent: only if nothing is there.
-            if_version: only if this version is there.
-            ttl_s: seconds after which the value ends, some seconds late at most; 0 for never.
+            if_absent: write only if the name does not exist.
+            if_version: write only if the current version equals this.
+            ttl_s: seconds until the value expires, possibly a few seconds late; 0 for never.
 
         Raises:
-            InvalidArgumentError: an argument is malformed, or needs the strong tier.
-            OutcomeUnknownError: it may have taken effect, or may still do so.
-            KvorumError: it took no effect.
+            InvalidArgumentError: an argument is malformed or requires the strong tier.
+            OutcomeUnknownError: the write may have taken effect, or may still do so.
+            KvorumError: it had no effect.
         """
         call = prepare_put(name, value, if_absent=if_absent, if_version=if_version, ttl_s=ttl_s)
-        naming, view, end, recording = await self._begin()
-        with recording.putting(
-            name, call.value, call.condition, call.if_version, mortal=call.ttl_ms > 0
+        ops, meta, deadline, recording = await self._begin()
+        with recording.record_put(
+            name, call.value, call.condition, call.if_version, expires=call.ttl_ms > 0
         ) as written:
-            return written(await self._placed(view, end, lambda view: naming.put(view, call, end)))
+            return written(
+                await self._with_redirects(
+                    meta, deadline, lambda meta: ops.put(meta, call, deadline)
+                )
+            )
 
     async def get(
         self, name: str, *, consistency: Consistency | str = Consistency.LINEARIZABLE
     ) -> NamedValue | None:
-        """Return a value; None if there is none.
+        """Return a value, or None if it does not exist.
 
         Raises:
-            InvalidArgumentError: an argument is malformed, or needs the strong tier.
-            KvorumError: nobody could say, and why.
+            InvalidArgumentError: an argument is malformed or requires the strong tier.
+            KvorumError: no replica could serve the read.
         """
         check_value_name(name)
-        fresh = check_consistency(consistency)
-        naming, view, end, recording = await self._begin()
-        begun_ns = recording.reading()
-        found = await self._placed(view, end, lambda view: naming.get(view, name, fresh, end))
-        is_telling = fresh is Consistency.LINEARIZABLE  # another one may be of any time
-        return recording.read(name, found, begun_ns) if is_telling else found
+        level = check_consistency(consistency)
+        ops, meta, deadline, recording = await self._begin()
+        started_ns = recording.now_ns()
+        found = await self._with_redirects(
+            meta, deadline, lambda meta: ops.get(meta, name, level, deadline)
+        )
+        is_recorded = level is Consistency.LINEARIZABLE  # replica reads may be arbitrarily stale
+        return recording.read(name, found, started_ns) if is_recorded else found
 
     async def delete(self, name: str, *, if_version: int | None = None) -> NamedWrite:
-        """Delete a value, if a condition holds; it is not applied if nothing is there.
+        """Delete a value, only at `if_version` if given. Not applied if it does not exist.
 
         Raises:
-            InvalidArgumentError: an argument is malformed, or needs the strong tier.
-            OutcomeUnknownError: it may have taken effect, or may still do so.
-            KvorumError: it took no effect.
+            InvalidArgumentError: an argument is malformed or requires the strong tier.
+            OutcomeUnknownError: the deletion may have taken effect, or may still do so.
+            KvorumError: it had no effect.
         """
         check_value_name(name)
-        naming, view, end, recording = await self._begin()
-        with recording.deleting(name, if_version or 0) as written:
+        ops, meta, deadline, recording = await self._begin()
+        with recording.record_delete(name, if_version or 0) as written:
             return written(
-                await self._placed(
-                    view, end, lambda view: naming.delete(view, name, if_version or 0, end)
+                await self._with_redirects(
+                    meta, deadline, lambda meta: ops.delete(meta, name, if_version or 0, deadline)
                 )
             )
 
     async def list(
         self, prefix: str = "", *, consistency: Consistency | str = Consistency.LINEARIZABLE
     ) -> list[NamedEntry]:
-        """Return the values whose names begin with `prefix`, by name.
+        """Return the entries whose names start with `prefix`, sorted by name.
 
         Raises:
-            KvorumError: a shard could not say, and why.
+            KvorumError: a shard could not serve the request.
         """
-        check_value_name(prefix, "prefix", least=0)
-        fresh = check_consistency(consistency)
-        naming, view, end, _ = await self._begin()
-        return await naming.list(view, prefix, fresh, end)
+        check_value_name(prefix, "prefix", size_min=0)
+        level = check_consistency(consistency)
+        ops, meta, deadline, _ = await self._begin()
+        return await ops.list(meta, prefix, level, deadline)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[NamedChange]:
-        """Yield changes of the values whose names begin with `prefix`, from now on.
+        """Yield future changes to the values whose names start with `prefix`.
 
         Raises:
-            KvorumError: the cluster refuses it.
+            KvorumError: the cluster rejected the watch.
         """
-        check_value_name(prefix, "prefix", least=0)
-        naming, view, _, _ = await self._begin()
-        async for change in naming.watch(view, prefix):
+        check_value_name(prefix, "prefix", size_min=0)
+        ops, meta, _, _ = await self._begin()
+        async for change in ops.watch(meta, prefix):
             yield change
 
-    async def _placed(self, view: View, end: float, attempt: Callable[[View], Awaitable[T]]) -> T:
-        return await self._client.use().placed(view, end, attempt)
+    async def _with_redirects(
+        self,
+        meta: ClusterMetadata,
+        deadline: float,
+        attempt: Callable[[ClusterMetadata], Awaitable[T]],
+    ) -> T:
+        return await self._client.use().with_redirects(meta, deadline, attempt)
 
-    async def _begin(self) -> tuple[Naming, View, float, ValueRecording]:
+    async def _begin(self) -> tuple[NamedValueOps, ClusterMetadata, float, NamedValueRecorder]:
         operations = self._client.use()
-        view, end = await operations.begin()
-        return Naming(operations.caller), view, end, operations.recording.values(view)
+        meta, deadline = await operations.begin()
+        return NamedValueOps(operations.rpc), meta, deadline, operations.recording.values(meta)
 
 
 class NamedValues:
-    """The same without asyncio; see `AsyncNamedValues`, which also watches."""
+    """Blocking version of `AsyncNamedValues`, without `watch`."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -146,7 +157,7 @@ class NamedValues:
         if_version: int | None = None,
         ttl_s: float = 0.0,
     ) -> NamedWrite:
-        """Write a value, and return whether its condition held."""
+        """Write a value and return whether its condition held."""
         return self._client.run(
             self._values.put(name, value, if_absent=if_absent, if_version=if_version, ttl_s=ttl_s)
         )
@@ -154,15 +165,15 @@ class NamedValues:
     def get(
         self, name: str, *, consistency: Consistency | str = Consistency.LINEARIZABLE
     ) -> NamedValue | None:
-        """Return a value; None if there is none."""
+        """Return a value, or None if it does not exist."""
         return self._client.run(self._values.get(name, consistency=consistency))
 
     def delete(self, name: str, *, if_version: int | None = None) -> NamedWrite:
-        """Delete a value, if a condition holds."""
+        """Delete a value, only at `if_version` if given."""
         return self._client.run(self._values.delete(name, if_version=if_version))
 
     def list(
         self, prefix: str = "", *, consistency: Consistency | str = Consistency.LINEARIZABLE
     ) -> list[NamedEntry]:
-        """Return the values whose names begin with `prefix`, by name."""
+        """Return the entries whose names start with `prefix`, sorted by name."""
         return self._client.run(self._values.list(prefix, consistency=consistency))

@@ -1,7 +1,4 @@
-"""NamespacePolicy: how the client asks a new namespace's blocks to be kept.
-
-Consistency: how fresh a read of the strong tier is.
-"""
+"""Namespace storage policy and read consistency."""
 
 from __future__ import annotations
 
@@ -20,21 +17,21 @@ OneT = TypeVar("OneT", bound=enum.StrEnum)
 
 
 class Tier(enum.StrEnum):
-    """How much an acknowledged store promises."""
+    """The guarantee of an acknowledged store."""
 
     EVENTUAL = "eventual"
-    """One zone holds it; the others get it afterwards."""
+    """One zone holds the block; the others receive it asynchronously."""
     STRONG = "strong"
     """At least two zones hold it durably."""
 
 
 class Locality(enum.StrEnum):
-    """In which zones blocks lie."""
+    """Which zones hold a block."""
 
     SPREAD = "spread"
-    """In those that each slot names: every zone holds as much as the others."""
+    """The zones that its slot maps to, so all zones hold equal shares."""
     WRITER = "writer"
-    """The only copy lies in its writer's zone, and nothing crosses zones until others read it."""
+    """Only the writer's zone; no bytes cross zones until another zone reads the block."""
 
 
 _TIERS: Final = {
@@ -45,25 +42,26 @@ _TIERS: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamespacePolicy:
-    """How blocks are kept. It counts when the namespace is made; a namespace keeps its own.
+    """Storage policy, applied when a namespace is created. An existing namespace keeps its own.
 
     Attributes:
-        replicas: zones that hold each block, 1 to 3; 0 for two, or the zones there are if fewer.
+        replicas: zones that hold each block, 1 to 3; 0 selects two, or one in a single-zone
+            cluster.
         ttl_s: seconds after its store at which a block expires; 0 for never.
         idle_ttl_s: seconds after its last use at which a block expires; 0 for never.
-        quota_bytes: bytes that the namespace may hold on one node; 0 for the node's whole arena.
-        codec: how blocks are encoded: "raw", "lossless", "auto", "int8", "mixed" or "fp8"; the
-            last three need a fingerprint whose `codec_class` names them.
-        tier: "eventual", or "strong": stores are acknowledged once two zones have them durably, and
-            reads are linearizable; a namespace keeps its tier.
-        adaptive_ttl: whether nodes choose how long an unused block stays, from how blocks like it
-            were used: no shorter than `idle_ttl_s`, and never past `ttl_s`.
-        locality: "spread", or "writer": with one replica on the eventual tier, blocks stay in the
-            zone where they were stored, and readers of other zones find them there.
+        quota_bytes: size limit of the namespace on each node; 0 for the whole arena.
+        codec: block encoding: "raw", "lossless", "auto", "int8", "mixed" or "fp8". The last three
+            require a fingerprint whose `codec_class` names them.
+        tier: "eventual" or "strong". Strong stores are acknowledged once durable in two zones, and
+            strong reads are linearizable. The tier cannot be changed later.
+        adaptive_ttl: whether nodes choose the idle lifetime of a block from the reuse of similar
+            blocks, between `idle_ttl_s` and `ttl_s`.
+        locality: "spread" or "writer". "writer" keeps blocks in the zone that stored them, where
+            other zones read them; it requires one replica on the eventual tier.
 
     Raises:
-        InvalidArgumentError: a value is out of its range, lifetimes are adaptive without both
-            times, or blocks are to stay at their writer's and lie elsewhere.
+        InvalidArgumentError: a value is out of range, `adaptive_ttl` lacks one of the two TTLs, or
+            "writer" locality is combined with more replicas or the strong tier.
     """
 
     replicas: int = 0
@@ -103,7 +101,7 @@ class NamespacePolicy:
             )
 
     def to_message(self) -> namespace_pb2.NamespacePolicy:
-        """Return the policy as it travels."""
+        """Convert to the protobuf message."""
         codec = codec_policy_of(self.codec, "policy.codec")
         return namespace_pb2.NamespacePolicy(
             tier=_TIERS[Tier(self.tier)],
@@ -118,7 +116,7 @@ class NamespacePolicy:
 
     @classmethod
     def from_message(cls, message: namespace_pb2.NamespacePolicy) -> Self:
-        """Return the policy that a message carries."""
+        """Convert from the protobuf message."""
         return cls(
             tier=Tier.STRONG if message.tier == common_pb2.TIER_STRONG else Tier.EVENTUAL,
             replicas=message.replicas,
@@ -147,25 +145,24 @@ def _one_of(kind: type[OneT], value: str, name: str) -> OneT:
 
 
 DEFAULT_POLICY: Final = NamespacePolicy()
-"""What a client asks for if it says nothing else."""
 
 
 class Consistency(enum.StrEnum):
-    """What a read of the strong tier sees; reads of the eventual tier don't have the choice."""
+    """Read consistency on the strong tier. The eventual tier ignores it."""
 
     LINEARIZABLE = "linearizable"
-    """Every write that was acknowledged before the read began."""
+    """Sees every write acknowledged before the read began."""
     REPLICA = "replica"
-    """What the node that answers has, which says how old that may be; it needs no majority."""
+    """Sees the responding replica's state, with a staleness bound; needs no quorum."""
 
     @property
     def number(self) -> common_pb2.ReadConsistency.ValueType:
-        """How it travels."""
+        """The wire value."""
         return _NUMBERS[self]
 
 
 _NUMBERS: Final = {
-    # The same, in fewer bytes, and what the eventual tier was always asked for.
+    # Unspecified means linearizable, takes no bytes, and is also valid on the eventual tier.
     Consistency.LINEARIZABLE: common_pb2.READ_CONSISTENCY_UNSPECIFIED,
     Consistency.REPLICA: common_pb2.READ_CONSISTENCY_REPLICA,
 }
@@ -175,12 +172,8 @@ _USUAL: Final = Consistency.LINEARIZABLE
 
 
 def check_consistency(value: Consistency | str) -> Consistency:
-    """Return a consistency.
-
-    Raises:
-        InvalidArgumentError: it is none.
-    """
-    if value is _USUAL:  # asking the enumeration takes 0.3 us
+    """Parse a consistency; raises `InvalidArgumentError` for an unknown one."""
+    if value is _USUAL:  # saves the 0.3 us of an enum call
         return _USUAL
     try:
         return Consistency(value)

@@ -1,12 +1,4 @@
-"""What lookups, fetches and stores answer.
-
-What calls about named values return.
-
-KvView: the blocks of a hit where they lie, in memory that the node shares; nothing is copied.
-
-A view is good for as long as its leases are. Who reads it looks afterwards whether it still was:
-`check()` raises if not, and leaving the `with` statement checks, too.
-"""
+"""Result types of lookups, fetches, views, stores and named-value operations."""
 
 from __future__ import annotations
 
@@ -20,20 +12,20 @@ from typing import Any, Final, NamedTuple, Self
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.transport.bulk.shm import Located, SharedMemory
+from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.core.errors import KvorumError, LeaseExpiredError
 from kvorum.core.miss_reason import MissReason, WireEnum
 from kvorum.v1.bulk import ViewLease
 
 
 class NodeLease(NamedTuple):
-    """One node's promise to keep the blocks of a hit.
+    """One node's lease on the blocks of a hit, which protects them from eviction.
 
     Attributes:
         node: name of the node.
-        expires_unix_ms: end of the promise by the node's clock.
-        duration_ms: milliseconds for which it was granted.
-        incarnation: birth number of the node that granted it.
+        expires_unix_ms: expiry by the node's clock.
+        duration_ms: granted duration in milliseconds.
+        incarnation: incarnation of the node that granted it.
     """
 
     node: str
@@ -43,20 +35,20 @@ class NodeLease(NamedTuple):
 
 
 class LocatedBlock(NamedTuple):
-    """One block of a hit, and where it is.
+    """One block of a hit and the nodes that hold it.
 
     Attributes:
         index: position in the prompt's chain, from 0.
         key: the block key, 64 bytes.
         slot: slot of its segment.
-        group: which group of parts was found; a fetch reads this one or nothing. On the strong tier
-            it is the version.
-        size_bytes: bytes of all parts together.
-        parts: parts of the block.
-        nodes: names of the nodes that said that they hold it, nearest first.
+        group: id of the part group that was found; a fetch reads only this group. On the strong
+            tier it is the version.
+        size_bytes: total size of all parts.
+        parts: number of parts.
+        nodes: names of the nodes that reported it, nearest first.
     """
 
-    index: int  # type: ignore[assignment]  # nobody searches in a block
+    index: int  # type: ignore[assignment]  # shadows `tuple.index`
     key: bytes
     slot: int
     group: int
@@ -67,26 +59,25 @@ class LocatedBlock(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Hit:
-    """The longest prefix of a prompt that the cluster holds; falsy if it holds none.
+    """The longest prefix of a prompt that the cluster holds; falsy if it is empty.
 
-    A hit can be pickled and used by any process that has a client for the same namespace and
-    fingerprint; ranks that share one hit are sure to read parts of the same groups.
+    A hit can be pickled and used by any client with the same namespace and fingerprint. Ranks that
+    share one hit are guaranteed to read parts of the same groups.
 
     Attributes:
-        tokens: tokens of the prefix; a multiple of the block size, 0 for a miss.
+        tokens: length of the prefix; a multiple of the block size, 0 for a miss.
         blocks: the blocks of the prefix, in order.
         reason: why the next full block is missing; None if every full block was found.
-        lease_until: when the shortest lease ends, on the clock of `time.monotonic()`; None if no
-            lease was asked for or granted.
+        lease_until: when the shortest lease ends, by `time.monotonic()`; None without a lease.
         namespace: name of the namespace.
         fingerprint_digest: SHA3-512 of the fingerprint under which the blocks were found.
-        leases: the promises of the nodes.
-        transports: how the answers came: "grpc", "tcp", "unix" or "shm", without repetition.
-        consistency: of the strong tier: how it was found, and how a fetch of it reads.
-        staleness_s: seconds that it may be old; 0.0 unless the consistency is "replica".
-        zones: of the strong tier: for each block the zones that hold its bytes; nodes of the others
-            answer for it, too.
-        located: where the blocks lie in memory that a node on this machine shares; None elsewhere.
+        leases: the leases that nodes granted.
+        transports: distinct transports of the responses: "grpc", "tcp", "unix" or "shm".
+        consistency: strong tier only: consistency of the lookup, and of a fetch of this hit.
+        staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
+        zones: strong tier only: for each block, the zones that hold its bytes. Nodes in other zones
+            can serve it too.
+        located: internal: locations of the blocks in a local node's shared memory, if any.
     """
 
     tokens: int
@@ -100,16 +91,18 @@ class Hit:
     consistency: str = ""
     staleness_s: float = 0.0
     zones: tuple[tuple[str, ...], ...] = ()
-    located: Located | None = field(default=None, compare=False, repr=False)
+    located: ShmLocations | None = field(default=None, compare=False, repr=False)
 
     def __bool__(self) -> bool:
         return self.tokens > 0
 
 
-_Draft: Final = make_dataclass("_Draft", [(one.name, one.type) for one in fields(Hit)], slots=True)
+_UnfrozenHit: Final = make_dataclass(
+    "_Draft", [(one.name, one.type) for one in fields(Hit)], slots=True
+)
 
 
-def found_hit(  # noqa: PLR0913, PLR0917  # what differs between hits that found all
+def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     tokens: int,
     blocks: tuple[LocatedBlock, ...],
     lease_until: float | None,
@@ -117,14 +110,14 @@ def found_hit(  # noqa: PLR0913, PLR0917  # what differs between hits that found
     fingerprint_digest: bytes,
     leases: tuple[NodeLease, ...],
     transports: tuple[str, ...],
-    located: Located | None,
+    located: ShmLocations | None,
 ) -> Hit:
-    """Return a `Hit` of the eventual tier that found every full block.
+    """Build an eventual-tier `Hit` in which every block was found.
 
-    A frozen object sets its fields one call each, which takes 2 us: as long as the kernel takes to
-    send the question. So its fields are set while it is a draft, and it is frozen afterwards.
+    A frozen dataclass takes 2 us to initialize, as long as sending the request. So this fills an
+    unfrozen twin and then changes its class.
     """
-    draft: Any = _Draft(
+    draft: Any = _UnfrozenHit(
         tokens,
         blocks,
         None,
@@ -145,18 +138,14 @@ def found_hit(  # noqa: PLR0913, PLR0917  # what differs between hits that found
 
 @dataclass(slots=True)
 class FetchOutcome:
-    """What a fetch came to, as the client counts it; its caller gets a `Fetched`.
+    """Internal result of a fetch, from which `Fetched` is built.
 
     Attributes:
-        blocks: blocks from the first that arrived intact.
-        reason: why the next one did not; None if all arrived.
-        bytes_by_zone: payload bytes that came from each zone.
-        errors: errors of whole calls.
-        received: positions of all blocks that arrived intact.
-        bytes_by_transport: payload bytes that came each way.
-        tried: nodes that were asked in vain, to be asked again after the others.
-        nodes: which node brought each block, if several were asked.
-        spoiled: nodes that are not asked again for a block, because theirs does not decode.
+        blocks: length of the intact prefix.
+        received: all intact positions, including those after a gap.
+        tried: nodes to try last when the fetch continues.
+        nodes: the node that sent each block, if several were used.
+        corrupt_sources: by position, the nodes whose copy failed to decode.
     """
 
     blocks: int
@@ -167,24 +156,24 @@ class FetchOutcome:
     bytes_by_transport: Mapping[str, int] = field(default_factory=dict)
     tried: frozenset[str] = frozenset()
     nodes: Mapping[int, str] = field(default_factory=dict)
-    spoiled: dict[int, set[str]] = field(default_factory=dict)
+    corrupt_sources: dict[int, set[str]] = field(default_factory=dict)
 
     def sender(self, position: int) -> str:
-        """Return the node that brought a block that arrived."""
+        """Return the node that sent a received block."""
         return self.nodes.get(position) or next(iter(self.tried), "")
 
 
 class Fetched:
-    """The contiguous prefix of a hit that arrived intact and in time; falsy if nothing did.
+    """The contiguous prefix of a hit that arrived intact and in time; falsy if it is empty.
 
-    With `into=` the bytes are in the caller's memory, and what lies between `tokens` and the
-    tokens of the hit there is zero.
+    With `into=`, the bytes are in the caller's memory, which is zeroed from `tokens` to the end of
+    the hit.
 
     Attributes:
-        tokens: tokens of the prefix that arrived.
-        reason: why it ends before the hit does; None if all of the hit arrived.
-        bytes_by_zone: payload bytes that came from each zone, those thrown away included.
-        bytes_by_transport: the same by the way they came: "grpc", "tcp", "unix" or "shm".
+        tokens: length of the prefix.
+        reason: why it is shorter than the hit; None if it is complete.
+        bytes_by_zone: payload bytes received from each zone, including discarded ones.
+        bytes_by_transport: the same bytes by transport: "grpc", "tcp", "unix" or "shm".
     """
 
     def __init__(self, tokens: int, outcome: FetchOutcome, destination: Destination) -> None:
@@ -219,12 +208,12 @@ class Fetched:
 
 
 class StoreOutcome(WireEnum):
-    """What became of one block of a store; numbers equal `kvorum.v1.PutOutcome`."""
+    """Outcome of storing one block; the numbers equal `kvorum.v1.PutOutcome`."""
 
     STORED = 1
     """Stored and visible."""
     ALREADY_STORED = 2
-    """A group was there already and stays; a success."""
+    """The block already existed and was kept; a success."""
     STAGED = 3
     """Held until the other ranks' parts arrive, for at most 30 s."""
     REFUSED = 4
@@ -232,20 +221,20 @@ class StoreOutcome(WireEnum):
 
 
 class StoredBlock(NamedTuple):
-    """The result of one block of a store.
+    """The result for one block of a store.
 
     Attributes:
         index: position in the prompt's chain, from 0.
-        outcome: what became of it.
+        outcome: whether it was stored.
         error: why it was refused; None otherwise.
-        group: which group is stored now; 0 if none, or if parts are missing.
-        zones: zones that are known to hold it.
-        replicas: zones that are to hold it.
-        version: on the strong tier, the version that was written or, if it was not stored, is there
-            instead; 0 on the eventual one.
+        group: id of the stored part group; 0 if there is none or parts are missing.
+        zones: zones known to hold it.
+        replicas: number of zones that should hold it.
+        version: on the strong tier, the version written, or else the existing one; 0 on the
+            eventual tier.
     """
 
-    index: int  # type: ignore[assignment]  # nobody searches in a result
+    index: int  # type: ignore[assignment]  # shadows `tuple.index`
     outcome: StoreOutcome
     error: KvorumError | None = None
     group: int = 0
@@ -277,7 +266,7 @@ class StoreResult:
 
     @property
     def already_stored(self) -> int:
-        """Blocks that were there already."""
+        """Blocks that already existed."""
         return self._count(StoreOutcome.ALREADY_STORED)
 
     @property
@@ -292,7 +281,7 @@ class StoreResult:
 
     @property
     def errors(self) -> list[KvorumError]:
-        """Why blocks were refused; errors that say the same are listed once."""
+        """The distinct errors of the refused blocks."""
         distinct: dict[tuple[type[KvorumError], str], KvorumError] = {}
         for block in self.blocks:
             if block.error is not None:
@@ -307,23 +296,23 @@ class StoreResult:
 
 @dataclass(frozen=True, slots=True)
 class BlockStat:
-    """What one block is, as its nearest replica says.
+    """Metadata of one block, from its nearest replica.
 
     Attributes:
         index: position in the prompt's chain, from 0.
         key: the block key, 64 bytes.
         reason: why it is missing; None if at least one replica holds it.
-        size_bytes: bytes of all parts together.
-        parts: parts of the block.
-        group: which group is stored.
+        size_bytes: total size of all parts.
+        parts: number of parts.
+        group: id of the stored part group.
         age_s: seconds since it was stored.
         idle_s: seconds since it was last used.
-        lease_s: seconds for which a lease holds it; 0 if none does.
-        pinned: whether it, or a block that continues it, is pinned.
+        lease_s: seconds left on its longest lease; 0 without one.
+        pinned: whether it or one of its descendants is pinned.
         digest: CRC-32C over the frame checksums of all parts.
-        zones: zones whose replica holds it, nearest first.
-        version: on the strong tier; 0 on the eventual one.
-        staleness_s: seconds that this may be old; 0.0 unless a replica was asked for it.
+        zones: zones that hold it, nearest first.
+        version: its version on the strong tier; 0 on the eventual tier.
+        staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
     """
 
     index: int
@@ -344,13 +333,13 @@ class BlockStat:
 
 @dataclass(frozen=True, slots=True)
 class NamedValue:
-    """A value.
+    """A named value.
 
     Attributes:
         name: its name.
         value: its bytes.
-        version: of this value; any later write of the name has a greater one.
-        staleness_s: seconds by which it may be out of date; 0.0 for a linearizable read.
+        version: increases with every write to the name.
+        staleness_s: upper bound on staleness in seconds; 0.0 for a linearizable read.
     """
 
     name: str
@@ -361,11 +350,11 @@ class NamedValue:
 
 @dataclass(frozen=True, slots=True)
 class NamedWrite:
-    """What became of a write or a deletion.
+    """Result of writing or deleting a named value.
 
     Attributes:
-        applied: whether it took effect; if not, its condition did not hold.
-        version: of what was written; or else of what is there, 0 for nothing.
+        applied: False if the condition did not hold.
+        version: the version written, or else the current one; 0 if the value does not exist.
     """
 
     applied: bool
@@ -374,7 +363,7 @@ class NamedWrite:
 
 @dataclass(frozen=True, slots=True)
 class NamedEntry:
-    """A value without its bytes: its name, version and size in bytes."""
+    """Name, version and size of a named value, without its bytes."""
 
     name: str
     version: int
@@ -383,12 +372,12 @@ class NamedEntry:
 
 @dataclass(frozen=True, slots=True)
 class NamedChange:
-    """A change of a value.
+    """A change to a named value.
 
     Attributes:
-        name: its name; empty if changes were missed, so that the watcher has to list.
-        version: that was written; 0 if the value is gone.
-        size_bytes: of the value.
+        name: its name; empty if changes were missed.
+        version: the version written; 0 if the value was deleted or expired.
+        size_bytes: size of the value.
     """
 
     name: str
@@ -397,19 +386,12 @@ class NamedChange:
 
     @property
     def missed(self) -> bool:
-        """Whether more happened than the cluster remembers: list, and go on."""
+        """Whether changes were lost, so that the watcher must `list` to resynchronize."""
         return not self.name
 
 
-class Loan:
-    """Leases of one node's shared memory; they end with `end`, or when the node ends them.
-
-    Args:
-        shared: the memory.
-        leases: the slots of the board.
-        until: when the leases end by themselves, in seconds of the monotonic clock.
-        end: tells the node that the views are over.
-    """
+class SharedLeases:
+    """A view's leases on one node's shared memory. They expire at the monotonic time `until`."""
 
     def __init__(
         self,
@@ -421,44 +403,39 @@ class Loan:
         self.until = until
         self._shared = shared
         self._leases = tuple(leases)
-        self._end: Callable[[], None] | None = end
+        self._release: Callable[[], None] | None = end
         self._pid = os.getpid()
 
     @property
     def valid(self) -> bool:
-        """Whether all leases hold, and their time is not over."""
-        if self._end is None or time.monotonic() >= self.until:
+        """Whether all leases are still held."""
+        if self._release is None or time.monotonic() >= self.until:
             return False
         return self._shared.valid(self._leases)
 
-    def end(self) -> None:
-        """Give the memory back; it may be called again.
-
-        A forked child has nothing to give back: the leases, and the connection, are its parent's.
-        """
-        end, self._end = self._end, None
+    def release(self) -> None:
+        """Release the leases. Idempotent, and a no-op in a forked child, which has none."""
+        end, self._release = self._release, None
         if end is not None and os.getpid() == self._pid:
             end()
 
 
 class KvView:
-    """The contiguous prefix of a hit, read-only, where it lies; falsy if there is nothing.
+    """Read-only, zero-copy view of the contiguous prefix of a hit; falsy if it is empty.
 
-    Where the node's memory cannot be shared, the blocks are copies of the client's own: such a view
-    is valid for ever, and `shared` says so.
-
-    Use it as a context manager, or call `close`. Arrays must not be used afterwards, nor once
-    `valid` is False: the memory may then hold other bytes. What was computed from them counts only
-    if `check()` passes after the last read.
+    Without shared memory the blocks are private copies, which stay valid until the view is closed.
+    Use it as a context manager, or call `close`. Do not use the arrays afterwards or once `valid`
+    is False, because the node may reuse the memory. Results computed from them are trustworthy only
+    if `check()` passes after the last read; leaving the `with` block checks too.
 
     Attributes:
-        tokens: tokens of the prefix.
-        reason: why it ends before the hit does; None if it is whole.
-        blocks: the bytes of each block, in order: an array [layers, 2, kv_heads, block_tokens,
-            head_size] in the fingerprint's element type, with bfloat16 as uint16 and float8 as
-            uint8, or one of bytes for opaque blocks.
-        shared: whether the blocks lie in shared memory.
-        until: when the shortest lease ends by itself, on the clock of `time.monotonic()`.
+        tokens: length of the prefix.
+        reason: why it is shorter than the hit; None if it is complete.
+        blocks: one array [layers, 2, kv_heads, block_tokens, head_size] per block, of the
+            fingerprint's element type (bfloat16 as uint16, float8 as uint8); a byte array for
+            opaque blocks.
+        shared: whether the blocks are in shared memory.
+        until: when the shortest lease expires, by `time.monotonic()`.
     """
 
     def __init__(
@@ -466,14 +443,14 @@ class KvView:
         tokens: int,
         reason: MissReason | None,
         blocks: Sequence[Array],
-        loans: Sequence[Loan] = (),
+        leases: Sequence[SharedLeases] = (),
     ) -> None:
         self.tokens = tokens
         self.reason = reason
         self.blocks = tuple(blocks)
-        self.shared = bool(loans)
-        self.until = min([loan.until for loan in loans], default=float("inf"))
-        self._loans = tuple(loans)
+        self.shared = bool(leases)
+        self.until = min([lease.until for lease in leases], default=float("inf"))
+        self._leases = tuple(leases)
         self._closed = False
 
     def __bool__(self) -> bool:
@@ -485,32 +462,32 @@ class KvView:
 
     @property
     def valid(self) -> bool:
-        """Whether the blocks are still what the view was made of."""
+        """Whether the view is open and all its leases are still held."""
         if self._closed:
             return False
-        for loan in self._loans:  # noqa: SIM110  # `all` takes as long as all it asks for
-            if not loan.valid:
+        for lease in self._leases:  # noqa: SIM110  # faster than `all` with a generator
+            if not lease.valid:
                 return False
         return True
 
     def check(self) -> None:
-        """Check that all that was read so far was what the view was made of.
+        """Confirm that everything read from the view so far was valid.
 
         Raises:
-            LeaseExpiredError: a lease has ended; some of it may have been other bytes.
+            LeaseExpiredError: a lease ended or the view is closed, so the reads may be corrupt.
         """
         if not self.valid:
             raise LeaseExpiredError(
-                "the view is closed" if self._closed else "the lease of the view has ended",
+                "the view is closed" if self._closed else "the lease of the view has expired",
                 field="view",
-                limit="the lease that the node granted",
+                hint="discard what was read and request a new view",
             )
 
     def close(self) -> None:
-        """Give the memory back to the node; it may be called again."""
+        """Release the leases. Idempotent."""
         self._closed = True
-        for loan in self._loans:
-            loan.end()
+        for lease in self._leases:
+            lease.release()
 
     def __enter__(self) -> Self:
         return self

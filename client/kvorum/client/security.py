@@ -1,4 +1,4 @@
-"""Tls and tokens: how the client proves who it is, and checks who answers."""
+"""TLS certificates and bearer-token metadata."""
 
 from __future__ import annotations
 
@@ -14,17 +14,16 @@ from kvorum.core.errors import InvalidArgumentError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tls:
-    """Certificates, PEM-encoded.
+    """TLS configuration, with PEM-encoded certificates.
 
     Attributes:
-        ca: certificates of the authority that signed the nodes' certificates; None to trust what
-            gRPC trusts.
-        cert: the client's own certificate, for mutual TLS.
+        ca: CA certificates that signed the nodes' certificates; None for gRPC's default roots.
+        cert: the client certificate, for mutual TLS.
         key: the private key of `cert`.
-        server_name: name that the nodes' certificates carry, if it is not the host of the address.
+        server_name: name in the nodes' certificates, if it differs from the host in the address.
 
     Raises:
-        InvalidArgumentError: one of `cert` and `key` without the other.
+        InvalidArgumentError: only one of `cert` and `key` is given.
     """
 
     ca: bytes | None = None
@@ -35,7 +34,7 @@ class Tls:
     def __post_init__(self) -> None:
         if (self.cert is None) is not (self.key is None):
             raise InvalidArgumentError(
-                "a certificate and its key go together",
+                "tls.cert and tls.key must be given together",
                 field="tls.key" if self.key is None else "tls.cert",
                 limit="both, or neither",
             )
@@ -56,30 +55,26 @@ class Tls:
 
         Raises:
             OSError: a file cannot be read.
-            InvalidArgumentError: see the class.
+            InvalidArgumentError: only one of `cert` and `key` is given.
         """
         pem = [None if path is None else Path(path).read_bytes() for path in (ca, cert, key)]
         return cls(ca=pem[0], cert=pem[1], key=pem[2], server_name=server_name)
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return the certificates as gRPC takes them."""
+        """Return the gRPC channel credentials."""
         return grpc.ssl_channel_credentials(
             root_certificates=self.ca, private_key=self.key, certificate_chain=self.cert
         )
 
     def options(self) -> list[tuple[str, str]]:
-        """Return the channel options that go with the credentials."""
+        """Return the gRPC channel options that the credentials need."""
         if self.server_name is None:
             return []
         return [("grpc.ssl_target_name_override", self.server_name)]
 
 
 def call_metadata(token: str | None) -> Sequence[tuple[str, str]]:
-    """Return the metadata of every call.
-
-    Raises:
-        InvalidArgumentError: the token is empty or cannot travel in a header.
-    """
+    """Return the gRPC metadata for a token; raises `InvalidArgumentError` if it is malformed."""
     if token is None:
         return ()
     if not isinstance(token, str) or not token or not (token.isascii() and token.isprintable()):

@@ -1,4 +1,4 @@
-"""ClientSettings: every deadline, bound and threshold of the client, frozen and checked."""
+"""Client deadlines, limits and thresholds."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ _COUNTS: Final = {
 
 
 class Transport(enum.StrEnum):
-    """How payload travels between client and node; without a better way it is always gRPC."""
+    """Preferred payload transport. gRPC is always the fallback."""
 
     AUTO = "auto"
     """Shared memory on the same machine, framed TCP elsewhere."""
     GRPC = "grpc"
-    """gRPC alone."""
+    """gRPC only."""
     TCP = "tcp"
     """Framed TCP."""
     UNIX = "unix"
@@ -45,62 +45,62 @@ class Transport(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings:
-    """How long the client waits, when it asks a second node, and when it stops asking one.
+    """Timeouts, hedging, retries, circuit breaking and transports of a client.
 
     Attributes:
-        lookup_budget_s: seconds that a lookup may wait for the cluster. None for a budget that
-            grows with the prompt and the measured round trip, up to 1 s; see docs/lookups.md.
-        strong_budget_s: the same on the strong tier, where a lookup asks a majority.
-        fetch_deadline_s: seconds that a fetch may take. The default applies per GiB above 1 GiB.
-        store_deadline_s: seconds that a store may take. The default applies per GiB above 1 GiB.
-        call_deadline_s: seconds that any other call may take.
-        connect_wait_s: seconds that entering a `with` block waits for the first connection
-            attempt; 0 not to wait.
-        stall_s: seconds without progress after which a transfer goes on at another replica, if
-            there is one; six times as many on the strong tier.
-        attempts_max: times that replicas are asked for, or offered, one block of a fetch or store
-            before it counts as missing or refused; a busy replica is asked again after the others.
-            One that fell silent is asked until the deadline, but not by a store of the strong tier.
-        hedge_quantile: a node that is slower than this share of its answers is hedged.
-        hedge_lookup_s: seconds before a lookup is hedged while the node's speed is unknown.
-        hedge_fetch_s: seconds without a byte before a fetch is hedged, likewise.
-        hedge_min_s: least seconds before a hedge.
-        hedge_max_s: most seconds before a hedge; a lookup that waited so long asks another replica
-            whether a hedge is paid for or not.
-        hedge_budget: hedges for each first request, at most, over time.
-        hedge_burst: hedges that may precede the requests that pay for them.
-        retry_budget: retries of what busy nodes refused, for each first request, at most, over
-            time; what is not retried is a miss, or refused.
-        retry_burst: retries that may precede the requests that pay for them.
-        breaker_failures: failures in a row that open a node's breaker.
-        breaker_timeouts: answers in a row that came too late, or never, after which a probe
-            decides.
-        breaker_open_s: seconds between the opening of a breaker and its next probe.
-        breaker_open_max_s: most seconds between two probes.
-        probe_timeout_s: seconds that a probe may take.
-        backoff_min_s: least seconds between two attempts to reach a cluster that is down.
-        backoff_max_s: most seconds between two such attempts.
-        channels_per_node: connections to each node that carry payload; calls without payload have
-            one of their own, so that they never wait behind payload.
-        transport: how payload travels where the node offers it: "auto" for shared memory on the
-            same machine and framed TCP elsewhere; "shm", "unix" or "tcp" for one of these ways;
-            "grpc" for none of them. Where it cannot be had, gRPC carries everything.
-        bulk_channels_per_node: connections to the bulk plane of each node, at most.
-        poll_s: seconds that a call may look for the answer of a bulk plane before it sleeps until
-            it comes, which takes longer to notice it. Only where that pays; 0 to sleep always.
-        put_batch_bytes: payload bytes of one stream of a store, at most; a stream carries at least
-            one block.
-        codec_threads: threads that encode and decode blocks where the namespace has a codec.
-        filter_age_s: seconds that the nodes' filters of their blocks may be old for a lookup to be
-            answered from them, without a call, when its first block is in none; what other clients
-            stored in that time may be missed. 0 to ask the nodes always.
-        offload: name of the engine that does the zstd step of codecs; see docs/offload.md.
-        calibration: which heads the codec `mixed` keeps precise; None where it is not used.
-        history: path of a file to which fetches and stores are written down for `kvorum check`,
-            and which other clients may share; None for none. See docs/consistency.md.
+        lookup_budget_s: seconds that a lookup may wait for the cluster. None selects a budget that
+            grows with the prompt length and the measured round trip, up to 1 s.
+        strong_budget_s: minimum lookup budget in seconds on the strong tier, where a lookup needs a
+            quorum. A call's own `budget_s` overrides it.
+        fetch_deadline_s: time limit of a fetch in seconds. The default applies per GiB above 1 GiB.
+        store_deadline_s: time limit of a store in seconds. The default applies per GiB above 1 GiB.
+        call_deadline_s: time limit of any other call, in seconds.
+        connect_wait_s: seconds that entering a `with` block waits for the first connection attempt;
+            0 does not wait.
+        stall_s: seconds without progress after which a transfer fails over to another replica, if
+            there is one. Six times as long on the strong tier.
+        attempts_max: attempts per block before a fetch reports it missing or a store refused. An
+            overloaded replica is retried after the others. A silent one is retried until the
+            deadline, except by strong-tier stores.
+        hedge_quantile: latency quantile of a node after which a request is also sent to a second
+            replica (hedged).
+        hedge_lookup_s: hedge delay of a lookup in seconds, until the node's latency is known.
+        hedge_fetch_s: hedge delay of a fetch in seconds, until the node's latency is known.
+        hedge_min_s: minimum hedge delay in seconds.
+        hedge_max_s: maximum hedge delay in seconds. After this long, a lookup fails over even if
+            the hedge budget is empty.
+        hedge_budget: long-run limit on hedges, as a fraction of first requests.
+        hedge_burst: hedges allowed in a burst, beyond `hedge_budget`.
+        retry_budget: long-run limit on retries after overload errors, as a fraction of first
+            requests. Beyond it, blocks are missed or refused.
+        retry_burst: retries allowed in a burst, beyond `retry_budget`.
+        breaker_failures: consecutive failures that open a node's circuit breaker.
+        breaker_timeouts: consecutive timeouts after which a node is probed.
+        breaker_open_s: seconds from the opening of a breaker to its first probe.
+        breaker_open_max_s: maximum seconds between probes.
+        probe_timeout_s: time limit of a probe, in seconds.
+        backoff_min_s: initial seconds between attempts to reach an unreachable cluster.
+        backoff_max_s: maximum seconds between such attempts.
+        channels_per_node: gRPC payload connections per node. Calls without payload use one more, so
+            that they never queue behind payload.
+        transport: "auto" uses shared memory on the same machine and framed TCP elsewhere; "shm",
+            "unix" or "tcp" allows only that transport; "grpc" allows none of them. gRPC is the
+            fallback in every case.
+        bulk_channels_per_node: maximum bulk connections per node.
+        poll_s: seconds to busy-poll for a bulk response before sleeping, which avoids wake-up
+            latency. Used only while polling succeeds; 0 disables it.
+        put_batch_bytes: maximum payload bytes per batch of a store; a batch has at least one block.
+        codec_threads: threads that encode and decode blocks if the namespace has a codec.
+        filter_age_s: maximum age in seconds of the nodes' Bloom filters, which answer a miss on the
+            first block without a request. Blocks that other clients stored within this time may be
+            missed. 0 disables filters.
+        offload: name of the engine that runs zstd compression; see docs/guides/offload.md.
+        calibration: the heads that the `mixed` codec keeps precise; None if it is not used.
+        history: file in which to record operations for `kvorum check`, which clients may share;
+            None disables recording. See docs/design/consistency.md.
 
     Raises:
-        InvalidArgumentError: a value is out of its range, or two contradict each other.
+        InvalidArgumentError: a value is out of range, or two values contradict each other.
     """
 
     lookup_budget_s: float | None = None
@@ -142,15 +142,11 @@ class ClientSettings:
         self.validate()
 
     def stall_of(self, *, strong: bool) -> float:
-        """Return `stall_s` for a tier: on the strong one a node waits for others itself."""
+        """Return `stall_s` for a tier; a strong-tier node also has to wait for its quorum."""
         return self.stall_s * (_STRONG_STALLS if strong else 1)
 
     def validate(self) -> None:
-        """Check every value, and the relations between them.
-
-        Raises:
-            InvalidArgumentError: see the class.
-        """
+        """Check every value and their relations; raises `InvalidArgumentError`."""
         self._check_transport()
         if not isinstance(self.calibration, Calibration | None):
             raise InvalidArgumentError(
@@ -225,4 +221,3 @@ class ClientSettings:
 
 
 DEFAULT_SETTINGS: Final = ClientSettings()
-"""What a client does if it is told nothing else."""

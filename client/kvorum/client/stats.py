@@ -1,9 +1,10 @@
-"""ClientStats: what one client did, counted so that the sums can be checked.
+"""Client counters.
 
-Every lookup is either a hit or a miss, so `lookups == hits + sum(misses.values())`; and every full
-block that a lookup asked for was found or not, so
-`lookup_blocks == found_blocks + sum(missing_blocks.values())`. The same holds for fetches:
-`fetch_blocks == fetched_blocks + sum(unfetched_blocks.values())`.
+They satisfy three invariants:
+
+    lookups == hits + sum(misses.values())
+    lookup_blocks == found_blocks + sum(missing_blocks.values())
+    fetch_blocks == fetched_blocks + sum(unfetched_blocks.values())
 """
 
 from __future__ import annotations
@@ -17,60 +18,59 @@ from typing import Final
 
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 
-_LOCK: Final = threading.Lock()  # callers' threads count beside the event loop, never for long
+_LOCK: Final = threading.Lock()  # shared by the event loop and caller threads
 
 NO_BLOCK: Final = "NO_BLOCK"
-"""Instead of a reason, for prompts that are shorter than a block."""
+"""Miss reason for a prompt that is shorter than a block."""
 
 
 @dataclass(slots=True)
 class ClientStats:
-    """Counters since the client was made.
+    """Counters since the client was created.
 
     Attributes:
-        lookups: lookups that were answered; those that raised count nowhere.
+        lookups: completed lookups; calls that raised are not counted.
         hits: lookups that found at least one block.
         misses: lookups that found none, by reason; NO_BLOCK if the prompt had no full block.
-        lookup_tokens: tokens of the prompts that were looked up.
-        hit_tokens: tokens of the prefixes that were found.
-        lookup_blocks: full blocks of those prompts.
-        found_blocks: blocks of the prefixes that were found.
-        missing_blocks: the other blocks, by the reason that ended their prefix.
-        lookups_by_transport: answers of nodes to lookups, by the way they came: grpc, tcp, unix or
-            shm.
-        filtered_lookups: lookups that filters answered, without a call; they are misses.
-        filters: filters that were fetched.
-        filter_bytes: their bytes.
-        filter_failures: questions for a filter that failed.
-        fetches: fetches that were answered.
-        fetch_blocks: blocks that fetches asked for.
+        lookup_tokens: tokens in the prompts that were looked up.
+        hit_tokens: tokens in the prefixes that were found.
+        lookup_blocks: full blocks in those prompts.
+        found_blocks: blocks in the prefixes that were found.
+        missing_blocks: the remaining blocks, by the reason that ended their prefix.
+        lookups_by_transport: lookups by the transport of their responses: grpc, tcp, unix or shm.
+        filtered_lookups: misses answered from Bloom filters, without a request.
+        filters: Bloom filters fetched.
+        filter_bytes: total size of those filters.
+        filter_failures: failed filter requests.
+        fetches: completed fetches.
+        fetch_blocks: blocks that fetches requested.
         fetched_blocks: blocks that fetches delivered.
-        unfetched_blocks: the other blocks, by the reason that ended their prefix.
-        fetched_bytes_by_zone: payload bytes that came from each zone.
-        fetched_bytes_by_transport: payload bytes that came each way.
-        views: views of shared memory that were handed out.
-        encoded_blocks: blocks that were encoded for a store, by codec.
-        encoded_raw_bytes: their bytes before.
-        encoded_bytes: their bytes after.
-        encode_s: seconds that encoding took.
-        decoded_blocks: blocks that were decoded after a fetch, by codec.
-        decoded_raw_bytes: their bytes after.
-        decode_s: seconds that decoding took.
-        codec_choices: stores to namespaces on "auto", by what was chosen: "raw", "lossless", or
-            "probe" for lossless to learn what it is worth.
-        offload_items: planes that an offload engine was to compress: "software" for those that it
-            did not do, "moved" for those of them that it failed; "refused" 1 if it was not taken.
-        stores: stores that were answered.
-        stored_blocks: blocks by outcome: STORED, ALREADY_STORED, STAGED, REFUSED.
-        stored_bytes_by_zone: payload bytes that went to each zone.
-        stored_bytes_by_transport: payload bytes that went each way.
-        hedges: calls that were also sent to a second replica because the first was slow.
-        failovers: calls that were sent to another replica because one failed or fell short.
-        corrupt_blocks: blocks whose bytes or headers were not what was announced.
-        reported_blocks: those of them that were reported to the node that they came from.
-        breaker_opens: times that a node's breaker opened.
-        topology_refreshes: times that the cluster map was fetched.
-        errors: failed calls to nodes, by class of error.
+        unfetched_blocks: the remaining blocks, by the reason that ended their prefix.
+        fetched_bytes_by_zone: payload bytes received, by zone.
+        fetched_bytes_by_transport: payload bytes received, by transport.
+        views: zero-copy views returned.
+        encoded_blocks: blocks encoded for stores, by codec.
+        encoded_raw_bytes: their size before encoding.
+        encoded_bytes: their size after encoding.
+        encode_s: seconds spent encoding.
+        decoded_blocks: fetched blocks decoded, by codec.
+        decoded_raw_bytes: their size after decoding.
+        decode_s: seconds spent decoding.
+        codec_choices: stores with the "auto" codec, by choice: "raw", "lossless", or "probe"
+            (lossless, to measure the benefit).
+        offload_items: work of the offload engine: "software" counts byte planes compressed without
+            it, "moved" those of them that it failed, and "refused" is 1 if it was rejected.
+        stores: completed stores.
+        stored_blocks: blocks by outcome: STORED, ALREADY_STORED, STAGED or REFUSED.
+        stored_bytes_by_zone: payload bytes sent, by zone.
+        stored_bytes_by_transport: payload bytes sent, by transport.
+        hedges: requests also sent to a second replica because the first was slow.
+        failovers: requests sent to another replica after a failure or miss.
+        corrupt_blocks: blocks with a wrong header or checksum.
+        reported_blocks: corrupt blocks reported to the node that sent them.
+        breaker_opens: times that a node's circuit breaker opened.
+        topology_refreshes: attempts to refresh the cluster map.
+        errors: failed requests, by error class.
     """
 
     lookups: int = 0
@@ -115,7 +115,7 @@ class ClientStats:
     errors: Counter[str] = field(default_factory=Counter)
 
     def count_lookup(self, hit: Hit, tokens: int, blocks: int) -> None:
-        """Count one lookup of a prompt of so many tokens and full blocks."""
+        """Count a lookup of a prompt with this many tokens and full blocks."""
         found = len(hit.blocks)
         with _LOCK:
             self.lookups += 1
@@ -136,7 +136,7 @@ class ClientStats:
                 self.missing_blocks[reason] += blocks - found
 
     def count_fetch(self, blocks: int, outcome: FetchOutcome) -> None:
-        """Count one fetch of so many blocks."""
+        """Count a fetch that requested `blocks` blocks."""
         with _LOCK:
             self.fetches += 1
             self.fetch_blocks += blocks
@@ -166,22 +166,22 @@ class ClientStats:
             self.decode_s += seconds
 
     def count_choice(self, choice: str) -> None:
-        """Count what was chosen for one store to a namespace on "auto"."""
+        """Count one choice of the "auto" codec."""
         with _LOCK:
             self.codec_choices[choice] += 1
 
     def note_offload(self, counts: Mapping[str, int]) -> None:
-        """Take what an offload engine has done so far; see `ZstdStep.counts`."""
+        """Replace the offload engine's totals; see `ZstdStep.counts`."""
         with _LOCK:
             self.offload_items = Counter(counts)
 
     def count_filtered(self) -> None:
-        """Count a lookup that filters answered."""
+        """Count a lookup answered from Bloom filters."""
         with _LOCK:
             self.filtered_lookups += 1
 
     def count_filter(self, size: int) -> None:
-        """Count a filter of so many bytes that was fetched."""
+        """Count a fetched filter of `size` bytes."""
         with _LOCK:
             self.filters += 1
             self.filter_bytes += size
@@ -203,20 +203,20 @@ class ClientStats:
             self.views += 1
 
     def count_corrupt(self, corrupt: int, reported: int) -> None:
-        """Count blocks that were not what was announced, and reports of them."""
+        """Count corrupt blocks and how many of them were reported."""
         if corrupt:
             with _LOCK:
                 self.corrupt_blocks += corrupt
                 self.reported_blocks += reported
 
     def count_stored_bytes(self, zone: str, by_transport: Mapping[str, int]) -> None:
-        """Count payload bytes that went to a zone."""
+        """Count payload bytes sent to a zone."""
         with _LOCK:
             self.stored_bytes_by_zone[zone] += sum(by_transport.values())
             for transport, size in by_transport.items():
                 self.stored_bytes_by_transport[transport] += size
 
     def snapshot(self) -> ClientStats:
-        """Return the counters as they are now."""
+        """Return a consistent copy of the counters."""
         with _LOCK:
             return copy.deepcopy(self)

@@ -1,4 +1,8 @@
-"""Client: the public API without asyncio; an `AsyncClient` on a thread of its own."""
+"""`Client`, the public blocking API.
+
+Lookups, fetches, views and stores first try the fast path in the caller's thread. Everything else
+runs on an `AsyncClient` in a background thread.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,9 @@ from typing import Any, Final, Self, TypeVar
 
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.client import AsyncClient
-from kvorum.client.forks import Forks
-from kvorum.client.ops.sync_driver import Direct
-from kvorum.client.ops.view import show
+from kvorum.client.forks import ForkState
+from kvorum.client.ops.sync_driver import SyncDriver
+from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
 from kvorum.client.security import Tls
@@ -37,12 +41,8 @@ _START_S: Final = 10.0
 _CLOSE_S: Final = 5.0
 
 
-class _Runner:
-    """An event loop in a thread of its own, for one client.
-
-    Args:
-        core: the client; it is closed when the loop ends.
-    """
+class _LoopThread:
+    """Runs an event loop in a thread, and closes the client when the loop stops."""
 
     def __init__(self, core: AsyncClient) -> None:
         self._core = core
@@ -65,7 +65,7 @@ class _Runner:
             with self._lock:
                 self._ended = True
             for future, call in list(self._calls.items()):
-                future.cancel()  # the loop ended before it came to this one
+                future.cancel()  # the loop stopped before running it
                 call.close()
 
     async def _main(self) -> None:
@@ -77,16 +77,13 @@ class _Runner:
             async with asyncio.timeout(_CLOSE_S):
                 await self._core.close()
                 if calls := asyncio.all_tasks() - {asyncio.current_task()}:
-                    await asyncio.wait(calls)  # their channels are gone: they end by themselves
+                    # they fail by themselves now that the channels are closed
+                    await asyncio.wait(calls)
         except TimeoutError:
             _LOG.warning("client did not close in time: limit_s=%g", _CLOSE_S)
 
     def submit(self, call: Coroutine[Any, Any, T]) -> Future[T]:
-        """Start a coroutine on the loop.
-
-        Raises:
-            UnavailableError: the loop has ended.
-        """
+        """Schedule a coroutine; raises `UnavailableError` if the loop has stopped."""
         with self._lock:
             if self._ended:
                 call.close()
@@ -100,25 +97,24 @@ class _Runner:
         self._calls.pop(future, None)
 
     def stop(self) -> None:
-        """Close the client and end the thread; a forked child has neither."""
+        """Close the client and stop the thread; does nothing in a forked child."""
         if os.getpid() != self._pid or not self._thread.is_alive():
             return
         self._loop.call_soon_threadsafe(self._stopping.set)
-        if threading.current_thread() is not self._thread:  # where a collector may run this
+        # a finalizer may run on the loop's thread
+        if threading.current_thread() is not self._thread:
             self._thread.join(2 * _CLOSE_S)
 
 
 class Client:
-    """One namespace of a cluster, under one fingerprint; see `AsyncClient` for every argument.
+    """Blocking client for one namespace and fingerprint; `AsyncClient` documents every argument.
 
-    Any thread may call it, and several at once. In a forked child every call raises; see
-    `docs/environments.md`.
-
-    Use it as a context manager or call `close`; a client that is forgotten is closed when it is
-    collected, or when the process ends. Entering waits up to `connect_wait_s` for the connection.
+    It is thread-safe. In a forked child every call raises; see docs/guides/environments.md.
+    Use it as a context manager or call `close`; otherwise it is closed when it is garbage-collected
+    or the process exits. Entering waits up to `connect_wait_s` for the connection.
     """
 
-    def __init__(  # noqa: PLR0913  # all but one are given by name
+    def __init__(  # noqa: PLR0913  # keyword-only
         self,
         endpoints: str | Sequence[str],
         *,
@@ -146,30 +142,25 @@ class Client:
             writer=writer,
             settings=settings,
         )
-        self._direct = Direct(self.core.operations)
-        self._forks = Forks.count
+        self._sync_driver = SyncDriver(self.core.operations)
+        self._forks = ForkState.count
         self._open = True
-        self._runner = _Runner(self.core)
-        # Not `self.close`: a reference to the client would keep it alive for ever.
+        self._runner = _LoopThread(self.core)
+        # Not `self.close`, whose reference would keep the client alive forever.
         self._stop = weakref.finalize(self, self._runner.stop)
 
-    def _check(self) -> None:
-        """Check that the client can be used here.
-
-        Raises:
-            InvalidArgumentError: it is closed, or belongs to another process.
-        """
-        if not self._open or self._forks != Forks.count:
+    def _check_usable(self) -> None:
+        if not self._open or self._forks != ForkState.count:
             raise InvalidArgumentError(
-                "the client is closed, or was made in another process",
+                "the client is closed or was created in another process",
                 field="client",
-                limit="an open one of this process",
+                hint="create a new client in this process",
             )
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the client's thread; its own deadline bounds the wait."""
+        """Internal: run a coroutine on the client's loop; its own deadline bounds the wait."""
         try:
-            self._check()
+            self._check_usable()
         except InvalidArgumentError:
             call.close()
             raise
@@ -179,7 +170,7 @@ class Client:
         except CancelledError:
             raise UnavailableError("the client was closed during the call") from None
         finally:
-            running.cancel()  # where the wait was interrupted, the call must not go on
+            running.cancel()  # stop the call if the wait was interrupted
 
     @property
     def namespace(self) -> str:
@@ -192,7 +183,7 @@ class Client:
         return self.core.fingerprint
 
     def connect(self, timeout_s: float = 5.0) -> None:
-        """Reach the cluster and open the namespace, or say why that cannot be."""
+        """Connect to the cluster and open the namespace."""
         self.run(self.core.connect(timeout_s))
 
     def lookup(
@@ -205,12 +196,12 @@ class Client:
         consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> Hit:
         """Find the longest prefix of `tokens` that the cluster holds."""
-        self._check()
+        self._check_usable()
         call = self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
-        hit = self._direct.lookup(call) if call.blocks else None
+        hit = self._sync_driver.lookup(call) if call.blocks else None
         if hit is None:
             return self.run(self.core.finish_lookup(call))
-        return self.core.operations.looked_up(call, hit)
+        return self.core.operations.record_lookup(call, hit)
 
     def fetch(
         self,
@@ -221,17 +212,17 @@ class Client:
         layers: tuple[int, int] | None = None,
     ) -> Fetched:
         """Read the blocks of a hit."""
-        self._check()
+        self._check_usable()
         call = self.core.preparation.fetch(hit, into, deadline_s, layers)
         try:
-            outcome = self._direct.fetch(call)
+            outcome = self._sync_driver.fetch(call)
         except BaseException:
             call.destination.finish(0)
             raise
         if outcome is None:
             return self.run(self.core.finish_fetch(call))
         call.destination.finish(outcome.blocks)
-        return self.core.operations.fetched(call, outcome)
+        return self.core.operations.record_fetch(call, outcome)
 
     def view(
         self,
@@ -241,11 +232,11 @@ class Client:
         layers: tuple[int, int] | None = None,
         lease_s: float = limits.LEASE_S_DEFAULT,
     ) -> KvView:
-        """Show the blocks of a hit where they lie, if a node on this machine shares its memory."""
-        self._check()
+        """Map the blocks of a hit without copying, if a node on this machine shares its memory."""
+        self._check_usable()
         call = self.core.preparation.view(hit, layers, lease_s, verify=verify)
-        shown = show(self.core.operations, call)
-        return shown or self.run(self.core.finish_view(call))
+        shared_view = view_shared(self.core.operations, call)
+        return shared_view or self.run(self.core.finish_view(call))
 
     def store(
         self,
@@ -258,30 +249,30 @@ class Client:
         deadline_s: float | None = None,
     ) -> StoreResult:
         """Store the KV of the full blocks of `tokens`."""
-        self._check()
+        self._check_usable()
         preparation = self.core.preparation
         call = preparation.store(
             tokens, kv, first_block, deadline_s, overwrite=overwrite, extras=extras
         )
-        blocks = self._direct.store(call)
+        blocks = self._sync_driver.store(call)
         if blocks is None:
             return self.run(self.core.finish_store(call))
-        return self.core.operations.stored(call, blocks)
+        return self.core.operations.record_store(call, blocks)
 
     def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Delete the blocks of `tokens`; return how many went."""
+        """Delete the blocks of `tokens`; return how many were deleted."""
         return self.run(self.core.delete(tokens, extras=extras))
 
     def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:
-        """Mark the blocks of a hit as used and renew their lease; return how many are there."""
+        """Mark the blocks of a hit as used and renew their lease; return how many are present."""
         return self.run(self.core.touch(hit, lease_s=lease_s))
 
     def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Keep the blocks of `tokens` from eviction; return how many are pinned."""
+        """Protect the blocks of `tokens` from eviction; return how many are pinned."""
         return self.run(self.core.pin(tokens, extras=extras))
 
     def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """End a pin; return how many blocks were there."""
+        """Unpin the blocks of `tokens`; return how many are present."""
         return self.run(self.core.unpin(tokens, extras=extras))
 
     def stat(
@@ -295,23 +286,20 @@ class Client:
         return self.run(self.core.stat(tokens, extras=extras, consistency=consistency))
 
     def topology(self) -> Topology:
-        """Return the cluster map, freshly asked for."""
+        """Fetch the current cluster map."""
         return self.run(self.core.topology())
 
     def status(self) -> list[NodeStatus]:
-        """Return the state of every node, those that do not answer included."""
+        """Return the status of every node, including unreachable ones."""
         return self.run(self.core.status())
 
     @property
     def stats(self) -> ClientStats:
-        """What this client did so far."""
+        """A snapshot of this client's counters."""
         return self.core.stats
 
     def close(self) -> None:
-        """End the calls under way, those of other threads too, and the client's thread.
-
-        It may be called again; nothing else may be called afterwards.
-        """
+        """End all calls and release all resources. Only `close` may be called afterwards."""
         self._open = False
         self._stop()
 

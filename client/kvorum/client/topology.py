@@ -1,4 +1,4 @@
-"""What the client knows of the cluster's nodes, as values for people and tools."""
+"""Result types of `topology` and `status`."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class NodeInfo:
         zone: availability zone.
         shard: shard that it serves.
         address: host:port of its gRPC server.
-        state: what the node that answered thinks of it.
-        incarnation: its birth number, as far as the node that answered knows; 0 if never seen.
+        state: its state as seen by the responding node.
+        incarnation: increases with every restart; 0 if the responding node has never seen it.
     """
 
     name: str
@@ -46,10 +46,10 @@ class Topology:
     Attributes:
         cluster: name of the cluster.
         epoch: version of the slot map.
-        map_digest: digest on which all members agree, 32 bytes.
+        map_digest: 32-byte digest on which all members agree.
         nodes: all members.
-        slots_by_shard: slots that each shard owns.
-        answered_by: name of the node that said so.
+        slots_by_shard: number of slots that each shard owns.
+        answered_by: name of the responding node.
     """
 
     cluster: str
@@ -67,20 +67,20 @@ class Topology:
 
 @dataclass(frozen=True, slots=True)
 class PeerLag:
-    """The pipe from a node to one of its peers.
+    """The replication queue from a node to one peer.
 
     Attributes:
         node: name of the peer.
         zone: zone of the peer.
-        connected: whether the pipe is connected.
-        lag_entries: entries that the peer has not acknowledged.
-        lag_bytes: bytes that the peer has not acknowledged.
-        lag_s: age of the oldest entry that the peer has not acknowledged, in seconds.
-        overflowed_entries: entries that the bounded queue had to let go.
-        capacity_entries: entries that the queue takes; 0 if the node does not say.
-        capacity_bytes: bytes that the queue takes; likewise.
-        payload_bytes: payload that was sent to the peer since the node's birth, before compression.
-        wire_bytes: the same as it travelled.
+        connected: whether the replication stream is connected.
+        lag_entries: unacknowledged entries.
+        lag_bytes: unacknowledged bytes.
+        lag_s: age of the oldest unacknowledged entry, in seconds.
+        overflowed_entries: entries dropped because the queue was full.
+        capacity_entries: entry limit of the queue; 0 if not reported.
+        capacity_bytes: byte limit of the queue; 0 if not reported.
+        payload_bytes: payload sent to the peer since the node started, before compression.
+        wire_bytes: the same payload after compression.
     """
 
     node: str
@@ -97,7 +97,7 @@ class PeerLag:
 
     @property
     def fill(self) -> float:
-        """Share of the queue that is taken, by entries or by bytes, whichever is more."""
+        """Fraction of the queue in use, by entries or by bytes, whichever is higher."""
         shares = (
             (self.lag_entries, self.capacity_entries),
             (self.lag_bytes, self.capacity_bytes),
@@ -110,16 +110,16 @@ class GroupReplica:
     """A node's replica of a consensus group.
 
     Attributes:
-        group: name of the group: "control", or "shard-" and a number.
+        group: "control", or "shard-" and a number.
         role: "leader", "follower" or "candidate".
-        leader: name of the node that leads, as far as this one knows; empty if it knows of nobody.
-        term: the highest term that it has seen.
-        is_voter: whether it has a vote: not while it is caught up after its disk was lost.
-        commit_index: last index of the log that is known to be on the disks of a quorum.
-        applied_index: last index that its state has.
-        log_bytes: bytes of the log on its disk.
-        halted: why it stopped itself; empty while it runs.
-        refused: why it refused other replicas, by their names.
+        leader: name of the leader; empty if unknown.
+        term: the highest term seen.
+        is_voter: False while it catches up after losing its disk.
+        commit_index: last log index known to be durable on a quorum.
+        applied_index: last log index applied to its state machine.
+        log_bytes: size of its log on disk.
+        halted: why it halted; empty while it runs.
+        refused: the reason for each replica that it rejected, by name.
     """
 
     group: str
@@ -136,16 +136,15 @@ class GroupReplica:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceUse:
-    """A namespace on one node; hits and misses in blocks that lookups asked for.
+    """Usage of a namespace on one node.
 
     Attributes:
         name: name of the namespace.
-        blocks: blocks that are visible.
-        used_bytes: bytes of the arena that they occupy.
-        lookup_hits: blocks that were present.
-        lookup_misses: blocks that were not.
-        cross_zone_bytes: payload bytes of the eventual tier that replication carried from the node
-            into other zones since its birth.
+        blocks: visible blocks.
+        used_bytes: arena bytes that they occupy.
+        lookup_hits: looked-up blocks that were present.
+        lookup_misses: looked-up blocks that were missing.
+        cross_zone_bytes: eventual-tier payload replicated to other zones since the node started.
     """
 
     name: str
@@ -158,29 +157,28 @@ class NamespaceUse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """State of one node; all numbers are 0 if it did not answer.
+    """Status of one node; all numbers are 0 if it did not respond.
 
     Attributes:
-        info: which node.
-        error: why it did not answer; None if it did.
+        info: identity and state of the node.
+        error: why it did not respond; None if it did.
         breaker: state of this client's breaker: "closed", "doubted", "open" or "half-open".
-        uptime_s: seconds since its birth.
-        version: version of Kvorum that it runs.
-        arena_bytes: bytes of the arena.
-        used_bytes: bytes of the arena that are occupied.
-        pinned_bytes: bytes under pins.
+        uptime_s: seconds since it started.
+        version: its Kvorum version.
+        arena_bytes: size of the arena.
+        used_bytes: arena bytes in use.
+        pinned_bytes: bytes of pinned blocks.
         staged_bytes: bytes of stores that are not visible yet.
         resident_bytes: resident memory of the process.
-        blocks: blocks that are visible.
-        lookup_hits: blocks that lookups asked for and that were present.
-        lookup_misses: blocks that lookups asked for and that were not present.
+        blocks: visible blocks.
+        lookup_hits: looked-up blocks that were present.
+        lookup_misses: looked-up blocks that were missing.
         misses: misses by reason.
-        counters: everything else that is counted, by name.
-        peers: the pipes to the peers of its shard.
-        namespaces: the namespaces of the caller's tenant.
+        counters: all other counters, by name.
+        peers: replication queues to the peers in its shard.
+        namespaces: usage of the calling tenant's namespaces.
         groups: its replicas of consensus groups.
-        hot_slots: blocks read of the slots that are read most there, by slot, in about the last two
-            minutes.
+        hot_slots: blocks read in about the last two minutes, for its most-read slots.
     """
 
     info: NodeInfo
@@ -205,5 +203,5 @@ class NodeStatus:
 
     @property
     def reachable(self) -> bool:
-        """Whether the node answered."""
+        """Whether the node responded."""
         return self.error is None

@@ -171,7 +171,7 @@ def test_a_node_is_drained_by_whoever_has_the_operators_token() -> None:
         assert looked.err.startswith("kvorum: UNAUTHENTICATED")
         assert looked.out == ""  # rather than a report of dead nodes
         file = ("--cluster", str(cluster.cluster_file))
-        assert "is no node" in run(cluster, "drain", "nobody", *file, code=2).err
+        assert "unknown node" in run(cluster, "drain", "nobody", *file, code=2).err
         drained = run(cluster, "drain", name, *file, "--json").value
         assert drained == {"node": name, "remaining_entries": 0}
         states = {

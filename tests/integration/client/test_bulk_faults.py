@@ -17,7 +17,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, MissReason, NamespacePolicy
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import pool
-from kvorum.client.transport.bulk.endpoints import Endpoint, choose
+from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
 from kvorum.placement import Member
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import PATIENCE_S
@@ -124,7 +124,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
         (before,) = proxies.all
 
         def through(answer: Any, member: Member, *args: Any, **more: Any) -> list[Endpoint]:
-            ways: list[Endpoint] = choose(answer, member, *args, **more)
+            ways: list[Endpoint] = choose_endpoints(answer, member, *args, **more)
             if member.name != VICTIM:
                 return ways
             before.target_port = int(ways[0].address.rpartition(":")[2])

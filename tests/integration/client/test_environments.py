@@ -49,7 +49,7 @@ def tls(tmp_path):
 async def test_entering_waits_for_the_connection(cluster):
     settings = ClientSettings(connect_wait_s=60)
     async with AsyncClient(cluster.endpoints, settings=settings, **OPTIONS) as client:
-        assert client.operations.view is not None
+        assert client.operations.meta is not None
 
 
 @pytest.mark.parametrize("silent", [False, True])

@@ -94,7 +94,7 @@ def test_fewer_than_one_absent_block_in_a_thousand_seems_present(nodes: LocalClu
             prompt = Prompt.draw(8, 4, next(number))
             assert client.store(prompt.tokens, prompt.kv)
         fresh(client, number)
-        held = client.core.operations.filters._held  # what the client knows
+        held = client.core.operations.filters._filters  # what the client knows
         blooms: list[Bloom] = [one.bloom for one in held.values()]
         assert blooms
         absent = [hashlib.sha3_512(str(number).encode()).digest() for number in range(20_000)]

@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.client import AsyncClient, AsyncNamedValues, NamespacePolicy, StoreOutcome, Tier
 from kvorum.client.cluster import refresher
-from kvorum.client.cluster.refresher import Watching
+from kvorum.client.cluster.refresher import TopologyWatcher
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control.commands import set_slots
 from kvorum.core import limits
@@ -56,7 +56,7 @@ async def give_all(nodes: list[Node], shard: int) -> None:
 
 def goes_by(client: AsyncClient, shard: int) -> bool:
     """Return whether a client would store everything at a shard."""
-    view = client.operations.view
+    view = client.operations.meta
     return view is not None and set(view.map.slots.owners) == {shard}
 
 
@@ -84,7 +84,7 @@ async def test_a_running_client_stores_where_the_control_group_says(
         AsyncExitStack() as stack,
     ):
         await client.connect(CALL_S)
-        monkeypatch.setattr(Watching, "_watch", silence)
+        monkeypatch.setattr(TopologyWatcher, "_watch", silence)
         deaf = await stack.enter_async_context(
             AsyncClient(endpoints, namespace="named", fingerprint=OPAQUE, policy=STRONG)
         )

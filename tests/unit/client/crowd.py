@@ -95,7 +95,7 @@ class Crowded(LyingNode):
 
 
 class Wire:
-    """A client's connections to the nodes of a cluster, in the place of `Pool`."""
+    """A client's connections to the nodes of a cluster, in the place of `ChannelPool`."""
 
     tls = None
 
@@ -237,7 +237,7 @@ class Crowd:
         client = AsyncClient(
             addresses, namespace="n", fingerprint=FINGERPRINT, zone=zone, settings=settings
         )
-        client.operations.caller.pool = cast("Any", Wire(self.nodes.values()))
+        client.operations.rpc.pool = cast("Any", Wire(self.nodes.values()))
         return client
 
     async def load(self, prompts_s: float, seconds: float) -> dict[str, int]:

@@ -6,7 +6,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum.client.errors import answered_error, write_error
+from kvorum.client.errors import bulk_write_error, grpc_write_error
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -27,36 +27,36 @@ def told(code: grpc.StatusCode, details: str = "", *, typed: bool = False) -> gr
 @pytest.mark.parametrize("error", [OverloadedError("full"), InvalidArgumentError("bad")])
 def test_a_typed_refusal_is_definite(error: KvorumError) -> None:
     cause = told(grpc.StatusCode.RESOURCE_EXHAUSTED, typed=True)
-    assert write_error(error, cause, "n") is error
+    assert grpc_write_error(error, cause, "n") is error
 
 
 @pytest.mark.parametrize("error", [DeadlineError("late"), InternalError("defect")])
 def test_a_handler_that_was_interrupted_may_have_committed(error: KvorumError) -> None:
     cause = told(grpc.StatusCode.INTERNAL, typed=True)
-    assert isinstance(write_error(error, cause, "n"), OutcomeUnknownError)
+    assert isinstance(grpc_write_error(error, cause, "n"), OutcomeUnknownError)
 
 
 def test_a_connection_that_never_stood_sent_nothing() -> None:
     error = UnavailableError("away")
     cause = told(grpc.StatusCode.UNAVAILABLE, "Failed to connect to remote host")
-    assert write_error(error, cause, "n") is error
+    assert grpc_write_error(error, cause, "n") is error
 
 
 @pytest.mark.parametrize(
     "cause", [told(grpc.StatusCode.UNAVAILABLE, "Socket closed"), TimeoutError(), None]
 )
 def test_a_connection_that_broke_says_nothing(cause: BaseException | None) -> None:
-    assert isinstance(write_error(UnavailableError("broke"), cause, "n"), OutcomeUnknownError)
+    assert isinstance(grpc_write_error(UnavailableError("broke"), cause, "n"), OutcomeUnknownError)
 
 
 def test_what_the_node_does_not_know_stays_so() -> None:
     error = OutcomeUnknownError("no answer came")
-    assert write_error(error, told(grpc.StatusCode.UNKNOWN, typed=True), "n") is error
+    assert grpc_write_error(error, told(grpc.StatusCode.UNKNOWN, typed=True), "n") is error
 
 
 def test_over_the_bulk_plane_only_the_nodes_own_word_is_definite() -> None:
     full = OverloadedError("full")
-    assert answered_error(full, "n", is_answer=True) is full
-    assert isinstance(answered_error(full, "n", is_answer=False), OutcomeUnknownError)
+    assert bulk_write_error(full, "n", is_node_error=True) is full
+    assert isinstance(bulk_write_error(full, "n", is_node_error=False), OutcomeUnknownError)
     late = DeadlineError("late")
-    assert isinstance(answered_error(late, "n", is_answer=True), OutcomeUnknownError)
+    assert isinstance(bulk_write_error(late, "n", is_node_error=True), OutcomeUnknownError)

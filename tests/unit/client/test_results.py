@@ -17,7 +17,7 @@ from kvorum.client.results import (
     StoredBlock,
     StoreOutcome,
     StoreResult,
-    found_hit,
+    full_hit,
 )
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import ArenaFullError, ErrorCode, QuotaError
@@ -50,7 +50,7 @@ def test_a_hit_can_be_sent_to_another_process() -> None:
 def test_a_hit_that_was_made_as_a_draft_is_like_any_other() -> None:
     """Goal: it is equal, as frozen, and travels; whatever fields a hit has."""
     leases = (NodeLease("n-a-0", 1, 2, 3),)
-    made = found_hit(16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None)
+    made = full_hit(16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None)
     hit = Hit(16, (located(0),), None, 5.0, "n", b"d", leases, ("shm",))
     assert type(made) is Hit
     assert (made, hash(made), repr(made)) == (hit, hash(hit), repr(hit))

@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 
-from kvorum.client.results import Loan
+from kvorum.client.results import SharedLeases
 
 
 class Shared:
@@ -19,23 +19,23 @@ class Shared:
 
 def test_a_loan_is_given_back_once() -> None:
     ended: list[int] = []
-    loan = Loan(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
+    loan = SharedLeases(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
     assert loan.valid
-    loan.end()
-    loan.end()
+    loan.release()
+    loan.release()
     assert ended == [1]
     assert not loan.valid
 
 
 def test_a_loan_ends_with_its_time_whatever_the_board_says() -> None:
-    loan = Loan(Shared(), [], time.monotonic(), lambda: None)  # type: ignore[arg-type]
+    loan = SharedLeases(Shared(), [], time.monotonic(), lambda: None)  # type: ignore[arg-type]
     assert not loan.valid
 
 
 def test_a_forked_child_does_not_end_its_parents_loan(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: the child would speak on the parent's connection, in the middle of what it says."""
     ended: list[int] = []
-    loan = Loan(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
+    loan = SharedLeases(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
     monkeypatch.setattr("kvorum.client.results.os.getpid", os.getppid)
-    loan.end()
+    loan.release()
     assert not ended

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from kvorum.client import Tls
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.values import OPAQUE
 
 
 def test_a_view_keeps_the_salt_of_the_tenants_keys_to_itself() -> None:
-    view = View(
+    meta = ClusterMetadata(
         map=ClusterMap("c", 1, (Member("n", "a", 0, "127.0.0.1:1"),), SlotMap.even(1)),
         map_digest=bytes(32),
         zone="a",
@@ -19,8 +19,8 @@ def test_a_view_keeps_the_salt_of_the_tenants_keys_to_itself() -> None:
         salt=b"the salt of a tenant".ljust(32),
         replicas=1,
     )
-    assert "the salt" not in repr(view)
-    assert "namespace='n'" in repr(view)
+    assert "the salt" not in repr(meta)
+    assert "namespace='n'" in repr(meta)
 
 
 def test_certificates_keep_their_key_to_themselves() -> None:

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from kvorum.client import AsyncClient
-from kvorum.client.sync import _Runner
+from kvorum.client.sync import _LoopThread
 from kvorum.core.errors import UnavailableError
 from tests.integration.support.values import OPAQUE
 
@@ -20,11 +20,11 @@ async def answer() -> int:
 
 
 @pytest.fixture
-def runner() -> _Runner:
-    return _Runner(AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE))
+def runner() -> _LoopThread:
+    return _LoopThread(AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE))
 
 
-def test_a_call_that_comes_after_the_end_is_refused(runner: _Runner) -> None:
+def test_a_call_that_comes_after_the_end_is_refused(runner: _LoopThread) -> None:
     assert runner.submit(answer()).result(PATIENCE_S) == 7
     runner.stop()
     with pytest.raises(UnavailableError, match="closed"):
@@ -32,7 +32,7 @@ def test_a_call_that_comes_after_the_end_is_refused(runner: _Runner) -> None:
 
 
 def test_a_call_that_the_loop_never_came_to_ends_with_it(
-    runner: _Runner, monkeypatch: pytest.MonkeyPatch
+    runner: _LoopThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one that is handed over in the moment in which the loop stops."""
     with monkeypatch.context() as patch:

@@ -1,29 +1,8 @@
-"""Coder: encodes what is stored by the namespace's policy, and decodes what was fetched.
+"""Encodes blocks for stores and decodes fetched blocks, according to the namespace's codec.
 
-The work is done block by block in a bounded pool of threads: NumPy and zstd release the GIL. What a
-fetch brings is decoded block by block while the next ones are on their way. A
-namespace without a codec costs nothing.
-
-Coded sources and destinations: encoded blocks look to the transfer like any others.
-
-A coded source holds the encoded frames of its blocks. A coded destination takes raw blocks straight
-to where they belong, and encoded ones to memory of their own, from where each is decoded as soon as
-it is there, in other threads than the transfer's. Its memory is bounded by that of the blocks
-themselves.
-
-AutoCodec: decides from measurement whether compression pays, for each size of block.
-
-Compressing costs time on the processor and saves time on the link. Both are measured, on the
-client's own stores and fetches, and compared for a block that is stored once and read once:
-
-    as it is     1 / store + 1 / fetch
-    compressed   1 / encoding + 1 / decoding + (1 / store + 1 / fetch) / ratio
-
-all in seconds for each byte, where `store` and `fetch` are the link in both directions, which may
-differ much, as where a node shares its memory; what was not measured yet is taken to be like the
-other. The decision turns only where the other way is better by a margin, and
-what it rests on is measured again from time to time, because links and processors get busy. Time is
-an argument; nothing here reads a clock.
+Transfers treat encoded blocks like any others, through `EncodedSource` and `DecodingDestination`.
+Coding runs per block in a bounded thread pool (NumPy and zstd release the GIL), and decoding
+overlaps with the transfer. Raw namespaces pay nothing.
 """
 
 from __future__ import annotations
@@ -64,9 +43,9 @@ from kvorum.core.miss_reason import MissReason
 from kvorum.offload import ZstdStep
 
 MARGIN: Final = 0.10
-"""By how much the other way has to be better before it is taken."""
+"""Advantage required before `AutoCodec` switches, as hysteresis."""
 PROBE_S: Final = 30.0
-"""Seconds after which the way that is not taken is tried again."""
+"""Interval at which `AutoCodec` measures compression again."""
 _WEIGHT: Final = 0.2
 _CLASSES_MAX: Final = 32
 _SAMPLE_BYTES_MIN: Final = 64 << 10
@@ -80,12 +59,7 @@ _CODECS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class EncodedSource:
-    """Blocks that were encoded.
-
-    Attributes:
-        codec: number of the codec.
-        blocks: the encoded frames of each block, by its position.
-    """
+    """The encoded frames of each block, by position."""
 
     codec: int
     blocks: Mapping[int, tuple[bytes, ...]]
@@ -100,20 +74,20 @@ class EncodedSource:
 
 
 def layout_of(fingerprint: Fingerprint) -> BlockLayout | None:
-    """Return the layout of a block that codecs understand; None for one without axes."""
+    """Return the block layout for codecs; None if blocks have no known axes."""
     shaped = fingerprint.layout != "opaque" and fingerprint.cp_size == 1
     return BlockLayout.of(fingerprint) if shaped else None
 
 
-def coded_destination(
+def decoding_destination(
     inner: Destination, fingerprint: Fingerprint, layers: tuple[int, int] | None
 ) -> Destination:
-    """Return a destination that takes encoded blocks too, for a range of layers or all."""
+    """Wrap a destination so that it also accepts encoded blocks."""
     layout = layout_of(fingerprint)
     if layout is None:
         return inner
     begin, end = layers or (0, layout.layers)
-    return CodedDestination(inner, FrameShape.of(layout), end - begin, fingerprint.codec_class)
+    return DecodingDestination(inner, FrameShape.of(layout), end - begin, fingerprint.codec_class)
 
 
 def encode_block(
@@ -141,38 +115,24 @@ def _joined(runs: Sequence[memoryview]) -> memoryview:
 
 
 @dataclass(slots=True)
-class _Coded:
-    """One block as it came."""
-
+class _EncodedBlock:
     codec: Codec
     sizes: tuple[int, ...]
-    octets: Array
+    buffer: Array
 
 
 class Decoded(NamedTuple):
-    """What became of a block.
-
-    Attributes:
-        codec: its codec; None if it does not decode.
-        seconds: how long that took.
-    """
+    """Result of decoding one block; `codec` is None if it failed."""
 
     codec: Codec | None
     seconds: float
 
 
-class CodedDestination:
-    """A destination that also takes encoded blocks.
+class DecodingDestination:
+    """Passes raw blocks to `inner`, and buffers encoded ones until they are decoded into it.
 
-    Attributes:
-        shape: shape of a raw frame.
-        executor: decodes blocks that have come; None to leave all to `decode`.
-
-    Args:
-        inner: where raw bytes go.
-        shape: shape of a raw frame.
-        frames: frames of a block.
-        codec_class: the lossy codec that the fingerprint allows, by name; any other for none.
+    `codec_class` names the only lossy codec that is accepted. With an `executor`, decoding starts
+    as soon as a block arrives.
     """
 
     def __init__(
@@ -183,7 +143,7 @@ class CodedDestination:
         self._inner = inner
         self._frames = frames
         self._codec_class = codec_class
-        self._coded: dict[int, _Coded] = {}
+        self._coded: dict[int, _EncodedBlock] = {}
         self._jobs: dict[int, Future[Decoded]] = {}
 
     @property
@@ -195,7 +155,7 @@ class CodedDestination:
         self, position: int, size: int, codec: int = 0, frame_sizes: Sequence[int] = ()
     ) -> None:
         """Prepare for a block; see `Destination`."""
-        self._forget(position)
+        self._discard(position)
         if not codec:
             self._inner.begin(position, size)
             return
@@ -203,32 +163,33 @@ class CodedDestination:
         lossy = kind in LOSSY and kind.name.lower() != self._codec_class
         if lossy or kind is Codec.DELTA:
             raise ChecksumError(
-                f"the codec {kind.name} came",
+                f"unexpected codec {kind.name}",
                 field="codec",
                 limit=f"lossless or {self._codec_class}",
             )
         largest = self.shape.raw_bytes + OVERHEAD_BYTES_MAX
         if len(frame_sizes) != self._frames or max(frame_sizes) > largest:
             raise ChecksumError(
-                "encoded frames of other sizes came",
+                f"got {len(frame_sizes)} encoded frames of up to {max(frame_sizes, default=0)} "
+                "bytes",
                 field="frame_sizes",
-                limit=f"{self._frames} of {largest} bytes at most",
+                limit=f"{self._frames} frames of at most {largest} bytes",
             )
         self._inner.begin(position, self.block_bytes)
-        octets = np.empty(size, dtype=np.uint8)
-        self._coded[position] = _Coded(kind, tuple(frame_sizes), octets)
+        buffer = np.empty(size, dtype=np.uint8)
+        self._coded[position] = _EncodedBlock(kind, tuple(frame_sizes), buffer)
 
     def write(self, position: int, offset: int, data: memoryview) -> None:
-        """Put bytes at an offset inside a block that was begun; see `Destination`."""
+        """See `Destination`."""
         coded = self._coded.get(position)
         if coded is None:
             self._inner.write(position, offset, data)
         else:
-            octets = np.frombuffer(data, dtype=np.uint8)
-            coded.octets[offset : offset + octets.size] = octets
+            buffer = np.frombuffer(data, dtype=np.uint8)
+            coded.buffer[offset : offset + buffer.size] = buffer
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return the memory that consecutive blocks are received into; see `Destination`."""
+        """See `Destination`."""
         if self._coded.keys().isdisjoint(range(begin, end)):
             return self._inner.runs(begin, end)
         runs: list[memoryview] = []
@@ -237,27 +198,27 @@ class CodedDestination:
             if coded is None:
                 runs += self._inner.runs(position, position + 1)
             else:
-                runs.append(coded.octets.data)
+                runs.append(coded.buffer.data)
         return runs
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
-        """Begin raw blocks; see `Destination`."""
+        """See `Destination`."""
         if self._coded:
             for position in range(begin, end):
-                self._forget(position)
+                self._discard(position)
         return self._inner.place(begin, end, size)
 
-    def arrived(self, position: int) -> None:
-        """A block is there, with the checksums of its encoded frames: begin to decode it."""
+    def start_decoding(self, position: int) -> None:
+        """Start decoding a block that has been received and verified."""
         if self.executor is not None and position in self._coded:
             self._jobs[position] = self.executor.submit(self._decode, position)
 
     def coded(self, blocks: int) -> list[int]:
-        """Return which of the first blocks came encoded and were not settled yet."""
+        """Return the positions below `blocks` that still await `decode`."""
         return sorted(position for position in self._coded if position < blocks)
 
     def decode(self, positions: Sequence[int], executor: Executor) -> list[Decoded]:
-        """Decode blocks that have come, to where they belong, if that is not done already."""
+        """Decode these positions, or wait for their running jobs, and return the results."""
         for position in positions:
             if position not in self._jobs:
                 self._jobs[position] = executor.submit(self._decode, position)
@@ -275,16 +236,16 @@ class CodedDestination:
             return Decoded(None, time.perf_counter() - start)
         return Decoded(coded.codec, time.perf_counter() - start)
 
-    def _decode_block(self, coded: _Coded, position: int) -> None:
-        frames = frame_views(coded.octets.data, coded.sizes)
+    def _decode_block(self, coded: _EncodedBlock, position: int) -> None:
+        frames = frame_views(coded.buffer.data, coded.sizes)
         runs = self._inner.runs(position, position + 1)
         if len(runs) == 1:
             decode_frames(coded.codec, frames, runs[0], self.shape)
         else:
             self._scatter(coded.codec, frames, runs)
 
-    def _forget(self, position: int) -> None:
-        """A block comes anew: what came before goes, and nothing writes to its place any more."""
+    def _discard(self, position: int) -> None:
+        """Drop a buffered block and make sure that no job still writes to its position."""
         self._coded.pop(position, None)
         job = self._jobs.pop(position, None)
         if job is not None and not job.cancel():
@@ -293,61 +254,54 @@ class CodedDestination:
     def _scatter(
         self, codec: Codec, frames: Sequence[memoryview], runs: Sequence[memoryview]
     ) -> None:
-        octets = np.empty(self.block_bytes, dtype=np.uint8)
-        decode_frames(codec, frames, octets.data, self.shape)
+        buffer = np.empty(self.block_bytes, dtype=np.uint8)
+        decode_frames(codec, frames, buffer.data, self.shape)
         ends = itertools.accumulate(len(run) for run in runs)
         for run, end in zip(runs, ends, strict=True):
-            np.frombuffer(run, dtype=np.uint8)[:] = octets[end - len(run) : end]
+            np.frombuffer(run, dtype=np.uint8)[:] = buffer[end - len(run) : end]
 
     def finish(self, blocks: int) -> None:
-        """Keep the first `blocks` blocks; see `Destination`.
-
-        It waits for blocks that are being decoded, for nothing may be written afterwards: a few
-        milliseconds, in fetches that end before they are complete.
-        """
+        """See `Destination`. Waits for running decode jobs, since nothing may write afterwards."""
         for position in list(self._jobs):
-            self._forget(position)
+            self._discard(position)
         self._coded.clear()
         self._inner.finish(blocks)
 
     def kv(self, blocks: int) -> Array | None:
-        """Return the first blocks as a tensor; see `Destination`."""
+        """See `Destination`."""
         return self._inner.kv(blocks)
 
     def views(self, blocks: int) -> list[memoryview]:
-        """Return the bytes of each of the first blocks; see `Destination`."""
+        """See `Destination`."""
         return self._inner.views(blocks)
 
 
-def noting(
+def with_decoding(
     destination: Destination, done: Callable[[int, MissReason | bool], None]
 ) -> Callable[[int, MissReason | bool], None]:
-    """Return `done`, which is told what became of a block, so that what is there is decoded."""
-    if not isinstance(destination, CodedDestination):
+    """Wrap a `done` callback so that each received block starts decoding."""
+    if not isinstance(destination, DecodingDestination):
         return done
 
-    def noted(position: int, outcome: MissReason | bool) -> None:
+    def on_done(position: int, outcome: MissReason | bool) -> None:
         if outcome is True:
-            destination.arrived(position)
+            destination.start_decoding(position)
         done(position, outcome)
 
-    return noted
+    return on_done
 
 
 class Choice(enum.Enum):
-    """What to do with a store."""
+    """Encoding of one store. `PROBE` compresses in order to measure the benefit."""
 
     RAW = "raw"
-    """Send the bytes as they are."""
     LOSSLESS = "lossless"
-    """Compress them."""
     PROBE = "probe"
-    """Compress them, to learn what that is worth."""
 
 
 @dataclass(slots=True)
 class _Rate:
-    """A moving average of bytes a second; 0 before the first sample."""
+    """Moving average in bytes per second; 0 before the first sample."""
 
     value: float = 0.0
 
@@ -359,23 +313,23 @@ class _Rate:
 
 
 @dataclass(slots=True)
-class _Class:
-    """What is known about blocks of about one size."""
+class _SizeClass:
+    """Measurements for blocks of similar size."""
 
     storing: _Rate = field(default_factory=_Rate)
     fetching: _Rate = field(default_factory=_Rate)
     encoding: _Rate = field(default_factory=_Rate)
     decoding: _Rate = field(default_factory=_Rate)
     ratio: float = 0.0
-    pays: bool = False
+    use_compression: bool = False
     probed_at: float | None = None
 
-    def is_linked(self) -> bool:
+    def has_link_rate(self) -> bool:
         """Whether the link was measured in any direction."""
         return bool(self.storing.value or self.fetching.value)
 
     def gain(self) -> float:
-        """Return how much longer the bytes take as they are than compressed: 1.0 for the same."""
+        """Return the ratio of raw to compressed transfer time."""
         decoding = self.decoding.value or 2 * self.encoding.value
         storing = self.storing.value or self.fetching.value
         raw = 1 / storing + 1 / (self.fetching.value or storing)
@@ -383,72 +337,75 @@ class _Class:
 
 
 class AutoCodec:
-    """The decision of one client, for all sizes of block."""
+    """Decides per block size, from the client's own measurements, whether compression pays off.
+
+    It compares the seconds per byte for a block that is stored once and fetched once:
+
+        raw          1 / store + 1 / fetch
+        compressed   1 / encoding + 1 / decoding + (1 / store + 1 / fetch) / ratio
+
+    `store` and `fetch` are the link rates, which can differ widely with shared memory. An
+    unmeasured direction is assumed to equal the other. Reads no clock.
+    """
 
     def __init__(self) -> None:
-        self._classes: dict[int, _Class] = {}
+        self._classes: dict[int, _SizeClass] = {}
 
     def choose(self, block_bytes: int, now_s: float) -> Choice:
-        """Return what to do with a store of blocks of so many raw bytes."""
-        known = self._class(block_bytes)
-        if not known.is_linked():
-            return Choice.RAW  # a first store, which measures the link
-        if known.probed_at is None or now_s - known.probed_at >= PROBE_S:
-            known.probed_at = now_s
+        """Choose the encoding for a store of blocks with this raw size."""
+        size_class = self._size_class(block_bytes)
+        if not size_class.has_link_rate():
+            return Choice.RAW  # the first store measures the link
+        if size_class.probed_at is None or now_s - size_class.probed_at >= PROBE_S:
+            size_class.probed_at = now_s
             return Choice.PROBE
-        return Choice.LOSSLESS if known.pays else Choice.RAW
+        return Choice.LOSSLESS if size_class.use_compression else Choice.RAW
 
-    def sent(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
-        """Take the time that a store's bytes took on the link, coded or not."""
-        known = self._class(block_bytes)
-        known.storing.add(sent_bytes, seconds)
-        self._decide(known)
+    def record_sent(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
+        """Record the transfer time of a store."""
+        size_class = self._size_class(block_bytes)
+        size_class.storing.add(sent_bytes, seconds)
+        self._decide(size_class)
 
-    def fetched(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
-        """Take the time that a fetch's bytes took on the link, coded or not."""
-        known = self._class(block_bytes)
-        known.fetching.add(sent_bytes, seconds)
-        self._decide(known)
+    def record_fetch(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
+        """Record the transfer time of a fetch."""
+        size_class = self._size_class(block_bytes)
+        size_class.fetching.add(sent_bytes, seconds)
+        self._decide(size_class)
 
-    def encoded(self, block_bytes: int, raw_bytes: int, coded_bytes: int, seconds: float) -> None:
-        """Take what encoding came to: sizes, and seconds until it was done."""
-        known = self._class(block_bytes)
-        known.encoding.add(raw_bytes, seconds)
+    def record_encoded(
+        self, block_bytes: int, raw_bytes: int, coded_bytes: int, seconds: float
+    ) -> None:
+        """Record the sizes and duration of an encoding."""
+        size_class = self._size_class(block_bytes)
+        size_class.encoding.add(raw_bytes, seconds)
         if coded_bytes:
             ratio = raw_bytes / coded_bytes
-            known.ratio += (ratio - known.ratio) * (_WEIGHT if known.ratio else 1.0)
-        self._decide(known)
+            size_class.ratio += (ratio - size_class.ratio) * (_WEIGHT if size_class.ratio else 1.0)
+        self._decide(size_class)
 
-    def decoded(self, block_bytes: int, raw_bytes: int, seconds: float) -> None:
-        """Take how long decoding took."""
-        known = self._class(block_bytes)
-        known.decoding.add(raw_bytes, seconds)
-        self._decide(known)
+    def record_decoded(self, block_bytes: int, raw_bytes: int, seconds: float) -> None:
+        """Record the duration of a decoding."""
+        size_class = self._size_class(block_bytes)
+        size_class.decoding.add(raw_bytes, seconds)
+        self._decide(size_class)
 
-    def _decide(self, known: _Class) -> None:
-        if not (known.is_linked() and known.encoding.value and known.ratio):
+    def _decide(self, size_class: _SizeClass) -> None:
+        if not (size_class.has_link_rate() and size_class.encoding.value and size_class.ratio):
             return
-        gain = known.gain()
+        gain = size_class.gain()
         if gain > 1 + MARGIN:
-            known.pays = True
+            size_class.use_compression = True
         elif gain < 1 / (1 + MARGIN):
-            known.pays = False
+            size_class.use_compression = False
 
-    def _class(self, block_bytes: int) -> _Class:
-        """Blocks whose sizes have as many bits share what is known; so their number is bounded."""
-        return self._classes.setdefault(min(block_bytes.bit_length(), _CLASSES_MAX), _Class())
+    def _size_class(self, block_bytes: int) -> _SizeClass:
+        """Return the class of a size: one per power of two."""
+        return self._classes.setdefault(min(block_bytes.bit_length(), _CLASSES_MAX), _SizeClass())
 
 
-class Coder:
-    """Codecs of one client.
-
-    Args:
-        fingerprint: the client's fingerprint.
-        calibration: which heads `mixed` keeps precise; None without one.
-        threads: threads that encode and decode at once.
-        stats: counts.
-        offload: name of the engine that does the zstd step.
-    """
+class BlockCodec:
+    """Encodes and decodes the blocks of one client. `offload` names the zstd engine."""
 
     def __init__(
         self,
@@ -468,26 +425,19 @@ class Coder:
         self._layout = layout_of(fingerprint)
 
     def windows(self, indices: Sequence[int]) -> Iterator[Sequence[int]]:
-        """Cut a store into runs of blocks whose encoded bytes may be held at once."""
+        """Split a store into windows whose encoded bytes fit `CODEC_STORE_BYTES`."""
         block_bytes = 1 if self._layout is None else self._layout.part_bytes
         count = max(limits.CODEC_STORE_BYTES // block_bytes, 1)
         return (indices[start : start + count] for start in range(0, len(indices), count))
 
     def encode(self, source: Source, policy: CodecPolicy, positions: Sequence[int]) -> Source:
-        """Return the source with its blocks encoded as the namespace asks.
-
-        Opaque blocks have no axes, and stay as they are.
-
-        Args:
-            source: the bytes of the blocks.
-            policy: what the namespace asks.
-            positions: the blocks; no other may be asked of what is returned.
+        """Return a source of the blocks at `positions`, encoded by `policy`. Opaque ones stay raw.
 
         Raises:
-            FingerprintError: the codec is lossy, and the fingerprint doesn't name it.
+            FingerprintError: the codec is lossy and the fingerprint does not name it.
             InvalidArgumentError: `mixed` has no calibration for this model.
         """
-        codec = self._codec(policy, positions)
+        codec = self._choose_codec(policy, positions)
         if codec is Codec.RAW or self._layout is None:
             return source
         shape, heads = FrameShape.of(self._layout), self._precise_heads(codec)
@@ -500,54 +450,54 @@ class Coder:
         seconds = time.perf_counter() - start
         raw = len(blocks) * self._layout.part_bytes
         coded = sum(len(frame) for block in blocks.values() for frame in block)
-        self._auto.encoded(self._layout.part_bytes, raw, coded, seconds)
+        self._auto.record_encoded(self._layout.part_bytes, raw, coded, seconds)
         self._stats.count_encoded(codec.name, len(blocks), raw, coded, seconds)
         if step is not None:
             self._stats.note_offload(step.counts())
         return EncodedSource(int(codec), blocks)
 
-    def sent(self, sent_bytes: int, seconds: float) -> None:
-        """Take how long the bytes of a store took."""
+    def record_sent(self, sent_bytes: int, seconds: float) -> None:
+        """Record the transfer time of a store."""
         if self._layout is not None:
-            self._auto.sent(self._layout.part_bytes, sent_bytes, seconds)
+            self._auto.record_sent(self._layout.part_bytes, sent_bytes, seconds)
 
-    def fetched(self, sent_bytes: int, seconds: float) -> None:
-        """Take how long the bytes of a fetch took, without their decoding."""
+    def record_fetch(self, sent_bytes: int, seconds: float) -> None:
+        """Record the transfer time of a fetch, excluding decoding."""
         if self._layout is not None:
-            self._auto.fetched(self._layout.part_bytes, sent_bytes, seconds)
+            self._auto.record_fetch(self._layout.part_bytes, sent_bytes, seconds)
 
-    def attend(self, destination: Destination) -> None:
-        """Decode blocks of a fetch as they come, beside the transfer."""
-        if isinstance(destination, CodedDestination):
+    def attach(self, destination: Destination) -> None:
+        """Make a destination decode blocks as they arrive."""
+        if isinstance(destination, DecodingDestination):
             destination.executor = self._pool
 
-    def is_coded(self, destination: Destination, blocks: int) -> bool:
-        """Return whether some of the first blocks of a fetch have to be decoded."""
-        return isinstance(destination, CodedDestination) and bool(destination.coded(blocks))
+    def needs_decoding(self, destination: Destination, blocks: int) -> bool:
+        """Return whether any of the first `blocks` blocks is still encoded."""
+        return isinstance(destination, DecodingDestination) and bool(destination.coded(blocks))
 
     def decode(self, destination: Destination, blocks: int) -> list[int]:
-        """Decode the first blocks of a fetch; return the positions of those that don't decode."""
-        if not isinstance(destination, CodedDestination):
+        """Decode the first `blocks` blocks; return the positions that failed."""
+        if not isinstance(destination, DecodingDestination):
             return []
         positions = destination.coded(blocks)
         if not positions:
             return []
         results = destination.decode(positions, self._pool)
-        # As long as it takes if there is nothing else to do.
+        # Estimated wall time on an otherwise idle pool.
         seconds = sum(result.seconds for result in results) / min(self._threads, len(results))
         good = Counter(result.codec.name for result in results if result.codec is not None)
         raw = destination.block_bytes * good.total()
         self._stats.count_decoded(good, raw, seconds)
         if self._layout is not None:
-            self._auto.decoded(self._layout.part_bytes, raw, seconds)
+            self._auto.record_decoded(self._layout.part_bytes, raw, seconds)
         return [at for at, result in zip(positions, results, strict=True) if result.codec is None]
 
     def close(self) -> None:
-        """End the threads once they are done."""
+        """Shut down the threads after their current jobs."""
         self._pool.shutdown(wait=False)
         self._step.close()
 
-    def _codec(self, policy: CodecPolicy, positions: Sequence[int]) -> Codec:
+    def _choose_codec(self, policy: CodecPolicy, positions: Sequence[int]) -> Codec:
         if policy is CodecPolicy.AUTO and self._layout is not None and positions:
             choice = self._auto.choose(self._layout.part_bytes, time.monotonic())
             self._stats.count_choice(choice.value)
@@ -560,7 +510,7 @@ class Coder:
             return ()
         if self._calibration is None or self._fingerprint.parts > 1:
             raise InvalidArgumentError(
-                "mixed needs to know which heads matter",
+                "codec 'mixed' requires a calibration and single-part blocks",
                 field="settings.calibration",
                 limit="a calibration, and a fingerprint of one part",
             )

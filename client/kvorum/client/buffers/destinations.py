@@ -1,7 +1,7 @@
-"""Where a fetch puts its bytes: the caller's tensor or buffer, or memory of its own.
+"""Destinations of a fetch: the caller's tensor or buffer, or newly allocated memory.
 
-Bytes are written as they arrive, before their checksums are known. `finish` therefore zeroes
-all that lies behind the intact prefix, and only then may anyone look.
+Bytes are written before they are verified, so the contents are valid only after `finish` has zeroed
+everything beyond the intact prefix.
 """
 
 from __future__ import annotations
@@ -30,41 +30,30 @@ _AXES: Final = 5
 
 
 class Destination(Protocol):
-    """The bytes of the blocks of one fetch, by position from 0."""
+    """Memory for the blocks of one fetch, by position from 0."""
 
     def begin(
         self, position: int, size: int, codec: int = 0, frame_sizes: Sequence[int] = ()
     ) -> None:
-        """Prepare for a block of `size` bytes; it may be begun again after a failure.
+        """Prepare for a block of `size` bytes on the wire; may be repeated after a failure.
 
-        Args:
-            position: which block.
-            size: its bytes, as they come.
-            codec: number of the codec of its frames; 0 for none.
-            frame_sizes: bytes of its frames; they matter if it has a codec.
+        `codec` is 0 for raw frames; `frame_sizes` matter only for encoded ones.
 
         Raises:
-            ChecksumError: a block here has another size, or may not have this codec.
+            ChecksumError: the size or codec is not valid for this position.
         """
 
     def write(self, position: int, offset: int, data: memoryview) -> None:
-        """Put bytes at an offset inside a block that was begun; they fit."""
+        """Write bytes at `offset` of a begun block. The caller ensures that they fit."""
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return the memory of consecutive blocks that were begun, as runs in their order.
-
-        Who fills it has written the blocks, as with `write`.
-        """
+        """Return writable buffers for consecutive begun blocks, as an alternative to `write`."""
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
-        """Begin consecutive raw blocks of `size` bytes each, and return their runs.
-
-        Raises:
-            ChecksumError: see `begin`.
-        """
+        """`begin` consecutive raw blocks of `size` bytes each and return their `runs`."""
 
     def finish(self, blocks: int) -> None:
-        """Keep the first `blocks` blocks and zero everything behind them."""
+        """Keep the first `blocks` blocks and zero the rest."""
 
     def kv(self, blocks: int) -> Array | None:
         """Return the first blocks as [layers, 2, kv_heads, tokens, head_size], if any."""
@@ -74,13 +63,7 @@ class Destination(Protocol):
 
 
 class TensorDestination:
-    """A tensor [layers, 2, kv_heads, tokens, head_size]; blocks lie side by side on its tokens.
-
-    Attributes:
-        array: the tensor, in any strides, writable.
-        layout: shape of one block.
-        blocks: blocks that are expected.
-    """
+    """A writable tensor [layers, 2, kv_heads, tokens, head_size] with any strides."""
 
     def __init__(self, array: Array, layout: BlockLayout, blocks: int) -> None:
         self.array = array[:, :, :, : blocks * layout.block_tokens]
@@ -93,7 +76,7 @@ class TensorDestination:
         position: int,
         size: int,
         codec: int = 0,
-        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # raw frames have the layout's
+        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # raw frame sizes follow from the layout
     ) -> None:
         """Prepare for a block; see `Destination`."""
         _check_raw(codec)
@@ -106,7 +89,7 @@ class TensorDestination:
         return self.array[:, :, :, position * tokens : (position + 1) * tokens]
 
     def _open(self, position: int) -> Array:
-        """Return the block as rows of bytes: a view if its strides allow, or memory of its own."""
+        """Return a block as rows of bytes: a view if the strides allow, else a scratch buffer."""
         rows = _as_rows(self._block(position))
         if rows is not None:
             return rows
@@ -117,20 +100,20 @@ class TensorDestination:
         """Scatter bytes over the rows of a block; see `Destination`."""
         rows = self._rows[position]
         width = rows.shape[1]
-        octets = np.frombuffer(data, dtype=np.uint8)
+        flat = np.frombuffer(data, dtype=np.uint8)
         row, column = divmod(offset, width)
         if column:
-            head = octets[: width - column]
+            head = flat[: width - column]
             rows[row, column : column + head.size] = head
-            octets, row = octets[head.size :], row + 1
-        full = octets.size // width
-        rows[row : row + full] = octets[: full * width].reshape(full, width)
-        tail = octets[full * width :]
+            flat, row = flat[head.size :], row + 1
+        full = flat.size // width
+        rows[row : row + full] = flat[: full * width].reshape(full, width)
+        tail = flat[full * width :]
         if tail.size:
             rows[row + full, : tail.size] = tail
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return the rows of blocks, or whole blocks whose rows lie side by side."""
+        """Return one buffer per row, or per block if its rows are contiguous."""
         runs: list[memoryview] = []
         for position in range(begin, end):
             rows = self._rows[position]
@@ -166,13 +149,7 @@ class TensorDestination:
 
 
 class PackedDestination:
-    """One buffer that holds the blocks one after the other.
-
-    Attributes:
-        buffer: the bytes, writable.
-        sizes: bytes of each block that is expected.
-        layout: shape of a block, and its element type; None for opaque blocks.
-    """
+    """One contiguous buffer of consecutive blocks. `layout` is None for opaque blocks."""
 
     def __init__(
         self, buffer: memoryview, sizes: Sequence[int], layout: BlockLayout | None, dtype: str
@@ -184,8 +161,8 @@ class PackedDestination:
         self.buffer = buffer[: self._starts[-1]]
 
     @cached_property
-    def _octets(self) -> Array:
-        """The buffer as NumPy sees it; most fetches into raw memory do without."""
+    def _array(self) -> Array:
+        """The buffer as an array; created lazily because most fetches do not need it."""
         return np.frombuffer(self.buffer, dtype=np.uint8)
 
     def begin(
@@ -193,7 +170,7 @@ class PackedDestination:
         position: int,
         size: int,
         codec: int = 0,
-        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # raw frames have the layout's
+        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # raw frame sizes follow from the layout
     ) -> None:
         """Prepare for a block; see `Destination`."""
         _check_raw(codec)
@@ -202,10 +179,10 @@ class PackedDestination:
     def write(self, position: int, offset: int, data: memoryview) -> None:
         """Copy bytes to their place; see `Destination`."""
         start = self._starts[position] + offset
-        self._octets[start : start + data.nbytes] = np.frombuffer(data, dtype=np.uint8)
+        self._array[start : start + data.nbytes] = np.frombuffer(data, dtype=np.uint8)
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return the one run that consecutive blocks are; see `Destination`."""
+        """Return the single buffer that covers the blocks; see `Destination`."""
         return [self.buffer[self._starts[begin] : self._starts[end]]]
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
@@ -220,15 +197,15 @@ class PackedDestination:
     def finish(self, blocks: int) -> None:
         """Keep the first blocks; see `Destination`."""
         if blocks < len(self.sizes):
-            self._octets[self._starts[blocks] :] = 0
+            self._array[self._starts[blocks] :] = 0
 
     def kv(self, blocks: int) -> Array | None:
-        """Return the first blocks put together, a copy; None for opaque blocks."""
+        """Return a copy of the first blocks as one tensor; None for opaque blocks."""
         if self.layout is None:
             return None
-        octets = self._octets[: self._starts[blocks]]
+        flat = self._array[: self._starts[blocks]]
         return self.layout.join(
-            octets.view(STORAGE_DTYPE[self._dtype]).reshape(blocks, *self.layout.shape)
+            flat.view(STORAGE_DTYPE[self._dtype]).reshape(blocks, *self.layout.shape)
         )
 
     def views(self, blocks: int) -> list[memoryview]:
@@ -239,12 +216,8 @@ class PackedDestination:
         ]
 
 
-class LooseDestination:
-    """Memory of its own for each block, of the size that the block turns out to have.
-
-    Attributes:
-        size_max: bytes that a block may have.
-    """
+class PerBlockDestination:
+    """Allocates each opaque block separately, up to `size_max` bytes, when its size is known."""
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
@@ -255,9 +228,9 @@ class LooseDestination:
         position: int,
         size: int,
         codec: int = 0,
-        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # raw frames have the layout's
+        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # opaque blocks are never encoded
     ) -> None:
-        """Take memory for a block; see `Destination`."""
+        """Allocate a block; see `Destination`."""
         _check_raw(codec)
         if not 0 < size <= self.size_max:
             raise ChecksumError(
@@ -267,8 +240,8 @@ class LooseDestination:
 
     def write(self, position: int, offset: int, data: memoryview) -> None:
         """Copy bytes to their place; see `Destination`."""
-        octets = np.frombuffer(data, dtype=np.uint8)
-        self._blocks[position][offset : offset + data.nbytes] = octets
+        flat = np.frombuffer(data, dtype=np.uint8)
+        self._blocks[position][offset : offset + data.nbytes] = flat
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
         """Return the memory of each block; see `Destination`."""
@@ -281,10 +254,10 @@ class LooseDestination:
         return self.runs(begin, end)
 
     def finish(self, blocks: int) -> None:
-        """Keep the first blocks and forget the others."""
+        """Keep the first blocks and free the others."""
         self._blocks = {position: self._blocks[position] for position in range(blocks)}
 
-    def kv(self, blocks: int) -> None:  # noqa: ARG002  # opaque blocks have no shape
+    def kv(self, blocks: int) -> None:  # noqa: ARG002  # required by the protocol
         """Return nothing: opaque blocks have no shape."""
         return
 
@@ -295,21 +268,20 @@ class LooseDestination:
 
 def _check_raw(codec: int) -> None:
     if codec:
-        raise ChecksumError(f"the codec {codec} came", field="codec", limit="0 for these blocks")
-
-
-def _check_size(size: int, want: int) -> None:
-    if size != want:
         raise ChecksumError(
-            f"a block has {size} bytes", field="frame_sizes", limit=f"exactly {want} bytes"
+            f"unexpected codec {codec}", field="codec", limit="raw blocks (codec 0)"
+        )
+
+
+def _check_size(size: int, expected: int) -> None:
+    if size != expected:
+        raise ChecksumError(
+            f"a block has {size} bytes", field="frame_sizes", limit=f"exactly {expected} bytes"
         )
 
 
 def _as_rows(block: Array) -> Array | None:
-    """Return [layers, 2, kv_heads, tokens, head_size] as [rows, bytes], or None if a copy would be.
-
-    A row is the run of bytes of one layer, K or V, and head.
-    """
+    """View a block as [rows, bytes], one row per layer, K or V, and head; None if impossible."""
     shape, strides, item = block.shape, block.strides, block.itemsize
     width = shape[3] * shape[4] * item
     regular = (
@@ -331,11 +303,11 @@ def open_destination(
     sizes: Sequence[int],
     layers: tuple[int, int] | None,
 ) -> Destination:
-    """Return the destination for blocks of these sizes, in bytes of one part.
+    """Return the destination for blocks of `sizes` bytes per part.
 
     Raises:
-        InvalidArgumentError: `into` has another shape or element type, is too small, read-only or
-            not contiguous, or cannot hold what is fetched; the message names what was expected.
+        InvalidArgumentError: `into` has the wrong shape or type, or is too small, read-only or not
+            contiguous.
     """
     if fingerprint.layout == "opaque":
         return _open_opaque(into, fingerprint, sizes)
@@ -349,22 +321,22 @@ def open_destination(
         array = host_array(into, "into", writable=True)
         return TensorDestination(array, layout, len(sizes))
     packed = [layout.part_bytes] * len(sizes)
-    return PackedDestination(_room(into, packed), packed, layout, fingerprint.kv_dtype)
+    return PackedDestination(_checked_buffer(into, packed), packed, layout, fingerprint.kv_dtype)
 
 
 def _open_opaque(into: Into | None, fingerprint: Fingerprint, sizes: Sequence[int]) -> Destination:
     if into is None:
-        return LooseDestination(max(sizes, default=1))
+        return PerBlockDestination(max(sizes, default=1))
     if fingerprint.parts > 1:
         raise InvalidArgumentError(
-            "the sizes of opaque parts are not known before they arrive",
+            "cannot fetch multi-part opaque blocks into a buffer: part sizes are unknown",
             field="into",
             limit="None for opaque blocks of several parts",
         )
-    return PackedDestination(_room(into, sizes), sizes, None, fingerprint.kv_dtype)
+    return PackedDestination(_checked_buffer(into, sizes), sizes, None, fingerprint.kv_dtype)
 
 
-def _room(into: Into, sizes: Sequence[int]) -> memoryview:
+def _checked_buffer(into: Into, sizes: Sequence[int]) -> memoryview:
     buffer = byte_view(into, "into", writable=True)
     if buffer.nbytes < sum(sizes):
         raise InvalidArgumentError(
@@ -374,11 +346,7 @@ def _room(into: Into, sizes: Sequence[int]) -> memoryview:
 
 
 def part_layout(fingerprint: Fingerprint, layers: tuple[int, int] | None) -> BlockLayout:
-    """Return the layout of one rank's part, or of a range of its layers.
-
-    Raises:
-        InvalidArgumentError: the layout has no layers, or not these.
-    """
+    """Return the layout of one rank's part, or of a range of its layers."""
     layout = BlockLayout.of(fingerprint)
     if layers is None:
         return layout

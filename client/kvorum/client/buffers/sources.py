@@ -1,12 +1,11 @@
-"""Where a store takes its bytes from: the caller's tensor or buffers, read in place.
+"""Sources of a store: the caller's tensor or buffers, read in place.
 
-A block's bytes are a list of contiguous runs, in the order of the block's layout. Runs are views
-of the caller's memory wherever they are long enough to be worth it.
+A block is a list of contiguous runs in layout order. Runs are views of the caller's memory, unless
+they are so short that one copy is cheaper.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,7 +19,7 @@ from kvorum.client.buffers.tensors import (
     Array,
     Kv,
     Tensor,
-    as_octets,
+    as_byte_view,
     byte_view,
     dtype_name,
     host_array,
@@ -39,15 +38,11 @@ _LISTS: Final = (list, tuple)
 
 
 class Source(Protocol):
-    """The bytes of the blocks of one store, by position from 0.
-
-    Attributes:
-        codec: number of the codec that made the frames; 0 for none.
-    """
+    """The blocks of one store, by position from 0."""
 
     @property
     def codec(self) -> int:
-        """Number of the codec."""
+        """Wire number of the frames' codec; 0 for raw."""
 
     def frame_sizes(self, position: int) -> tuple[int, ...]:
         """Return the bytes of each layer frame of a block."""
@@ -58,12 +53,7 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BufferSource:
-    """One contiguous buffer for each block.
-
-    Attributes:
-        buffers: the bytes of each block.
-        sizes: bytes of each layer frame of a block; None for blocks of one frame of any size.
-    """
+    """One contiguous buffer per block. `sizes` is None if each block is a single frame."""
 
     buffers: tuple[memoryview, ...]
     sizes: tuple[int, ...] | None
@@ -80,12 +70,7 @@ class BufferSource:
 
 @dataclass(frozen=True)
 class TensorSource:
-    """One tensor [layers, 2, kv_heads, tokens, head_size] over all blocks.
-
-    Attributes:
-        array: the tensor, in any strides.
-        layout: shape of one block.
-    """
+    """A tensor [layers, 2, kv_heads, tokens, head_size] with any strides, covering all blocks."""
 
     array: Array
     layout: BlockLayout
@@ -108,9 +93,9 @@ class TensorSource:
 
     @cached_property
     def _heads(self) -> list[memoryview]:
-        """All tokens of each head: cutting these takes a tenth of what asking NumPy does."""
-        octets = self.array.view(np.uint8)
-        return [octets[head].data.cast("B") for head in product(*map(range, octets.shape[:3]))]
+        """One memoryview per head; slicing these is ten times faster than slicing the array."""
+        flat = self.array.view(np.uint8)
+        return [flat[head].data.cast("B") for head in product(*map(range, flat.shape[:3]))]
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:
@@ -120,22 +105,21 @@ def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[i
     """
     sums = FrameSums(frame_sizes)
     sums.update(*runs)
-    return struct.unpack(f"<{len(frame_sizes)}I", sums.packed)
+    return tuple(sums.values)
 
 
 def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:
-    """Return the source for `blocks` blocks that the caller passed as `kv`.
+    """Return the source for the `blocks` blocks in `kv`.
 
     Raises:
-        InvalidArgumentError: `kv` has another shape, element type or number of buffers, or lacks
-            tokens; the message names what was expected.
-        TooLargeError: a block is over `limits.PART_BYTES_MAX`.
+        InvalidArgumentError: `kv` has the wrong shape, element type or number of buffers.
+        TooLargeError: a block exceeds `limits.PART_BYTES_MAX`.
     """
     shaped = fingerprint.layout != "opaque"
     if is_array(kv):
         if not shaped:
             raise InvalidArgumentError(
-                "kv is one array and the layout is opaque",
+                "kv is a single array, but the layout is opaque",
                 field="kv",
                 limit="a sequence of buffers, one for each block",
             )
@@ -154,7 +138,7 @@ def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:
         )
     buffers = tuple(
         [
-            as_octets(item) or byte_view(item, f"kv[{at}]", writable=False)
+            as_byte_view(item) or byte_view(item, f"kv[{at}]", writable=False)
             for at, item in enumerate(kv)
         ]
     )
@@ -172,11 +156,11 @@ def _is_list(kv: object) -> TypeGuard[Sequence[object]]:
     return isinstance(kv, Sequence) and not isinstance(kv, str | bytes | bytearray | memoryview)
 
 
-def _check_sizes(buffers: Sequence[memoryview], want: int | None) -> None:
+def _check_sizes(buffers: Sequence[memoryview], expected: int | None) -> None:
     for at, buffer in enumerate(buffers):
-        if want is not None and buffer.nbytes != want:
+        if expected is not None and buffer.nbytes != expected:
             raise InvalidArgumentError(
-                f"kv[{at}] has {buffer.nbytes} bytes", field=f"kv[{at}]", limit=f"{want} bytes"
+                f"kv[{at}] has {buffer.nbytes} bytes", field=f"kv[{at}]", limit=f"{expected} bytes"
             )
         if not buffer.nbytes:
             raise InvalidArgumentError(
@@ -197,7 +181,7 @@ def _tensor_source(kv: Array | Tensor, fingerprint: Fingerprint, blocks: int) ->
         raise TooLargeError(
             f"a block has {layout.part_bytes} bytes",
             field="kv",
-            limit=f"{limits.PART_BYTES_MAX} bytes a part",
+            limit=f"{limits.PART_BYTES_MAX} bytes per part",
         )
     return TensorSource(host_array(kv, "kv", writable=False), layout)
 
@@ -205,17 +189,18 @@ def _tensor_source(kv: Array | Tensor, fingerprint: Fingerprint, blocks: int) ->
 def check_kv(
     kv: Array | Tensor, field: str, kv_dtype: str, layout: BlockLayout, blocks: int
 ) -> None:
-    """Check shape and element type of an array or tensor that holds `blocks` blocks.
-
-    Raises:
-        InvalidArgumentError: names `field` and what was expected.
-    """
-    want, got = layout.sequence_shape(blocks), tuple(kv.shape)
-    if len(got) != len(want) or got[:3] != want[:3] or got[4] != want[4] or got[3] < want[3]:
+    """Raise `InvalidArgumentError` unless shape and element type fit `blocks` blocks."""
+    expected, got = layout.sequence_shape(blocks), tuple(kv.shape)
+    if (
+        len(got) != len(expected)
+        or got[:3] != expected[:3]
+        or got[4] != expected[4]
+        or got[3] < expected[3]
+    ):
         raise InvalidArgumentError(
             f"{field} has the shape {list(got)}",
             field=field,
-            limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(want)} or more tokens",
+            limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(expected)} or more tokens",
         )
     names = {kv_dtype, STORAGE_DTYPE[kv_dtype].name}
     if dtype_name(kv) not in names:

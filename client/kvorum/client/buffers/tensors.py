@@ -1,7 +1,7 @@
-"""Arrays and buffers of callers as NumPy sees them, sharing memory, whatever made them.
+"""Zero-copy NumPy views of the caller's arrays, torch tensors and buffers.
 
-torch is never imported here: a torch tensor is recognised by the module of its class, and torch
-is then loaded already.
+This module never imports torch. It recognizes a tensor by its class, in which case torch is already
+loaded.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NO_ARRAYS: Final = (memoryview, list, tuple, bytes)
 
 
 class Tensor(Protocol):
-    """A torch tensor, as far as its type matters to a caller."""
+    """The part of `torch.Tensor` that the client uses."""
 
     @property
     def shape(self) -> Sequence[int]:
@@ -38,10 +38,10 @@ class Tensor(Protocol):
 
     @property
     def device(self) -> object:
-        """Where its memory is."""
+        """Device that holds the data."""
 
     def detach(self) -> object:
-        """Return the tensor without its history."""
+        """Return the tensor without its autograd graph."""
 
 
 Kv: TypeAlias = "Array | Tensor | Sequence[Array | Tensor | ReadableBuffer]"
@@ -59,7 +59,7 @@ STORAGE_DTYPE: Final[dict[str, np.dtype[Any]]] = {
     "int8": np.dtype("i1"),
     "uint8": np.dtype("u1"),
 }
-"""The NumPy type that holds each `kv_dtype`: itself, or unsigned integers where NumPy has none."""
+"""NumPy type for each `kv_dtype`; unsigned integers where NumPy has no equivalent."""
 
 
 def is_tensor(value: object) -> TypeGuard[Tensor]:
@@ -81,19 +81,19 @@ def is_array(value: object) -> TypeGuard[Array | Tensor]:
 
 
 def dtype_name(value: Array | Tensor) -> str:
-    """Return the element type of an array or tensor in the words of `kv_dtype`."""
+    """Return the element type of an array or tensor as a `kv_dtype` name."""
     return str(value.dtype).removeprefix("torch.")
 
 
 def host_array(value: Array | Tensor, field: str, *, writable: bool) -> Array:
-    """Return a NumPy view of an array or tensor in host memory, with its shape and strides.
+    """Return a NumPy view of an array or tensor, with the same shape and strides.
 
-    bfloat16 and float8 elements appear as unsigned integers of the same size. A tensor on another
-    device is copied to the host if it is only to be read.
+    bfloat16 and float8 appear as unsigned integers. A device tensor is copied to the host unless
+    `writable` is set.
 
     Raises:
-        InvalidArgumentError: `writable` is asked of memory that cannot be written or that is not
-            in host memory; the byte order is not little-endian.
+        InvalidArgumentError: it is big-endian, or `writable` is set and it is read-only or on a
+            device.
     """
     if isinstance(value, np.ndarray):
         array = value if value.dtype.kind in "fiu" else value.view(f"u{value.dtype.itemsize}")
@@ -124,10 +124,10 @@ def _tensor_view(tensor: Tensor, field: str, *, writable: bool) -> Array:
 
 
 def byte_view(value: object, field: str, *, writable: bool) -> memoryview:
-    """Return the bytes of one contiguous buffer, array or tensor, without a copy.
+    """Return the bytes of a contiguous buffer, array or tensor, without a copy.
 
     Raises:
-        InvalidArgumentError: not a buffer, not contiguous, or not writable where `writable` asks.
+        InvalidArgumentError: it is not a contiguous buffer, or not writable when required.
     """
     if is_array(value):
         array = host_array(value, field, writable=writable)
@@ -136,14 +136,14 @@ def byte_view(value: object, field: str, *, writable: bool) -> memoryview:
                 f"{field} is not contiguous", field=field, limit="one contiguous buffer"
             )
         return array.reshape(-1).view(np.uint8).data
-    flat = as_octets(value) or _flat(value, field)
+    flat = as_byte_view(value) or _flat(value, field)
     if writable and flat.readonly:
         raise _read_only(field)
     return flat
 
 
-def as_octets(value: object) -> memoryview | None:
-    """Return `value` if it is a view of contiguous bytes; None if it has to be looked at."""
+def as_byte_view(value: object) -> memoryview | None:
+    """Fast path: return `value` if it is already a contiguous byte memoryview, else None."""
     if type(value) is memoryview and value.format == "B" and value.ndim == 1 and value.contiguous:
         return value
     return None
@@ -151,7 +151,7 @@ def as_octets(value: object) -> memoryview | None:
 
 def _flat(value: object, field: str) -> memoryview:
     try:
-        view = memoryview(value)  # type: ignore[arg-type]  # the TypeError is what we ask for
+        view = memoryview(value)  # type: ignore[arg-type]  # TypeError is handled below
         return view.cast("B") if view.nbytes else memoryview(b"")
     except TypeError:
         raise InvalidArgumentError(

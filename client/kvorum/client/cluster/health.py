@@ -1,10 +1,4 @@
-"""Health: what this client has learned about each node from talking with it.
-
-Hedging: when to ask a second replica. Pure.
-
-A call that takes longer than 95 % of its kind is sent to a second replica too, and whichever
-answers first counts. How often that is allowed, `kvorum.client.ops.planner` says.
-"""
+"""Per-node health as this client observes it: circuit breaker, latency and incarnation."""
 
 from __future__ import annotations
 
@@ -31,7 +25,7 @@ from kvorum.v1 import common_pb2
 
 _SAMPLES: Final = 128
 _SAMPLES_MIN: Final = 8
-_DECIDE_EVERY: Final = 8
+_UPDATE_EVERY: Final = 8
 _LOG: Final = logging.getLogger(__name__)
 
 _DRAINING_S: Final = 2.0
@@ -41,12 +35,7 @@ _STATE_NAMES: Final = {BreakerState.SUSPECT: "doubted", BreakerState.PROBING: "h
 
 
 class LatencyTracker:
-    """How long a node's answers take, over the last 128.
-
-    Args:
-        settings: the quantile, and the bounds of a hedge's delay.
-        initial_s: the delay until enough answers came.
-    """
+    """Derives the hedge delay from a quantile of the last 128 response times."""
 
     def __init__(self, settings: ClientSettings, initial_s: float) -> None:
         self._settings = settings
@@ -54,10 +43,10 @@ class LatencyTracker:
         self._ordered: list[float] = []
         self._added = 0
         self._delay_s = initial_s
-        self._lock = threading.Lock()  # answers come to the event loop and to callers' threads
+        self._lock = threading.Lock()  # shared by the event loop and caller threads
 
     def add(self, seconds: float) -> None:
-        """Take the time of one answer."""
+        """Record one response time."""
         with self._lock:
             samples, ordered = self._samples, self._ordered
             if len(samples) >= _SAMPLES:
@@ -65,7 +54,7 @@ class LatencyTracker:
             samples.append(seconds)
             insort(ordered, seconds)
             self._added += 1
-            if self._added % _DECIDE_EVERY or len(samples) < _SAMPLES_MIN:
+            if self._added % _UPDATE_EVERY or len(samples) < _SAMPLES_MIN:
                 return
             rank = min(int(len(ordered) * self._settings.hedge_quantile), len(ordered) - 1)
             low, high = self._settings.hedge_min_s, self._settings.hedge_max_s
@@ -73,27 +62,24 @@ class LatencyTracker:
 
     @property
     def hedge_delay_s(self) -> float:
-        """Seconds after which an answer is slower than 95 % of them."""
+        """The latency quantile, clamped to the hedge limits; `initial_s` until enough samples."""
         return self._delay_s
 
     @property
-    def answers(self) -> int:
-        """Answers so far."""
+    def count(self) -> int:
+        """Number of responses recorded so far."""
         return self._added
 
 
 @dataclass(slots=True)
 class NodeHealth:
-    """One node.
+    """Health of one node.
 
     Attributes:
-        name: name of the node.
-        breaker: whether it is worth asking.
-        lookups: how long its lookups take.
-        reads: how long the first frames of its gets take.
-        incarnation: its birth number; 0 if it never answered.
-        draining_until: when to try to store there again, in seconds of the client's clock.
-        round_trip_s: decaying maximum of its recent response times.
+        reads: time to the first byte of its reads.
+        incarnation: 0 until it has responded.
+        draining_until: stores prefer other nodes until this time.
+        round_trip_s: decaying maximum of recent response times.
     """
 
     name: str
@@ -114,25 +100,17 @@ class NodeHealth:
         self.round_trip_s = max(round_trip_s, self.round_trip_s * _ROUND_TRIP_DECAY)
 
 
-class Health:
-    """All nodes, by name.
-
-    Attributes:
-        doubt: is called, in any thread, when a node may have to be probed.
-
-    Args:
-        settings: thresholds.
-        stats: counts errors and openings.
-    """
+class HealthTracker:
+    """Health of all nodes. `on_suspect` is called, in any thread, when a probe may be due."""
 
     def __init__(self, settings: ClientSettings, stats: ClientStats) -> None:
         self._settings = settings
         self._stats = stats
         self._nodes: dict[str, NodeHealth] = {}
-        self.doubt: Callable[[], None] = _nobody
+        self.on_suspect: Callable[[], None] = _noop
 
     def of(self, name: str) -> NodeHealth:
-        """Return what is known about a node."""
+        """Return the health of a node."""
         node = self._nodes.get(name)
         if node is None:
             settings = self._settings
@@ -158,89 +136,82 @@ class Health:
         """Return whether calls may go to a node."""
         return self.of(name).breaker.allows
 
-    def answered(self, name: str, answerer: common_pb2.Answerer) -> None:
-        """Take an answer, and check that it comes from the node that was asked, in this life.
-
-        Raises:
-            IncarnationError: another node answers at this address, or an earlier life of the node.
-        """
+    def record_response(self, name: str, answerer: common_pb2.Answerer) -> None:
+        """Record a response after checking that it came from the expected node."""
         if answerer.node != name:
-            raise IncarnationError(f"{answerer.node} answers where {name} was asked")
-        self.lives(name, answerer.incarnation)
+            raise IncarnationError(f"node mismatch: expected {name}, got {answerer.node}")
+        self.record_incarnation(name, answerer.incarnation)
 
-    def lives(self, name: str, incarnation: int) -> None:
-        """Take an answer that a node gave in a life of its own.
-
-        Raises:
-            IncarnationError: it comes from an earlier life of the node than the last one.
-        """
+    def record_incarnation(self, name: str, incarnation: int) -> None:
+        """Record a success; raises `IncarnationError` if the incarnation went backwards."""
         node = self.of(name)
         if incarnation < node.incarnation:
             raise IncarnationError(
-                f"{name} answers with the incarnation {incarnation} after {node.incarnation}"
+                f"stale incarnation from {name}: expected {node.incarnation} or later, got "
+                f"{incarnation}"
             )
         if node.incarnation and incarnation > node.incarnation:
-            _LOG.info("node was born again: node=%s incarnation=%d", name, incarnation)
+            _LOG.info("node restarted: node=%s incarnation=%d", name, incarnation)
         node.incarnation = incarnation
         node.breaker.record_success()
 
-    def failed(self, name: str, error: KvorumError, now: float) -> None:
-        """Take a failed call; most errors that a node itself reports show that it lives."""
+    def record_failure(self, name: str, error: KvorumError, now: float) -> None:
+        """Record a failed call. Most errors that a node sends prove that it is alive."""
         node = self.of(name)
         self._stats.errors[type(error).__name__] += 1
         if isinstance(error, UnavailableError | IncarnationError):
             allowed = node.breaker.allows
             node.breaker.record_failure(now)
-            self._note_open(node, allowed)
-            self.doubt()
+            self._count_opening(node, allowed)
+            self.on_suspect()
         elif isinstance(error, DeadlineError):
-            self.late(name)
+            self.record_timeout(name)
         else:
             node.breaker.record_success()
         if isinstance(error, DrainingError):
             node.draining_until = now + _DRAINING_S
 
-    def late(self, name: str) -> None:
-        """A node did not answer while its answer would have been of use."""
+    def record_timeout(self, name: str) -> None:
+        """Record a response that did not arrive in time."""
         self.of(name).breaker.record_timeout()
-        self.doubt()
+        self.on_suspect()
 
-    def stalled(self, name: str) -> None:
-        """A transfer from or to a node made no progress for long."""
+    def record_stall(self, name: str) -> None:
+        """Record a transfer that stopped making progress."""
         self.of(name).breaker.record_timeout(stalled=True)
-        self.doubt()
+        self.on_suspect()
 
-    def doubted(self, name: str) -> bool:
-        """Return whether a node is better asked after the other replicas."""
+    def is_suspect(self, name: str) -> bool:
+        """Return whether other replicas should be preferred until a probe decides."""
         return self.of(name).breaker.suspect
 
-    def probed(self, name: str, now: float, *, answered: bool) -> None:
-        """A probe of a node was answered, or was not."""
+    def record_probe(self, name: str, now: float, *, answered: bool) -> None:
+        """Record the result of a probe."""
         node = self.of(name)
         allowed = node.breaker.allows
         node.breaker.probe_ended(now, passed=answered)
-        self._note_open(node, allowed)
+        self._count_opening(node, allowed)
         if not allowed and node.breaker.allows:
-            _LOG.info("node answers again: node=%s", name)
-        self.doubt()
+            _LOG.info("node recovered: node=%s", name)
+        self.on_suspect()
 
-    def _note_open(self, node: NodeHealth, was_allowed: bool) -> None:
+    def _count_opening(self, node: NodeHealth, was_allowed: bool) -> None:
         if was_allowed and not node.breaker.allows:
             self._stats.breaker_opens += 1
             _LOG.warning("breaker opened: node=%s", node.name)
 
     def probes_due(self, now: float) -> list[str]:
         """Return the nodes to probe now."""
-        return [node.name for node in self._known() if node.breaker.probe_due(now)]
+        return [node.name for node in self._snapshot() if node.breaker.probe_due(now)]
 
     def probe_at(self) -> float:
-        """Return when the next node is to be probed, in seconds; infinity if none is in doubt."""
-        return min((node.breaker.probe_at for node in self._known()), default=math.inf)
+        """Return the time of the next probe; infinity if none is needed."""
+        return min((node.breaker.probe_at for node in self._snapshot()), default=math.inf)
 
-    def _known(self) -> list[NodeHealth]:
-        """Return all nodes of this moment: other threads ask for new ones at any time."""
+    def _snapshot(self) -> list[NodeHealth]:
+        """Copy the nodes, because other threads may add entries."""
         return list(self._nodes.values())
 
 
-def _nobody() -> None:
-    """Nobody probes."""
+def _noop() -> None:
+    """Do nothing: no prober is running."""

@@ -1,10 +1,4 @@
-"""View: the cluster map and the namespace as the client knows them; from messages to values.
-
-Chains: the keys of prompts that were asked for lately, bounded in bytes, for any thread.
-
-Who looks a prompt up mostly fetches, stores or looks it up once more soon, and hashing is what a
-lookup of a long prompt costs most.
-"""
+"""Immutable snapshot of the cluster map and namespace, with replica selection and parsing."""
 
 from __future__ import annotations
 
@@ -29,11 +23,11 @@ from kvorum.core.layout import BlockLayout
 from kvorum.placement import ClusterMap, Member, SlotMap, SlotRun
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 
-CHAIN_BYTES_MAX: Final = 32 << 10
-"""Bytes of the token ids of the longest prompt that is kept."""
+KEY_CACHE_ENTRY_BYTES_MAX: Final = 32 << 10
+"""Token-id bytes of the longest prompt that is cached."""
 
-CHAINS_BYTES_MAX: Final = 2 << 20
-"""Bytes of all that is kept, about."""
+KEY_CACHE_BYTES_MAX: Final = 2 << 20
+"""Approximate total size of the key cache."""
 
 _ENTRY_BYTES: Final = 512
 _KEY_BYTES: Final = 112
@@ -44,7 +38,7 @@ STATES: Final = {int(state): state for state in NodeState}
 
 
 def cache_key(ids: bytes, extras: KeyExtras | None, block_tokens: int) -> bytes:
-    """Return the key of a prompt in `Chains`.
+    """Return the key of a prompt in `KeyCache`.
 
     Extras add 33 bytes, so the result cannot equal the 4-byte token ids of another prompt.
     """
@@ -53,42 +47,39 @@ def cache_key(ids: bytes, extras: KeyExtras | None, block_tokens: int) -> bytes:
     return ids + hashlib.sha3_256(b"".join(extras.suffixes(block_tokens).values())).digest() + b"x"
 
 
-class Chains(dict[bytes, Chain]):
-    """Chains by the `cache_key` of their prompts, the oldest first; add by `keep` alone."""
+class KeyCache(dict[bytes, Chain]):
+    """Thread-safe FIFO cache of key chains by `cache_key`. Add entries only with `put`.
+
+    A lookup is usually followed by a fetch or store of the same prompt, and hashing dominates the
+    cost of a long lookup.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._lock = threading.Lock()
         self._bytes = 0
 
-    def keep(self, ids: bytes, chain: Chain) -> None:
-        """Remember a chain, unless it is long; forget the oldest ones for it."""
-        if len(ids) > CHAIN_BYTES_MAX:
+    def put(self, ids: bytes, chain: Chain) -> None:
+        """Cache a chain unless it is too long, evicting the oldest entries."""
+        if len(ids) > KEY_CACHE_ENTRY_BYTES_MAX:
             return
         with self._lock:
             if ids in self:
                 return
-            self._bytes += _weight(ids, chain)
+            self._bytes += _entry_bytes(ids, chain)
             self[ids] = chain
-            while self._bytes > CHAINS_BYTES_MAX:
+            while self._bytes > KEY_CACHE_BYTES_MAX:
                 oldest = next(iter(self))
-                self._bytes -= _weight(oldest, self.pop(oldest))
+                self._bytes -= _entry_bytes(oldest, self.pop(oldest))
 
 
-def _weight(ids: bytes, chain: Chain) -> int:
+def _entry_bytes(ids: bytes, chain: Chain) -> int:
     return _ENTRY_BYTES + len(ids) + _KEY_BYTES * len(chain.keys)
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """Consecutive blocks of a prompt that share a slot.
-
-    Attributes:
-        begin: first block.
-        end: one past the last block.
-        slot: their slot.
-        replicas: the nodes to look for them at, nearest first.
-    """
+    """Blocks `begin` to `end` (exclusive) that share a slot, and its readers, nearest first."""
 
     begin: int
     end: int
@@ -97,25 +88,17 @@ class Segment:
 
 
 @dataclass(frozen=True, slots=True)
-class View:
-    """What every call needs to know.
+class ClusterMetadata:
+    """The cluster map and namespace that a call is routed by.
 
     Attributes:
-        map: members and slots.
-        map_digest: digest on which all members agree.
-        zone: the client's own zone; None if it has none.
-        namespace: name of the namespace.
-        fingerprint: the client's fingerprint.
-        fingerprint_digest: its digest.
-        salt: salt of the tenant's keys.
-        replicas: zones that hold each block.
-        codec: how the namespace asks for stores to be encoded.
-        strong: whether its blocks are of the strong tier.
-        hot: slots that are read so much that each zone has copies of what is read of them.
-        chains: keys of prompts that were asked for lately, under this fingerprint and salt.
-        root: H0 of every prompt.
-        segment_blocks: blocks that share one slot.
-        block_sizes: bytes that a block may have, all parts together.
+        zone: the client's zone, if it has one.
+        salt: the tenant's key salt.
+        replicas: number of zones that hold each block.
+        hot: slots read so often that every zone caches their blocks.
+        root: root key (H0) of every prompt.
+        segment_blocks: consecutive blocks that share a slot.
+        block_sizes: valid sizes of a block, summed over its parts.
     """
 
     map: ClusterMap
@@ -129,7 +112,7 @@ class View:
     codec: CodecPolicy = CodecPolicy.RAW
     strong: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
-    chains: Chains = field(default_factory=Chains, repr=False, compare=False)
+    key_cache: KeyCache = field(default_factory=KeyCache, repr=False, compare=False)
     root: bytes = field(init=False, repr=False, compare=False)
     segment_blocks: int = field(init=False, repr=False, compare=False)
     block_sizes: range = field(init=False, repr=False, compare=False)
@@ -147,35 +130,31 @@ class View:
         object.__setattr__(self, "block_sizes", _block_sizes(fingerprint, self.codec))
 
     def chain(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None) -> Chain:
-        """Return the keys of a prompt whose ids `kvorum.core.tokens.token_array` returned."""
+        """Return the block keys of a prompt from `token_array`, using the key cache."""
         ids = tokens.tobytes()
         key = cache_key(ids, extras, self.fingerprint.block_tokens)
-        chain = self.chains.get(key)
+        chain = self.key_cache.get(key)
         if chain is None:
-            # Of the copy: if the caller's array changes meanwhile, no chain is kept for other ids.
+            # Hash the copy, so that a concurrent change to `tokens` cannot poison the cache.
             chain = chain_of(self.root, self.fingerprint.block_tokens, ids, extras)
-            self.chains.keep(key, chain)
+            self.key_cache.put(key, chain)
         return chain
 
     def replicas_of(self, slot: int) -> tuple[Member, ...]:
-        """Return the nodes that should hold a slot, nearest first.
+        """Return the replicas of a slot, nearest first.
 
-        Those of other zones take turns from slot to slot: if one is gone, no other has it all.
+        The order of remote zones rotates by slot, so that a failed zone's load spreads evenly.
         """
         found = self._nearest.get(slot)
         if found is None:
             replicas = self.map.replicas(slot, self.replicas)
             own = tuple(member for member in replicas if member.zone == self.zone)
             others = [member for member in replicas if member.zone != self.zone]
-            found = self._nearest[slot] = own + _in_turns(others, slot // len(self.map.zones))
+            found = self._nearest[slot] = own + _permutation(others, slot // len(self.map.zones))
         return found
 
     def readers_of(self, slot: int) -> tuple[Member, ...]:
-        """Return the nodes to look for a slot's blocks at, nearest first.
-
-        They are its replicas. If the slot is hot, the node of its shard in the own zone comes
-        before them: it probably has what is read here.
-        """
+        """Return the nodes to read a slot from: the local node if it is hot, then its replicas."""
         replicas = self.replicas_of(slot)
         if slot not in self.hot or replicas[0].zone == self.zone:
             return replicas
@@ -183,19 +162,16 @@ class View:
         return tuple(member for member in members if member.zone == self.zone) + replicas
 
     def holders_of(self, slot: int) -> tuple[Member, ...]:
-        """Return the nodes that may hold a slot's blocks: its replicas, and all others if hot."""
-        return self.replicas_of(slot) + (self.stand_ins(slot) if slot in self.hot else ())
+        """Return every node that may hold a slot's blocks, including hot copies."""
+        return self.replicas_of(slot) + (self.fallback_nodes(slot) if slot in self.hot else ())
 
-    def stand_ins(self, slot: int) -> tuple[Member, ...]:
-        """Return the other nodes of the slot's shard, nearest first.
-
-        They take its blocks while none of those can be reached who should hold it.
-        """
+    def fallback_nodes(self, slot: int) -> tuple[Member, ...]:
+        """Return the shard's other nodes, which accept a slot while its replicas are down."""
         members = self.map.nearest(self.map.shard_members(self.map.shard_of(slot)), self.zone)
         return tuple(member for member in members if member not in self.replicas_of(slot))
 
     def holder(self, nodes: tuple[str, ...]) -> Member | None:
-        """Return the nearest of some nodes; None if none of them is a member any more."""
+        """Return the nearest of `nodes`; None if none is still a member."""
         if nodes in self._holders:
             return self._holders[nodes]
         members = [member for member in self.map.members if member.name in nodes]
@@ -206,10 +182,10 @@ class View:
         return found
 
     def store_order(self, slot: int) -> tuple[Member, ...]:
-        """Return the nodes that a store of a slot is offered to, one after the other.
+        """Return the nodes to store a slot at, in order.
 
-        The nearest comes first, except for parts: those of all ranks must meet at one node, and a
-        rank may be in another zone than the next.
+        Nearest first, except for multi-part blocks: ranks in different zones must pick the same
+        node.
         """
         if self.fingerprint.parts > 1:
             return self.map.replicas(slot, self.replicas)
@@ -225,8 +201,8 @@ class View:
         )
 
 
-def _in_turns(members: list[Member], number: int) -> tuple[Member, ...]:
-    """Return members in the order of that number: consecutive numbers go through all orders."""
+def _permutation(members: list[Member], number: int) -> tuple[Member, ...]:
+    """Return permutation `number` of `members`; consecutive numbers cycle through all."""
     order = []
     while members:
         number, at = divmod(number, len(members))
@@ -235,7 +211,7 @@ def _in_turns(members: list[Member], number: int) -> tuple[Member, ...]:
 
 
 def _block_sizes(fingerprint: Fingerprint, codec: CodecPolicy) -> range:
-    """Return what a block's bytes may come to: encoded frames may be shorter than raw ones."""
+    """Return the valid block sizes; encoded frames may be shorter than raw ones."""
     if fingerprint.layout == "opaque":
         return range(1, limits.PART_BYTES_MAX * fingerprint.parts + 1)
     layout = BlockLayout.of(fingerprint)
@@ -246,59 +222,52 @@ def _block_sizes(fingerprint: Fingerprint, codec: CodecPolicy) -> range:
 
 
 def choose_map(
-    answers: Sequence[cluster_pb2.GetTopologyResponse],
+    responses: Sequence[cluster_pb2.GetTopologyResponse],
 ) -> cluster_pb2.GetTopologyResponse:
-    """Return the map on which most of the nodes that answered agree, else the latest, else any.
+    """Return the map with the most votes, then the highest epoch.
 
-    A node that strayed here from another cluster must not lead a client away from its own.
+    Voting keeps a stray node of another cluster from redirecting the client.
     """
-    votes = Counter(answer.map_digest for answer in answers)
-    return max(answers, key=lambda answer: (votes[answer.map_digest], answer.epoch))
+    votes = Counter(response.map_digest for response in responses)
+    return max(responses, key=lambda response: (votes[response.map_digest], response.epoch))
 
 
-def parse_map(answer: cluster_pb2.GetTopologyResponse) -> ClusterMap:
-    """Return the cluster map that a node sent.
-
-    Raises:
-        InternalError: it is no map.
-    """
-    if len(answer.map_digest) != _DIGEST_BYTES:
-        raise InternalError("the node sent no digest of its map", field="map_digest")
+def parse_map(response: cluster_pb2.GetTopologyResponse) -> ClusterMap:
+    """Parse a cluster map; raises `InternalError` if it is invalid."""
+    if len(response.map_digest) != _DIGEST_BYTES:
+        raise InternalError(
+            f"invalid map digest: expected {_DIGEST_BYTES} bytes, got {len(response.map_digest)}",
+            field="map_digest",
+        )
     try:
         return ClusterMap(
-            cluster=answer.cluster,
-            epoch=answer.epoch,
-            members=tuple(Member(m.name, m.zone, m.shard, m.address) for m in answer.members),
-            slots=SlotMap.from_runs(SlotRun(run.count, run.shard) for run in answer.slots),
+            cluster=response.cluster,
+            epoch=response.epoch,
+            members=tuple(Member(m.name, m.zone, m.shard, m.address) for m in response.members),
+            slots=SlotMap.from_runs(SlotRun(run.count, run.shard) for run in response.slots),
         )
     except KvorumError as error:
-        raise InternalError(
-            f"the node sent a map that is none: {error}", field="topology"
-        ) from error
+        raise InternalError(f"invalid cluster map: {error}", field="topology") from error
 
 
-def to_topology(answer: cluster_pb2.GetTopologyResponse) -> Topology:
-    """Return the cluster map as a value for people and tools.
-
-    Raises:
-        InternalError: it is no map.
-    """
+def to_topology(response: cluster_pb2.GetTopologyResponse) -> Topology:
+    """Validate a cluster map and convert it to the public type."""
     counts: Counter[int] = Counter()
-    for run in answer.slots:
+    for run in response.slots:
         counts[run.shard] += run.count
-    parse_map(answer)
+    parse_map(response)
     return Topology(
-        cluster=answer.cluster,
-        epoch=answer.epoch,
-        map_digest=answer.map_digest,
-        nodes=tuple(to_node_info(member) for member in answer.members),
+        cluster=response.cluster,
+        epoch=response.epoch,
+        map_digest=response.map_digest,
+        nodes=tuple(to_node_info(member) for member in response.members),
         slots_by_shard=dict(sorted(counts.items())),
-        answered_by=answer.answerer.node,
+        answered_by=response.answerer.node,
     )
 
 
 def to_node_info(member: cluster_pb2.Member) -> NodeInfo:
-    """Return a member as a value for people and tools."""
+    """Convert a member to the public type."""
     return NodeInfo(
         name=member.name,
         zone=member.zone,
@@ -309,43 +278,38 @@ def to_node_info(member: cluster_pb2.Member) -> NodeInfo:
     )
 
 
-def replicas_kept(policy: namespace_pb2.NamespacePolicy, zones: Sequence[str]) -> int:
-    """Return in how many zones a namespace's blocks may lie: on the strong tier in all.
-
-    In all, too, if each block stays where it was stored.
-    """
+def replica_count(policy: namespace_pb2.NamespacePolicy, zones: Sequence[str]) -> int:
+    """Return how many zones may hold a block: all, on the strong tier or with writer locality."""
     if is_strong(policy) or policy.locality == namespace_pb2.LOCALITY_WRITER:
         return len(zones)
     return min(policy.replicas or limits.REPLICAS_DEFAULT, len(zones))
 
 
 def is_strong(policy: namespace_pb2.NamespacePolicy) -> bool:
-    """Return whether a namespace's blocks are of the strong tier."""
+    """Return whether a namespace uses the strong tier."""
     return policy.tier == common_pb2.TIER_STRONG
 
 
-def check_namespace(answer: namespace_pb2.Namespace, fingerprint: Fingerprint) -> None:
-    """Check that a namespace is one that a client with `fingerprint` can use.
-
-    Raises:
-        NamespaceConflictError: it has another fingerprint; the message names the first field.
-        InternalError: the node sent no salt.
-    """
+def check_namespace(response: namespace_pb2.Namespace, fingerprint: Fingerprint) -> None:
+    """Raise `NamespaceConflictError`, naming the first differing field, on a mismatch."""
     wanted = fingerprint_message(fingerprint)
     for name in Fingerprint.__slots__:
-        theirs, ours = getattr(answer.fingerprint, name), getattr(wanted, name)
+        theirs, ours = getattr(response.fingerprint, name), getattr(wanted, name)
         if theirs != ours:
             raise NamespaceConflictError(
-                f"{answer.name} exists with {name} {shown(theirs)}, not {shown(ours)}",
+                f"{response.name} exists with {name} {shown(theirs)}, not {shown(ours)}",
                 field=f"fingerprint.{name}",
-                limit="the fingerprint with which the namespace was made",
+                limit="the fingerprint that the namespace was created with",
             )
-    if len(answer.key_salt) != SALT_BYTES:
-        raise InternalError("the node sent no salt", field="namespace.key_salt")
+    if len(response.key_salt) != SALT_BYTES:
+        raise InternalError(
+            f"invalid key salt: expected {SALT_BYTES} bytes, got {len(response.key_salt)}",
+            field="namespace.key_salt",
+        )
 
 
 def fingerprint_message(fingerprint: Fingerprint) -> namespace_pb2.Fingerprint:
-    """Return a fingerprint as it travels."""
+    """Convert a fingerprint to its protobuf message."""
     return namespace_pb2.Fingerprint(
         **{name: getattr(fingerprint, name) for name in Fingerprint.__slots__}
     )

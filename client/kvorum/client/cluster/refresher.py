@@ -1,16 +1,8 @@
-"""Keeper: finds the cluster, opens the namespace, and keeps what the client knows up to date.
+"""Background tasks that keep a client's cluster metadata and node health current.
 
-It works in the background from the first call on. Calls never wait for it longer than their own
-deadline, and not at all once it is known that the cluster cannot be reached.
-
-Watching: has one node tell of newer cluster maps and of hot slots, so that nobody need ask.
-
-Nothing depends on it: while no node tells, the client learns from refusals, and asks now and then.
-
-Prober: asks doubtful nodes whether they live, so that no caller has to.
-
-It sleeps until a node comes into doubt or a wait is over: a client that does nothing wakes for
-nothing.
+`MetadataRefresher` bootstraps, then refreshes periodically and after stale-map errors. It also runs
+`TopologyWatcher` and `HealthProber`. Calls wait for it only up to their own deadline, and not at
+all once the cluster is known to be unreachable.
 """
 
 from __future__ import annotations
@@ -28,13 +20,13 @@ from typing import Final, NoReturn, TypeVar
 
 import grpc.aio
 
-from kvorum.client.cluster.bloom import Filters
-from kvorum.client.cluster.discovery import Finder, Target
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.bloom import BloomFilterCache
+from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
-from kvorum.client.transport.bulk.pool import Lines
-from kvorum.client.transport.rpc import Caller, raise_if_cancelled, request_context
+from kvorum.client.transport.bulk.pool import Transports
+from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -59,26 +51,26 @@ from kvorum.v1.status import from_rpc_error
 _LOG: Final = logging.getLogger(__name__)
 
 SILENCE_S_MAX: Final = 50.0
-"""Seconds without a word after which another node is watched: one comes each 20 seconds."""
+"""Switch to another node after this long without a message; heartbeats come every 20 s."""
 PAUSE_S_MIN: Final = 0.5
 PAUSE_S_MAX: Final = 60.0
 _TICK_S: Final = 0.02
-"""Seconds at least between two looks at the nodes."""
+"""Minimum interval between probe rounds."""
 _STALLED_S: Final = 0.1
 """A timeout that is delivered this many seconds late shows that the client was not running."""
 _UNKNOWN_S: Final = 0.25
-"""Seconds between two looks while a node is in doubt that is no member, or no member is known."""
+"""Interval between probe rounds while a suspect node is not in the cluster map."""
 T = TypeVar("T")
 
 _REFRESH_S: Final = 30.0
-_PLACES_MAX: Final = 8
-"""Times that a call is made anew: a shard may learn a little later than others what is its own."""
-_PLACE_S: Final = 0.01
-"""Seconds that a call waits for a newer map before it is made anew; they double each time."""
-MISPLACED: Final = (MapMismatchError, NotOwnerError, NamespaceNotFoundError)
-"""Errors that say that what is known is out of date: a call may succeed after a refresh."""
-_OUT_OF_DATE: Final = (*MISPLACED, IncarnationError)
-_IN_VAIN: Final = (
+_REDIRECTS_MAX: Final = 8
+"""Retries after a slot has moved; the new owner may learn of the move slightly late."""
+_REDIRECT_WAIT_S: Final = 0.01
+"""First wait for a newer map before such a retry; doubles each time."""
+STALE_MAP_ERRORS: Final = (MapMismatchError, NotOwnerError, NamespaceNotFoundError)
+"""Errors after which a call may succeed with refreshed metadata."""
+_REFRESH_ERRORS: Final = (*STALE_MAP_ERRORS, IncarnationError)
+_PERMANENT: Final = (
     NamespaceConflictError,
     NamespaceNotFoundError,
     PermissionDeniedError,
@@ -88,80 +80,69 @@ _IN_VAIN: Final = (
 )
 
 
-class Watching:
-    """The stream to the node that tells.
+class TopologyWatcher:
+    """Streams new cluster maps and hot slots from one node.
 
-    Args:
-        caller: calls nodes.
-        hear: is given every newer map.
-        heat: is given the hot slots each time they are told, and none once nobody tells.
+    This is an optimization: without it, errors and periodic refreshes update the map.
     """
 
     def __init__(
         self,
-        caller: Caller,
-        hear: Callable[[cluster_pb2.GetTopologyResponse], Awaitable[None]],
-        heat: Callable[[Collection[int]], None],
+        rpc: RpcClient,
+        on_topology: Callable[[cluster_pb2.GetTopologyResponse], Awaitable[None]],
+        on_hot_slots: Callable[[Collection[int]], None],
     ) -> None:
-        self._caller = caller
-        self._hear = hear
-        self._heat = heat
-        self._told = False
+        self._rpc = rpc
+        self._on_topology = on_topology
+        self._on_hot_slots = on_hot_slots
+        self._received = False
 
-    async def run(self, view: Callable[[], View | None]) -> NoReturn:
-        """Watch one node after the other until cancelled.
-
-        Args:
-            view: returns what is known of the cluster now.
-        """
+    async def run(self, meta: Callable[[], ClusterMetadata | None]) -> NoReturn:
+        """Watch one node after another until cancelled."""
         pause_s = PAUSE_S_MIN
         while True:
-            known, self._told = view(), False
+            known, self._received = meta(), False
             if known is not None:
-                member = self._chosen(known)
+                member = self._choose_node(known)
                 try:
                     await self._watch(member, known)
-                except (
-                    KvorumError
-                ) as error:  # which says nothing of its health: other calls judge that
+                except KvorumError as error:  # other calls track the node's health
                     _LOG.debug("watch ended: node=%s: %s", member.name, error)
-                self._heat(())
-            pause_s = PAUSE_S_MIN if self._told else min(pause_s * 2, PAUSE_S_MAX)
-            # The clients of a node that went do not all come to the next one at once.
-            await asyncio.sleep(pause_s * random.uniform(0.1, 1.0))  # noqa: S311  # a jitter
+                self._on_hot_slots(())
+            pause_s = PAUSE_S_MIN if self._received else min(pause_s * 2, PAUSE_S_MAX)
+            # Jitter spreads the reconnects of a failed node's clients.
+            await asyncio.sleep(pause_s * random.uniform(0.1, 1.0))  # noqa: S311  # jitter
 
-    def _chosen(self, view: View) -> Member:
-        """Return a node of the own zone if one is well there; which one is drawn."""
-        health = self._caller.health
-        well = [member for member in view.map.members if health.allows(member.name)]
-        near = [member for member in well if member.zone == view.zone]
-        return random.choice(near or well or view.map.members)  # noqa: S311  # spreads load
+    def _choose_node(self, meta: ClusterMetadata) -> Member:
+        """Return a random node, preferring healthy ones in the client's zone."""
+        health = self._rpc.health
+        healthy = [member for member in meta.map.members if health.allows(member.name)]
+        near = [member for member in healthy if member.zone == meta.zone]
+        return random.choice(near or healthy or meta.map.members)  # noqa: S311  # spreads load
 
-    async def _watch(self, member: Member, view: View) -> None:
-        """Take what a node tells until it ends.
-
-        Raises:
-            KvorumError: why it ended.
-        """
+    async def _watch(self, member: Member, meta: ClusterMetadata) -> None:
+        """Process the stream until it fails with a `KvorumError`."""
         request = cluster_pb2.WatchTopologyRequest(
-            context=request_context(view.map_digest), after_epoch=view.map.epoch
+            context=request_context(meta.map_digest), after_epoch=meta.map.epoch
         )
-        method = self._caller.link(member).cluster.WatchTopology
-        call = method(request, metadata=self._caller.metadata)
+        method = self._rpc.link(member).cluster.WatchTopology
+        call = method(request, metadata=self._rpc.metadata)
         try:
             while True:
                 async with asyncio.timeout(SILENCE_S_MAX):
-                    answer = await call.read()
-                if not isinstance(answer, cluster_pb2.WatchTopologyResponse):
-                    raise UnavailableError(f"{member.name} tells no more")
-                self._told = True
-                if answer.HasField("topology"):
-                    await self._hear(answer.topology)
-                self._heat(answer.hot_slots)
+                    response = await call.read()
+                if not isinstance(response, cluster_pb2.WatchTopologyResponse):
+                    raise UnavailableError(f"{member.name} ended the topology stream")
+                self._received = True
+                if response.HasField("topology"):
+                    await self._on_topology(response.topology)
+                self._on_hot_slots(response.hot_slots)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, member.name) from error
         except TimeoutError:
-            raise UnavailableError(f"{member.name} has been silent") from None
+            raise UnavailableError(
+                f"no heartbeat from {member.name} for {SILENCE_S_MAX:g} s"
+            ) from None
         except asyncio.CancelledError as error:
             raise_if_cancelled()
             raise UnavailableError(f"the channel to {member.name} was closed") from error
@@ -169,32 +150,23 @@ class Watching:
             call.cancel()
 
 
-class Prober:
-    """Probes the nodes whose breakers want it.
+class HealthProber:
+    """Probes suspect and failed nodes, so that requests do not have to. Sleeps when idle."""
 
-    Args:
-        caller: calls nodes, and knows their health.
-        timeout_s: seconds that a probe may take.
-        missed: is told of a node that did not answer one.
-    """
-
-    def __init__(self, caller: Caller, timeout_s: float, missed: Callable[[Member], None]) -> None:
-        self._missed = missed
-        self._caller = caller
+    def __init__(
+        self, rpc: RpcClient, timeout_s: float, on_failure: Callable[[Member], None]
+    ) -> None:
+        self._on_failure = on_failure
+        self._rpc = rpc
         self._timeout_s = timeout_s
 
     async def run(
         self, group: asyncio.TaskGroup, nodes: Callable[[], ClusterMap | None]
     ) -> NoReturn:
-        """Probe until cancelled.
-
-        Args:
-            group: runs the probes, each node's beside the others'.
-            nodes: returns the members as they are known now.
-        """
-        health, loop = self._caller.health, asyncio.get_running_loop()
+        """Start due probes in `group` until cancelled."""
+        health, loop = self._rpc.health, asyncio.get_running_loop()
         woken = asyncio.Event()
-        health.doubt = partial(_wake, loop, woken)
+        health.on_suspect = partial(_wake, loop, woken)
         while True:
             await self._until_due(woken)
             cluster_map = nodes()
@@ -207,10 +179,9 @@ class Prober:
             await asyncio.sleep(_UNKNOWN_S if due else _TICK_S)
 
     async def _until_due(self, woken: asyncio.Event) -> None:
-        """Wait until a node is to be probed."""
         while True:
             woken.clear()
-            left_s = self._caller.health.probe_at() - time.monotonic()
+            left_s = self._rpc.health.probe_at() - time.monotonic()
             if left_s <= 0:
                 return
             with contextlib.suppress(TimeoutError):
@@ -218,26 +189,26 @@ class Prober:
                     await woken.wait()
 
     async def _probe(self, member: Member) -> None:
-        health = self._caller.health
+        health = self._rpc.health
         try:
-            health.answered(member.name, (await self._request(member)).answerer)
+            health.record_response(member.name, (await self._request(member)).answerer)
         except KvorumError as error:
-            health.probed(member.name, time.monotonic(), answered=False)
-            self._missed(member)
+            health.record_probe(member.name, time.monotonic(), answered=False)
+            self._on_failure(member)
             if isinstance(error, DeadlineError | UnavailableError):
-                # Its connections may be black holes that no packet will ever end.
-                await self._caller.pool.drop(member.address)
+                # The connections may be black holes that never fail by themselves.
+                await self._rpc.pool.drop(member.address)
         else:
-            health.probed(member.name, time.monotonic(), answered=True)
+            health.record_probe(member.name, time.monotonic(), answered=True)
 
     async def _request(self, member: Member) -> cluster_pb2.GetTopologyResponse:
         """Send a probe; repeat it if it timed out while this process was stalled."""
         while True:
             started = time.monotonic()
             try:
-                response = await self._caller.anonymous(
+                response = await self._rpc.unary_untracked(
                     member.name,
-                    self._caller.link(member).cluster.GetTopology,
+                    self._rpc.link(member).cluster.GetTopology,
                     cluster_pb2.GetTopologyRequest(context=request_context(b"")),
                     self._timeout_s,
                     wait_for_ready=True,
@@ -246,193 +217,161 @@ class Prober:
                 if time.monotonic() - started < self._timeout_s + _STALLED_S:
                     raise
             else:
-                self._caller.health.of(member.name).observe(time.monotonic() - started)
+                self._rpc.health.of(member.name).observe(time.monotonic() - started)
                 return response
 
 
 def _wake(loop: asyncio.AbstractEventLoop, woken: asyncio.Event) -> None:
-    """Wake the prober, in any thread; one whose loop has ended sleeps on."""
+    """Wake the prober from any thread, unless its loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(woken.set)
 
 
-def is_in_vain(error: KvorumError | None) -> bool:
-    """Return whether trying again soon cannot help: somebody has to change something first."""
-    return isinstance(error, _IN_VAIN) and not isinstance(error, ChecksumError)
+def is_permanent(error: KvorumError | None) -> bool:
+    """Return whether retrying cannot help until the configuration changes."""
+    return isinstance(error, _PERMANENT) and not isinstance(error, ChecksumError)
 
 
-def is_elsewhere(
-    view: View, reason: MissReason | None, errors: Collection[KvorumError] = ()
+def needs_refresh(
+    meta: ClusterMetadata, reason: MissReason | None, errors: Collection[KvorumError] = ()
 ) -> bool:
-    """Return whether a read that ended early may find the rest after a refresh.
+    """Return whether an incomplete read may find the rest after a metadata refresh.
 
-    Nodes of the eventual tier serve a slot for a while after it has moved; those of the strong one
-    must not.
+    Eventual-tier nodes keep serving a moved slot for a while; strong-tier nodes must not.
     """
     if reason is None:
         return False
-    is_stale = view.strong and reason is MissReason.STALE_EPOCH
-    return is_stale or any(isinstance(error, MISPLACED) for error in errors)
+    is_stale = meta.strong and reason is MissReason.STALE_EPOCH
+    return is_stale or any(isinstance(error, STALE_MAP_ERRORS) for error in errors)
 
 
-class Keeper:
-    """Keeps the view.
+class MetadataRefresher:
+    """Maintains the cluster metadata.
 
     Attributes:
-        view: what is known; None before the cluster was found.
-        error: why there is no view; None while the first attempt runs.
-        filters: which blocks the nodes have not.
-
-    Args:
-        target: what the client was made for.
-        lines: the ways to nodes.
-        settings: waits.
-        stats: counts refreshes.
+        meta: None before bootstrap and after a permanent error.
+        error: why the last refresh failed, if it did.
     """
 
     def __init__(
-        self, target: Target, lines: Lines, settings: ClientSettings, stats: ClientStats
+        self,
+        target: ClientTarget,
+        transports: Transports,
+        settings: ClientSettings,
+        stats: ClientStats,
     ) -> None:
-        caller = lines.caller
-        self.view: View | None = None
+        rpc = transports.rpc
+        self.meta: ClusterMetadata | None = None
         self.error: KvorumError | None = None
         self._target = target
-        self._caller = caller
-        self._plane = lines.plane
-        self._finder = Finder(target, caller, settings.call_deadline_s)
-        self.filters = Filters(caller, settings, stats)
-        self._prober = Prober(caller, settings.probe_timeout_s, lines.plane.missed)
-        self._watching = Watching(caller, self._hear, self._heat)
+        self._rpc = rpc
+        self._bulk = transports.bulk
+        self._bootstrap = Bootstrap(target, rpc, settings.call_deadline_s)
+        self.filters = BloomFilterCache(rpc, settings, stats)
+        self._prober = HealthProber(rpc, settings.probe_timeout_s, transports.bulk.on_probe_failure)
+        self._watcher = TopologyWatcher(rpc, self._on_topology, self._on_hot_slots)
         self._settings = settings
         self._stats = stats
         self._task: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._defect: Exception | None = None
-        self._wanted = asyncio.Event()
+        self._crash: Exception | None = None
+        self._refresh_requested = asyncio.Event()
         self._attempted = asyncio.Condition()
         self._closed = False
 
-    # ------------------------------------------------------------ for callers
-
     def start(self) -> None:
-        """Begin to work in the background, unless that has begun or ended."""
+        """Start the background task, unless it is running or the client is closed."""
         if self._task is None and not self._closed:
             self._loop = asyncio.get_running_loop()
             self._task = asyncio.create_task(self._run(), name="kvorum-keeper")
 
-    def notice(self, error: KvorumError) -> None:
-        """Refresh soon if `error` says that what is known is out of date."""
-        if isinstance(error, _OUT_OF_DATE):
-            self._wanted.set()
+    def on_error(self, error: KvorumError) -> None:
+        """Request a refresh if `error` indicates stale metadata."""
+        if isinstance(error, _REFRESH_ERRORS):
+            self._refresh_requested.set()
 
-    def missed(self, reason: MissReason | None) -> None:
-        """Refresh soon if a block is missing because another shard has it by now; in any thread."""
+    def on_miss(self, reason: MissReason | None) -> None:
+        """Request a refresh if a miss indicates a moved slot. Thread-safe."""
         if reason is MissReason.STALE_EPOCH and self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # its loop has ended
-                self._loop.call_soon_threadsafe(self._wanted.set)
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._refresh_requested.set)
 
-    async def get(self, timeout_s: float) -> View:
-        """Return the view; wait for the first attempt only.
-
-        Raises:
-            KvorumError: there is no view, and why.
-        """
+    async def get(self, timeout_s: float) -> ClusterMetadata:
+        """Return the metadata or raise why there is none, waiting for the first attempt only."""
         self.start()
-        if self.view is None and self.error is None:
+        if self.meta is None and self.error is None:
             await self._wait(timeout_s)
         return self._result()
 
-    async def connect(self, timeout_s: float) -> View:
-        """Return the view; wait for as many attempts as it takes, unless they are in vain.
-
-        Raises:
-            KvorumError: there is no view, and why.
-        """
+    async def connect(self, timeout_s: float) -> ClusterMetadata:
+        """Like `get`, but wait through retries until a permanent error or the timeout."""
         self.start()
-        end = time.monotonic() + timeout_s
-        while self.view is None and not (self._closed or self._defect or is_in_vain(self.error)):
-            left = end - time.monotonic()
+        deadline = time.monotonic() + timeout_s
+        while self.meta is None and not (self._closed or self._crash or is_permanent(self.error)):
+            left = deadline - time.monotonic()
             if left <= 0:
                 break
             await self._wait(left)
         return self._result()
 
-    async def refreshed(self, timeout_s: float) -> View:
-        """Return the view after a refresh that began now.
-
-        Raises:
-            KvorumError: there is no view, and why.
-        """
-        self._wanted.set()
+    async def refresh(self, timeout_s: float) -> ClusterMetadata:
+        """Like `get`, but request a refresh and wait for it."""
+        self._refresh_requested.set()
         if not self._closed:
             await self._wait(timeout_s)
         return self._result()
 
-    async def placed(self, view: View, end: float, attempt: Callable[[View], Awaitable[T]]) -> T:
-        """Make a call; make it again if its slot turns out to be another shard's by now.
-
-        Args:
-            view: what the call goes by first.
-            end: when it has to end, in seconds of the monotonic clock.
-            attempt: makes the call, by a view.
-
-        Raises:
-            KvorumError: what the call raises.
-        """
-        for turn in range(_PLACES_MAX):
+    async def with_redirects(
+        self,
+        meta: ClusterMetadata,
+        deadline: float,
+        attempt: Callable[[ClusterMetadata], Awaitable[T]],
+    ) -> T:
+        """Run `attempt`, repeating it with newer metadata while its slot has another owner."""
+        for retry in range(_REDIRECTS_MAX):
             try:
-                return await attempt(view)
+                return await attempt(meta)
             except NotOwnerError:
-                if time.monotonic() >= end:
+                if time.monotonic() >= deadline:
                     raise
-                view = await self._newer(view, end, turn)
-        return await attempt(view)
+                meta = await self._newer_metadata(meta, deadline, retry)
+        return await attempt(meta)
 
-    async def moved(self, view: View, end: float, turn: int) -> View | None:
-        """Return the view for another try at blocks that were elsewhere; None to give up.
-
-        Args:
-            view: what the last try went by.
-            end: when the call has to end, in seconds of the monotonic clock.
-            turn: how often it was made anew so far.
-        """
-        if turn < (_PLACES_MAX if view.strong else 1) and time.monotonic() < end:
+    async def refresh_for_retry(
+        self, meta: ClusterMetadata, deadline: float, retry: int
+    ) -> ClusterMetadata | None:
+        """Return the metadata for retry number `retry` after a stale-map error; None to stop."""
+        if retry < (_REDIRECTS_MAX if meta.strong else 1) and time.monotonic() < deadline:
             with contextlib.suppress(KvorumError):
-                return await self._newer(view, end, turn)
+                return await self._newer_metadata(meta, deadline, retry)
         return None
 
-    async def _newer(self, view: View, end: float, turn: int) -> View:
-        """Return a newer view than one by which a slot was not found, or the same if none comes.
+    async def _newer_metadata(
+        self, meta: ClusterMetadata, deadline: float, retry: int
+    ) -> ClusterMetadata:
+        """Return metadata newer than `meta`, or the current one if none arrives in time.
 
-        Refreshes may be seconds apart, and only a call's last `turn` waits that long: mostly a node
-        tells of the map by itself, or it is the new owner who is a moment behind.
+        Refreshes may be seconds apart, so only the last retry waits that long. Usually the watcher
+        delivers the map sooner, or the new owner is just lagging.
         """
-        if self.view is not None and self.view.map.epoch > view.map.epoch:
-            return self.view
-        wait_s = max(end - time.monotonic(), 0.0)
-        if view.strong and turn < _PLACES_MAX - 1:
-            wait_s = min(wait_s, _PLACE_S * 2**turn)
-        return await self.refreshed(wait_s)
+        if self.meta is not None and self.meta.map.epoch > meta.map.epoch:
+            return self.meta
+        wait_s = max(deadline - time.monotonic(), 0.0)
+        if meta.strong and retry < _REDIRECTS_MAX - 1:
+            wait_s = min(wait_s, _REDIRECT_WAIT_S * 2**retry)
+        return await self.refresh(wait_s)
 
-    async def ask_map(self) -> cluster_pb2.GetTopologyResponse:
-        """Ask for the cluster map.
-
-        Raises:
-            KvorumError: no node answers.
-        """
-        return await self._finder.maps.ask(self.view)
+    async def fetch_topology(self) -> cluster_pb2.GetTopologyResponse:
+        """Fetch the raw cluster map."""
+        return await self._bootstrap.discovery.fetch_topology(self.meta)
 
     async def current_map(self) -> tuple[ClusterMap, bytes]:
-        """Ask for the cluster map; return it with its digest. No namespace is needed for it.
-
-        Raises:
-            KvorumError: no node answers, or the client must not talk with them.
-        """
-        return await self._finder.maps.current(self.view)
+        """Fetch and validate the cluster map and its digest; works without the namespace."""
+        return await self._bootstrap.discovery.current(self.meta)
 
     async def close(self) -> None:
-        """End the work in the background; who waits for it is told."""
-        self.view = None
+        """Stop the background task and fail all waiters."""
+        self.meta = None
         self.error = UnavailableError("the client was closed during the call")
         self._closed = True
         if self._task is not None:
@@ -448,104 +387,99 @@ class Keeper:
         except TimeoutError:
             return
 
-    def _result(self) -> View:
-        if self._defect is not None:
-            raise InternalError("the client's background work failed") from self._defect
-        if self.view is not None:
-            return self.view
-        raise self.error or DeadlineError("the cluster was not found in time", field="endpoints")
-
-    # ------------------------------------------------------------ in the background
+    def _result(self) -> ClusterMetadata:
+        if self._crash is not None:
+            raise InternalError("the client's background task failed") from self._crash
+        if self.meta is not None:
+            return self.meta
+        raise self.error or DeadlineError("timed out discovering the cluster", field="endpoints")
 
     async def _run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._keep(group))
-                if self._plane.enabled:
-                    group.create_task(self._plane.run())
+                group.create_task(self._refresh_loop(group))
+                if self._bulk.enabled:
+                    group.create_task(self._bulk.run())
                 if self.filters.enabled:
-                    group.create_task(self.filters.run(lambda: self.view))
-                await self._prober.run(group, lambda: self.view.map if self.view else None)
-        except Exception as error:  # noqa: BLE001  # raised where it may be, see `_result`
-            # Lookups and stores make a miss and a refusal of it, and would hide it.
-            _LOG.exception("background work failed: namespace=%s", self._target.namespace)
-            self._defect = error
+                    group.create_task(self.filters.run(lambda: self.meta))
+                await self._prober.run(group, lambda: self.meta.map if self.meta else None)
+        except Exception as error:  # noqa: BLE001  # re-raised by `_result`
+            # Log it here, because lookups and stores turn it into misses and rejections.
+            _LOG.exception("background task failed: namespace=%s", self._target.namespace)
+            self._crash = error
             async with self._attempted:
                 self._attempted.notify_all()
 
-    async def _keep(self, group: asyncio.TaskGroup) -> None:
-        backoff_s, watching, was_wanted = self._settings.backoff_min_s, False, False
+    async def _refresh_loop(self, group: asyncio.TaskGroup) -> None:
+        backoff_s, watching, was_requested = self._settings.backoff_min_s, False, False
         while True:
-            self._wanted.clear()
-            known = self.view
+            self._refresh_requested.clear()
+            known = self.meta
             try:
                 self._stats.topology_refreshes += 1
-                await self._place(await self._finder.find(known))
+                await self._install(await self._bootstrap.find(known))
                 self.error = None
-                # A node that lags behind the others refuses whatever the client does.
-                in_vain = was_wanted and self.view == known
-                backoff_s = self._longer(backoff_s) if in_vain else self._settings.backoff_min_s
+                # A lagging node keeps causing refreshes that change nothing, so back off.
+                unchanged = was_requested and self.meta == known
+                backoff_s = self._longer(backoff_s) if unchanged else self._settings.backoff_min_s
                 if not watching:
-                    group.create_task(self._watching.run(lambda: self.view))
+                    group.create_task(self._watcher.run(lambda: self.meta))
                     watching = True
             except KvorumError as error:
-                self._note(error)
+                self._record_error(error)
                 backoff_s = self._longer(backoff_s)
             async with self._attempted:
                 self._attempted.notify_all()
-            # Never more often than the backoff, whatever the nodes say.
+            # The backoff limits the refresh rate, however many errors arrive.
             await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))  # noqa: S311  # a jitter
-            was_wanted = await self._until_wanted()
+            was_requested = await self._wait_for_refresh()
 
     def _longer(self, backoff_s: float) -> float:
         return min(backoff_s * 2, self._settings.backoff_max_s)
 
-    async def _until_wanted(self) -> bool:
-        """Wait until it is time to refresh; return whether somebody wants it."""
+    async def _wait_for_refresh(self) -> bool:
+        """Wait until a refresh is due; return whether it was requested."""
         if self.error is not None:
             return False
         try:
             async with asyncio.timeout(_REFRESH_S):
-                return await self._wanted.wait()
+                return await self._refresh_requested.wait()
         except TimeoutError:
             return False
 
-    def _note(self, error: KvorumError) -> None:
+    def _record_error(self, error: KvorumError) -> None:
         if self.error is None or type(error) is not type(self.error):
             _LOG.warning("cluster not usable: namespace=%s: %s", self._target.namespace, error)
         self.error = error
-        if is_in_vain(error):
-            self.view = None  # denied, deleted or made anew for another model
+        if is_permanent(error):
+            self.meta = None  # access denied, or the namespace was deleted or recreated
 
-    async def _hear(self, answer: cluster_pb2.GetTopologyResponse) -> None:
-        """Go by a newer map that a node tells of.
+    async def _on_topology(self, response: cluster_pb2.GetTopologyResponse) -> None:
+        """Install a map from the watcher."""
+        if self.meta is not None and response.map_digest == self.meta.map_digest:
+            await self._install(
+                replace(self.meta, map=self._bootstrap.discovery.validated_map(response))
+            )
 
-        Raises:
-            KvorumError: it is none, or not to be used.
-        """
-        if self.view is not None and answer.map_digest == self.view.map_digest:
-            await self._place(replace(self.view, map=self._finder.maps.checked(answer)))
+    def _on_hot_slots(self, slots: Collection[int]) -> None:
+        if self.meta is not None and self.meta.hot != (hot := frozenset(slots)):
+            self.meta = replace(self.meta, hot=hot)
 
-    def _heat(self, slots: Collection[int]) -> None:
-        """Go by other hot slots."""
-        if self.view is not None and self.view.hot != (hot := frozenset(slots)):
-            self.view = replace(self.view, hot=hot)
+    async def _install(self, meta: ClusterMetadata) -> None:
+        """Install metadata, but never an older map: nodes learn of new maps at different times."""
+        await self._update_connections(meta.map)
+        known = self.meta
+        if known is not None and known.map_digest == meta.map_digest:
+            newest = max(known.map, meta.map, key=lambda one: one.epoch)
+            meta = replace(meta, map=newest, hot=known.hot)
+            if meta.root == known.root:
+                meta = replace(meta, key_cache=known.key_cache)
+        self.meta = meta
+        self._bulk.update_members(meta)
 
-    async def _place(self, view: View) -> None:
-        """Go by a view, but never back to an older map: not all nodes hear of one at once."""
-        await self._adopt(view.map)
-        known = self.view
-        if known is not None and known.map_digest == view.map_digest:
-            newest = max(known.map, view.map, key=lambda one: one.epoch)
-            view = replace(view, map=newest, hot=known.hot)
-            if view.root == known.root:
-                view = replace(view, chains=known.chains)
-        self.view = view
-        self._plane.adopt(view)
-
-    async def _adopt(self, cluster_map: ClusterMap) -> None:
+    async def _update_connections(self, cluster_map: ClusterMap) -> None:
         addresses = [member.address for member in cluster_map.members]
-        await self._caller.pool.keep_only((*addresses, *self._target.endpoints))
-        self._caller.health.keep_only(member.name for member in cluster_map.members)
+        await self._rpc.pool.keep_only((*addresses, *self._target.endpoints))
+        self._rpc.health.keep_only(member.name for member in cluster_map.members)
         for address in addresses:
-            self._caller.pool.link(address).warm()
+            self._rpc.pool.link(address).warm()

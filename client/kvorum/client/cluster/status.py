@@ -1,4 +1,4 @@
-"""Status: asks every node how it is."""
+"""Collects the status of every node."""
 
 from __future__ import annotations
 
@@ -13,54 +13,54 @@ from kvorum.client.topology import (
     NodeStatus,
     PeerLag,
 )
-from kvorum.client.transport.rpc import Caller, request_context
+from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 
 
 async def node_statuses(
-    caller: Caller, cluster_map: ClusterMap, map_digest: bytes, timeout_s: float
+    rpc: RpcClient, cluster_map: ClusterMap, map_digest: bytes, timeout_s: float
 ) -> list[NodeStatus]:
-    """Return the state of every node, by zone and shard; those that do not answer included."""
+    """Return the status of every node, including unreachable ones, by zone and shard."""
     members = sorted(cluster_map.members, key=lambda member: (member.zone, member.shard))
     request = cluster_pb2.GetNodeStatusRequest(context=request_context(map_digest))
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(_status(caller, m, request, timeout_s)) for m in members]
+        tasks = [group.create_task(_status(rpc, m, request, timeout_s)) for m in members]
     return [task.result() for task in tasks]
 
 
 async def _status(
-    caller: Caller, member: Member, request: cluster_pb2.GetNodeStatusRequest, timeout_s: float
+    rpc: RpcClient, member: Member, request: cluster_pb2.GetNodeStatusRequest, timeout_s: float
 ) -> NodeStatus:
-    node = caller.health.of(member.name)
+    node = rpc.health.of(member.name)
     breaker = node.breaker_state
     try:
-        method = caller.link(member).cluster.GetNodeStatus
-        answer = await caller.unary(member, method, request, timeout_s)
+        method = rpc.link(member).cluster.GetNodeStatus
+        response = await rpc.unary(member, method, request, timeout_s)
     except KvorumError as error:
         info = _info(member, NodeState.DOWN, node.incarnation)
         return NodeStatus(info=info, error=error, breaker=breaker)
-    state = STATES.get(answer.state, NodeState.UNKNOWN)
+    state = STATES.get(response.state, NodeState.UNKNOWN)
     return NodeStatus(
-        info=_info(member, state, answer.answerer.incarnation),
+        info=_info(member, state, response.answerer.incarnation),
         breaker=node.breaker_state,
-        uptime_s=answer.uptime_s,
-        version=answer.version,
-        arena_bytes=answer.arena_bytes,
-        used_bytes=answer.used_bytes,
-        pinned_bytes=answer.pinned_bytes,
-        staged_bytes=answer.staged_bytes,
-        resident_bytes=answer.resident_bytes,
-        blocks=answer.blocks,
-        lookup_hits=answer.lookup_hits,
-        lookup_misses=answer.lookup_misses,
-        misses=dict(answer.misses),
-        counters=dict(answer.counters),
-        peers=tuple(_peer(peer) for peer in answer.peers),
-        namespaces=tuple(_use(use) for use in answer.namespaces),
-        groups=tuple(_group(group) for group in answer.groups),
-        hot_slots=dict(answer.hot_slots),
+        uptime_s=response.uptime_s,
+        version=response.version,
+        arena_bytes=response.arena_bytes,
+        used_bytes=response.used_bytes,
+        pinned_bytes=response.pinned_bytes,
+        staged_bytes=response.staged_bytes,
+        resident_bytes=response.resident_bytes,
+        blocks=response.blocks,
+        lookup_hits=response.lookup_hits,
+        lookup_misses=response.lookup_misses,
+        misses=dict(response.misses),
+        counters=dict(response.counters),
+        peers=tuple(_peer(peer) for peer in response.peers),
+        namespaces=tuple(_use(use) for use in response.namespaces),
+        groups=tuple(_group(group) for group in response.groups),
+        hot_slots=dict(response.hot_slots),
     )
 
 

@@ -1,6 +1,6 @@
-"""Connectors to inference engines; each is imported by its own name, and only then its engine.
+"""Connectors to inference engines. Importing this package loads no engine.
 
-What connectors of any engine may want is here: keys at other positions (`docs/rope.md`).
+It exports the engine-independent RoPE re-rotation of keys; see docs/design/rope.md.
 """
 
 from kvorum.client.engines.rope_tables import RopeSettings, RopeTables, rotate

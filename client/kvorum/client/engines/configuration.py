@@ -1,8 +1,8 @@
 """Finds what a model's configuration adds to its fingerprint.
 
 A fingerprint names a namespace, so its fields are fixed and omit most of the configuration. One
-configuration per fingerprint, the reference, uses keys without extras. Any other is hashed into
-the keys. `docs/transformers.md` defines the reference.
+configuration per fingerprint, the reference, uses keys without extras. Any other is hashed into the
+keys. docs/guides/transformers.md defines the reference.
 """
 
 from __future__ import annotations

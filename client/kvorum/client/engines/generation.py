@@ -20,7 +20,7 @@ from kvorum.core.tokens import Tokens, token_array
 
 Prompt: TypeAlias = "str | Tokens | Mapping[str, Any]"
 
-_TAKEN_OPTIONS: Final = frozenset(
+_RESERVED_OPTIONS: Final = frozenset(
     {
         "assistant_model",
         "attention_mask",
@@ -35,7 +35,7 @@ _TAKEN_OPTIONS: Final = frozenset(
         "use_cache",
     }
 )
-"""Options of `generate` that decide about the cache or the shape of the result, as this does."""
+"""Options of `generate` that `CachedGenerator` sets itself."""
 
 _HARMLESS_OPTIONS: Final = frozenset(
     {
@@ -75,15 +75,15 @@ class Generation:
     """The result of one prompt.
 
     Attributes:
-        tokens: generated token ids, an end token included.
+        tokens: generated token ids, including any end token.
         text: the decoded tokens; None without a tokenizer.
-        prompt_tokens: tokens of the prompt.
-        cached_tokens: tokens of the prompt that the model did not compute; always fewer than
-            `prompt_tokens`, because the last token's output is needed.
-        ttft_s: seconds from the call until the first token's logits were known.
+        prompt_tokens: length of the prompt.
+        cached_tokens: prompt tokens restored from the cache; always fewer than `prompt_tokens`,
+            because the last token's output is needed.
+        ttft_s: seconds from the call until the first token's logits.
         total_s: seconds from the call until the last token.
-        store_queued: blocks that were queued for the background store.
-        prefix: how the cache was read; None if it was not asked.
+        store_queued: blocks queued for the background store.
+        prefix: result of the cache read; None if the cache was bypassed.
     """
 
     tokens: tuple[int, ...]
@@ -97,13 +97,13 @@ class Generation:
 
 
 class FirstLogits:
-    """A logits processor that changes nothing, and notes when the first logits were known."""
+    """A pass-through logits processor that records the time of the first logits."""
 
     def __init__(self) -> None:
         self.at = 0.0
 
     def __call__(self, input_ids: torch.Tensor, scores: torch.Tensor) -> torch.Tensor:  # noqa: ARG002  # the library's signature
-        """Return `scores` as they are."""
+        """Return `scores` unchanged."""
         if not self.at:
             if scores.is_cuda:
                 torch.cuda.synchronize(scores.device)
@@ -119,33 +119,32 @@ def generate_arguments(
     greedy: bool,
     max_new_tokens: int,
 ) -> dict[str, Any]:
-    """Return the arguments of `model.generate` besides the prompt and the cache.
+    """Return the arguments of `model.generate` other than the prompt and the cache.
 
     Raises:
-        InvalidArgumentError: an option interferes with the cache, or more than one sequence is
-            asked for.
+        InvalidArgumentError: an option interferes with the cache or requests several sequences.
     """
     if max_new_tokens < 1:
         raise InvalidArgumentError(
             f"max_new_tokens is {max_new_tokens}", field="max_new_tokens", limit="at least 1"
         )
     for name in options:
-        if name in _TAKEN_OPTIONS:
+        if name in _RESERVED_OPTIONS:
             raise InvalidArgumentError(
-                f"{name} is decided by the generator", field=name, limit="not given"
+                f"{name} is set by CachedGenerator", field=name, hint="remove this option"
             )
     arguments: dict[str, Any] = dict(options)
     if greedy:
         arguments = {"do_sample": False, "num_beams": 1, "num_return_sequences": 1, **arguments}
     for name in ("num_beams", "num_return_sequences"):
-        asked = _effective(model, arguments, name)
-        if asked not in (None, 1):
-            raise InvalidArgumentError(f"{name} is {asked}", field=name, limit="1")
+        value = _effective(model, arguments, name)
+        if value not in (None, 1):
+            raise InvalidArgumentError(f"{name} is {value}", field=name, limit="1")
     others = arguments.get("logits_processor", ())
     arguments["logits_processor"] = LogitsProcessorList([first, *others])
     arguments["max_new_tokens"] = max_new_tokens
     arguments["return_dict_in_generate"] = False
-    # A checkpoint's generation configuration may ask for no cache, or for another kind.
+    # A checkpoint's generation configuration may disable the cache or select another kind.
     arguments["use_cache"] = True
     arguments["cache_implementation"] = None
     return arguments

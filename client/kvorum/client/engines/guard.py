@@ -56,7 +56,7 @@ class ModelGuard:
         snapshot = Snapshot(model)
         self._config = config_fields(model)
         self._attributes = snapshot.attributes
-        # BERT-style models. Their layers tell; some decoders have the field in their config too.
+        # BERT-style models. Check the layers, because some decoders' configs have the field too.
         self._is_encoder = {
             value for name, value in snapshot.attributes.items() if name.endswith(".is_decoder")
         } == {False}
@@ -120,7 +120,7 @@ class ModelGuard:
             ):
                 raise UncacheableError("the model is in training mode")
             hooks += (*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values())
-        # Those of transformers only record outputs.
+        # The hooks of transformers itself only record outputs.
         if not all(
             str(getattr(one, "__module__", "")).startswith("transformers.") for one in hooks
         ):

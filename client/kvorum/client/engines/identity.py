@@ -1,8 +1,8 @@
-"""Fingerprint of a transformers model: which computation made its KV.
+"""Computes the fingerprint of a transformers model.
 
-Two workers may share KV only if their fingerprints are equal, so that a field which cannot be
-told from the model is computed from its bytes, never guessed. Existing namespaces depend on these
-values: whatever else affects the KV belongs in `guard`, which adds it to the keys.
+Two workers may share KV only if their fingerprints are equal, so a field that the model does not
+report is computed from its bytes, never guessed. Existing namespaces depend on these values:
+anything else that affects the KV belongs in `guard`, which adds it to the keys.
 """
 
 from __future__ import annotations
@@ -53,21 +53,20 @@ def fingerprint_of(
     """Build the fingerprint of the KV that `model` computes in this process.
 
     Args:
-        model: a causal language model of transformers, with or without PEFT adapters.
-        tokenizer: its tokenizer; None if prompts come as token ids, which then is part of the
-            identity too.
-        name: name of the model; None for the one that its configuration knows.
-        revision: commit or release of the weights; None for the commit that the model was loaded
-            from, and for a checksum over all weights if there is none. Weights that were changed
-            after loading, by training for instance, need a revision of their own.
-        block_tokens: tokens a block.
+        model: a transformers causal language model, with or without PEFT adapters.
+        tokenizer: its tokenizer; None if prompts are token ids, which gives another fingerprint.
+        name: name of the model; None takes it from the configuration.
+        revision: commit or release of the weights; None uses the commit that the model was loaded
+            from, or else a checksum of all weights. Weights changed after loading, for example by
+            training, need their own revision.
+        block_tokens: tokens per block.
 
     Returns:
         A fingerprint whose layers, heads and element type were read from the model's own cache.
 
     Raises:
         InvalidArgumentError: the model's KV cannot be cached; see `CacheShape.probe`.
-        FingerprintError: a field is out of its range, or the weights are not in memory.
+        FingerprintError: a field is out of range, or the weights are not in memory.
     """
     shape = CacheShape.probe(model)
     revision = _revision(model, revision)
@@ -104,12 +103,10 @@ def has_revision(model: Model, revision: str, current: _Checksums) -> bool:
 
 
 def weights_checksum(model: torch.nn.Module) -> str:
-    """Return "sha256:" and the SHA-256 over the name, type, shape and bytes of every weight.
+    """Return "sha256:" and the SHA-256 of every weight's name, type, shape and bytes.
 
-    The result is kept for as long as the model lives and no weight is written to.
-
-    Raises:
-        FingerprintError: a weight is not in memory, as when it was offloaded to disk.
+    The result is cached until a weight changes. Raises `FingerprintError` if a weight is not in
+    memory, for example because it was offloaded to disk.
     """
     tensors = {name: tensor.detach() for name, tensor in model.state_dict().items()}
     state = checksums(tensors)
@@ -119,7 +116,7 @@ def weights_checksum(model: torch.nn.Module) -> str:
 
 
 def tokenizer_checksum(tokenizer: Tokenizer) -> str:
-    """Return the tokenizer's class, "sha256:" and the SHA-256 of all that decides its token ids."""
+    """Return the tokenizer's class and a SHA-256 of everything that determines its token ids."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is None:
         content = {
@@ -131,7 +128,7 @@ def tokenizer_checksum(tokenizer: Tokenizer) -> str:
         }
     else:
         content = json.loads(backend.to_str())
-        # How the last call padded or cut is state, not identity.
+        # The last call's padding and truncation are state, not identity.
         content.pop("padding", None)
         content.pop("truncation", None)
     return f"{type(tokenizer).__name__} {text_checksum(canonical_json(content))}"
@@ -175,7 +172,7 @@ def active_adapters(model: Model) -> tuple[str, ...]:
 def _name(model: Model) -> str:
     base = base_model(model)
     name = str(getattr(base, "name_or_path", "") or type(base).__name__)
-    # A folder differs from host to host for the same model; its weights are told by the revision.
+    # Directory paths differ between hosts; the revision identifies the weights.
     return Path(name).resolve().name if Path(name).is_dir() else name
 
 

@@ -1,7 +1,4 @@
-"""Torch side of the KV: what a model's cache looks like, filling it, and copying blocks out of it.
-
-Everything here is exact: tensors are viewed or copied, never converted.
-"""
+"""Inspects a model's KV cache, fills it and copies blocks out of it, without any conversion."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 
 Model: TypeAlias = Any
-"""A transformers causal language model; its library has no types that can be checked here."""
+"""A transformers causal language model; the library has no usable type stubs."""
 
 LayerKv: TypeAlias = "tuple[torch.Tensor, torch.Tensor]"
 """Keys and values of one layer, each [1, kv_heads, tokens, head_size]."""
@@ -35,16 +32,13 @@ _PROBE_TOKENS: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheShape:
-    """What a model's KV cache holds.
+    """The shape of a model's KV cache.
 
     Attributes:
-        layers: layers with KV.
-        kv_heads: KV heads a layer.
-        head_size: elements a head.
         kv_dtype: element type, a key of `DTYPES`.
-        tokens_max: tokens up to which the KV of a token depends on the tokens before it alone;
-            None without such a limit. Some rotary embeddings change for longer prompts.
-        devices: where each layer keeps its KV.
+        tokens_max: longest prompt for which a token's KV depends only on earlier tokens; None if
+            unlimited. Some rotary embeddings change for longer prompts.
+        devices: the device of each layer's KV.
         window: the smallest sliding window, which also bounds `tokens_max`; None without one.
     """
 
@@ -58,14 +52,11 @@ class CacheShape:
 
     @classmethod
     def probe(cls, model: Model) -> Self:
-        """Run two tokens through `model` and look at the cache that they leave.
-
-        Configurations describe caches in too many ways to be trusted; the cache itself doesn't.
+        """Run two tokens through `model` and inspect its cache; configurations are unreliable.
 
         Raises:
-            InvalidArgumentError: the model's cache is not one pair of equal-shaped tensors for
-                every layer and every token, as with linear attention, latent attention,
-                or heads split over devices.
+            InvalidArgumentError: the cache is not one pair of equal-shaped tensors per layer and
+                token, as with linear attention, latent attention or heads split over devices.
         """
         keys, values = zip(*_probe_layers(model), strict=True)
         shapes = {tuple(tensor.shape) for tensor in (*keys, *values)}
@@ -103,11 +94,7 @@ class CacheShape:
         return self.layers * 2 * self.kv_heads * self.head_size * DTYPE_BYTES[self.kv_dtype]
 
     def check(self, fingerprint: Fingerprint) -> None:
-        """Check that KV under `fingerprint` has this shape.
-
-        Raises:
-            FingerprintError: a field differs; the error names it.
-        """
+        """Raise `FingerprintError`, naming the field, unless `fingerprint` has this shape."""
         wanted = {
             "layout": "LKHTD",
             "kv_dtype": self.kv_dtype,
@@ -119,10 +106,10 @@ class CacheShape:
             "cp_size": 1,
         }
         for name, value in wanted.items():
-            told = getattr(fingerprint, name)
-            if told != value:
+            actual = getattr(fingerprint, name)
+            if actual != value:
                 raise FingerprintError(
-                    f"{name} is {told!r}, but the model's cache has {value!r}",
+                    f"{name} is {actual!r}, but the model's cache has {value!r}",
                     field=f"fingerprint.{name}",
                     limit=str(value),
                 )
@@ -161,13 +148,9 @@ def new_cache(model: Model) -> DynamicCache:
 
 
 def fill(cache: DynamicCache, kv: torch.Tensor, devices: Sequence[torch.device]) -> None:
-    """Give every layer of an empty cache its keys and values.
+    """Load `kv`, [layers, 2, kv_heads, tokens, head_size] in host memory, into an empty cache.
 
-    Args:
-        cache: a cache of `new_cache` that has seen no token.
-        kv: [layers, 2, kv_heads, tokens, head_size] in host memory. Layers in host memory get
-            views of it; the first forward pass copies them into tensors of the cache's own.
-        devices: where each layer keeps its KV.
+    CPU layers get views of it, which the first forward pass copies.
     """
     for layer, pair, device in zip(cache.layers, kv, devices, strict=True):
         keys, values = pair.to(device, non_blocking=True)
@@ -175,10 +158,7 @@ def fill(cache: DynamicCache, kv: torch.Tensor, devices: Sequence[torch.device])
 
 
 def layers_of(cache: DynamicCache) -> list[LayerKv]:
-    """Return the keys and values of each layer, from the first token on.
-
-    Dynamic layers never write in place, so that these tensors stay as they are.
-    """
+    """Return each layer's keys and values. They are stable: layers never write in place."""
     return [
         getattr(layer, "first_window", None) or (layer.keys, layer.values) for layer in cache.layers
     ]
@@ -194,16 +174,12 @@ def copy_out(layers: Sequence[LayerKv], shape: CacheShape, start: int, stop: int
 
 
 def nbytes(layers: Sequence[LayerKv]) -> int:
-    """Return the bytes that holding on to these tensors keeps in memory."""
+    """Return the bytes of memory that these tensors retain."""
     return sum(int(keys.nbytes) + int(values.nbytes) for keys, values in layers)
 
 
 def cache_argument(model: Model) -> str:
-    """Return the name under which the model takes a cache.
-
-    Older releases of transformers call it `past_key_values`; newer ones call it `cache`, and warn
-    about the old name.
-    """
+    """Return the name of the model's cache parameter, which depends on the transformers release."""
     parameters = inspect.signature(base_model(model).forward).parameters
     for name in ("cache", "past_key_values"):
         if name in parameters:
@@ -214,7 +190,7 @@ def cache_argument(model: Model) -> str:
 def _probe_layers(model: Model) -> Iterator[LayerKv]:
     config = base_model(model).config
     if getattr(config, "is_encoder_decoder", False):
-        raise _unsupported("it is an encoder and a decoder", "a decoder-only model")
+        raise _unsupported("it is an encoder-decoder model", "a decoder-only model")
     cache = new_cache(model)
     _check_layers(cache)
     ids = torch.zeros((1, _PROBE_TOKENS), dtype=torch.long, device=model.device)
@@ -244,7 +220,7 @@ def _check_layers(cache: DynamicCache) -> None:
 
 
 def _start(layer: DynamicLayer, keys: torch.Tensor, values: torch.Tensor) -> None:
-    # Older releases look at the keys alone to learn type and device.
+    # Older releases take only the keys to infer type and device.
     wanted = len(inspect.signature(layer.lazy_initialization).parameters)
     layer.lazy_initialization(*(keys, values)[:wanted])
     layer.keys, layer.values = keys, values

@@ -1,4 +1,4 @@
-"""PrefixReader: the longest stored prefix of a prompt, read into host memory within a bound.
+"""Reads the longest stored prefix of a prompt into host memory, within a time limit.
 
 The fetch deadline grows with the size of the prefix and with the time that recomputing it would
 take, as measured on earlier prompts.
@@ -26,23 +26,23 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger(__name__)
 
-_PACE_TOKENS_MIN: Final = 32
-_PACE_WEIGHT: Final = 0.25
+_RATE_TOKENS_MIN: Final = 32
+_RATE_WEIGHT: Final = 0.25
 _FETCH_BASE_S: Final = 0.5
 _FETCH_BYTES_PER_S_MIN: Final = 100 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prefix:
-    """What was read of a prompt.
+    """Result of reading a prompt's prefix from the cache.
 
     Attributes:
         kv: [layers, 2, kv_heads, tokens, head_size] in host memory; None if nothing was read.
-        tokens: tokens of `kv`, whole blocks.
-        reason: why it ends where it ends; None if every full block was read, or none was wanted.
-        lookup_s: seconds that the lookup took.
-        fetch_s: seconds that the fetch took.
-        bytes_by_zone: bytes that were read, by the zone of the node that sent them.
+        tokens: length of the prefix, in whole blocks.
+        reason: why the next block is missing; None if every full block was read or none exists.
+        lookup_s: duration of the lookup in seconds.
+        fetch_s: duration of the fetch in seconds.
+        bytes_by_zone: bytes received, by the sending node's zone.
     """
 
     kv: torch.Tensor | None = None
@@ -53,36 +53,30 @@ class Prefix:
     bytes_by_zone: Mapping[str, int] = field(default_factory=dict)
 
 
-class Pace:
-    """Seconds a token that the model's prefill takes: a moving average over long prefills."""
+class PrefillRate:
+    """Moving average of the model's prefill time per token."""
 
     def __init__(self) -> None:
         self._s_per_token: float | None = None
 
     def observe(self, tokens: int, seconds: float) -> None:
-        """Note that computing `tokens` tokens took `seconds`; too few tokens say nothing."""
-        if tokens < _PACE_TOKENS_MIN:
+        """Record a prefill; short ones are ignored as too noisy."""
+        if tokens < _RATE_TOKENS_MIN:
             return
         sample = seconds / tokens
         before = sample if self._s_per_token is None else self._s_per_token
-        self._s_per_token = before + _PACE_WEIGHT * (sample - before)
+        self._s_per_token = before + _RATE_WEIGHT * (sample - before)
 
     def seconds(self, tokens: int) -> float | None:
-        """Return how long computing `tokens` tokens takes; None before the first observation."""
+        """Return the estimated prefill time; None before the first observation."""
         return None if self._s_per_token is None else self._s_per_token * tokens
 
 
 class PrefixReader:
-    """Reads prefixes through a client; never raises for a cluster in trouble.
-
-    Args:
-        client: a client whose fingerprint fits `shape`.
-        shape: what the model's cache holds.
-        settings: bounds of what a read may cost.
-    """
+    """Reads prefixes through a client whose fingerprint fits `shape`. Failures become misses."""
 
     def __init__(self, client: Client, shape: CacheShape, settings: GeneratorSettings) -> None:
-        self.pace = Pace()
+        self.prefill_rate = PrefillRate()
         self.failures: Counter[str] = Counter()
         self._client = client
         self._shape = shape
@@ -99,7 +93,7 @@ class PrefixReader:
                 extras=extras,
             )
         except KvorumError as error:
-            return self._nothing("lookup", error, lookup_s=time.perf_counter() - started)
+            return self._miss("lookup", error, lookup_s=time.perf_counter() - started)
         looked_up = time.perf_counter()
         if not hit:
             return Prefix(reason=hit.reason, lookup_s=looked_up - started)
@@ -108,7 +102,7 @@ class PrefixReader:
         try:
             fetched = self._client.fetch(hit, into=kv, deadline_s=deadline_s)
         except KvorumError as error:
-            return self._nothing("fetch", error, lookup_s=looked_up - started)
+            return self._miss("fetch", error, lookup_s=looked_up - started)
         return Prefix(
             kv=kv[:, :, :, : fetched.tokens] if fetched.tokens else None,
             tokens=fetched.tokens,
@@ -120,16 +114,16 @@ class PrefixReader:
 
     def deadline_s(self, tokens: int) -> float:
         """Return how long a fetch of `tokens` tokens may take, in seconds."""
-        settings, recompute_s = self._settings, self.pace.seconds(tokens)
+        settings, recompute_s = self._settings, self.prefill_rate.seconds(tokens)
         if recompute_s is None:
             return settings.fetch_deadline_s
         transfer_s = _FETCH_BASE_S + tokens * self._shape.token_bytes / _FETCH_BYTES_PER_S_MIN
         worthwhile_s = max(settings.fetch_min_s or transfer_s, settings.fetch_share * recompute_s)
         return min(settings.fetch_deadline_s, worthwhile_s)
 
-    def _nothing(self, call: str, error: KvorumError, *, lookup_s: float) -> Prefix:
-        # The client reports trouble of the cluster as a miss. What it raises is a defect or a
-        # closed client: no reason to fail a generation that doesn't need the cache.
+    def _miss(self, call: str, error: KvorumError, *, lookup_s: float) -> Prefix:
+        # Cluster failures are misses, so an exception means a bug or a closed client. Generation
+        # can continue without the cache.
         self.failures[type(error).__name__] += 1
         _LOG.warning("%s failed, generating without the cache: %s", call, error)
         return Prefix(lookup_s=lookup_s)

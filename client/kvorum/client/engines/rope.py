@@ -1,7 +1,4 @@
-"""Rotary settings of a model's configuration: their canonical text, and where they change.
-
-Releases of transformers tell them in different forms; the forms that mean the same become one.
-"""
+"""Normalizes a model's rotary settings, whose form differs between transformers releases."""
 
 from __future__ import annotations
 
@@ -73,10 +70,12 @@ def settings(config: Any) -> list[dict[str, Any]]:  # noqa: ANN401  # see above
     One entry for each kind of layer that has settings of its own, usually one; none for a model
     without rotary embedding. Every entry has "rope_type" and "rope_theta".
     """
-    told = getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None) or {}
-    kinds = [entry for entry in told.values() if isinstance(entry, dict)] or [told]
+    parameters = (
+        getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None) or {}
+    )
+    kinds = [entry for entry in parameters.values() if isinstance(entry, dict)] or [parameters]
     theta = getattr(config, "rope_theta", None)
-    if not told and theta is None:
+    if not parameters and theta is None:
         return []
     found = []
     for kind in kinds:
@@ -90,7 +89,7 @@ def settings(config: Any) -> list[dict[str, Any]]:  # noqa: ANN401  # see above
 
 
 def canonical_json(content: object) -> str:
-    """Return `content` as the one JSON text that equal contents have."""
+    """Serialize `content` so that equal values give equal text."""
     return json.dumps(content, sort_keys=True, separators=(",", ":"), default=str)
 
 

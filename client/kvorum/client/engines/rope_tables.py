@@ -1,9 +1,8 @@
-"""RoPE tables: sines and cosines by position, computed once and shared by all that re-rotate keys.
+"""Shared sine and cosine tables for moving RoPE-encoded keys to other positions.
 
-A connector that moves keys to other positions has to turn every pair of elements by the angle
-between the positions (RoFormer, Su et al. 2021; in the layout of Llama, where element i pairs with
-element i + dim / 2). Angles depend on the rotary settings and the distance alone. Tables are made
-in chunks of positions, kept up to a bound, and never written to once they are shared.
+Moving a key rotates each pair of elements by an angle that depends only on the rotary settings and
+the distance (RoFormer, Su et al. 2021). The layout is Llama's: element i pairs with i + dim / 2.
+Tables are built in read-only chunks of positions and kept in a bounded LRU cache.
 """
 
 from __future__ import annotations
@@ -29,19 +28,19 @@ _ROTATABLE: Final = ("default", "linear", "llama3")
 
 @dataclass(frozen=True, slots=True)
 class RopeSettings:
-    """What decides the angles.
+    """The rotary settings that determine the angles.
 
     Attributes:
-        dim: elements of a head that are rotated; even.
+        dim: number of rotated elements per head; even.
         theta: base of the frequencies.
         kind: "default", "linear" or "llama3", as in a model's configuration.
-        factor: how much further positions are than the model was made for; 1 for "default".
-        low_freq_factor: for "llama3", where frequencies begin to be stretched.
-        high_freq_factor: for "llama3", where they are no more.
-        original_positions: for "llama3", positions that the model was made for.
+        factor: context extension factor; 1 for "default".
+        low_freq_factor: for "llama3", the bound below which frequencies are fully scaled.
+        high_freq_factor: for "llama3", the bound above which they are not scaled.
+        original_positions: for "llama3", the model's original context length.
 
     Raises:
-        InvalidArgumentError: a value is out of its range.
+        InvalidArgumentError: a value is out of range.
     """
 
     dim: int
@@ -54,7 +53,7 @@ class RopeSettings:
 
     def __post_init__(self) -> None:
         if self.kind not in _ROTATABLE:
-            # Others scale by the length of a prompt, or by more than an angle.
+            # Other types depend on the prompt length, or also scale the magnitude.
             raise InvalidArgumentError(
                 f"rope type {shown(self.kind)} cannot be rotated by distance",
                 field="rope.kind",
@@ -62,26 +61,25 @@ class RopeSettings:
             )
         if not 2 <= self.dim <= limits.ROPE_DIM_MAX or self.dim % 2:
             raise InvalidArgumentError(
-                f"{self.dim} elements are to be rotated",
+                f"dim is {self.dim}",
                 field="rope.dim",
                 limit=f"an even number up to {limits.ROPE_DIM_MAX}",
             )
         ordered = 0 < self.low_freq_factor < self.high_freq_factor
         if not (self.theta > 1 and self.factor >= 1 and ordered and self.original_positions > 0):
             raise InvalidArgumentError(
-                "the rotary settings contradict each other",
+                f"invalid rotary settings: {self}",
                 field="rope",
                 limit="theta > 1, factor >= 1, low_freq_factor < high_freq_factor",
             )
 
     @classmethod
     def of_fingerprint(cls, fingerprint: Fingerprint) -> RopeSettings:
-        """Return the settings under which a fingerprint's keys were rotated.
+        """Return the rotary settings recorded in a fingerprint.
 
         Raises:
-            InvalidArgumentError: its field `rope` does not tell them as `canonical_text` of
-                `kvorum.client.engines.rope` does, they differ from layer to layer, or keys of this
-                kind cannot be rotated by distance.
+            InvalidArgumentError: its `rope` field is not in the form of `rope.canonical_text`,
+                differs between layers, or names a type that cannot be rotated by distance.
         """
         try:
             (entry,) = json.loads(fingerprint.rope)["layers"]
@@ -126,10 +124,10 @@ class RopeSettings:
 
 
 class RopeTables:
-    """Sines and cosines of many settings; any thread may ask.
+    """Thread-safe cache of sine and cosine tables.
 
     Args:
-        bytes_max: bytes that the tables may take; the least recently used chunks go first.
+        bytes_max: size limit; the least recently used chunks are evicted first.
     """
 
     def __init__(self, bytes_max: int = limits.ROPE_TABLE_BYTES_MAX) -> None:
@@ -139,18 +137,19 @@ class RopeTables:
         self._lock = threading.Lock()
 
     def angles(self, settings: RopeSettings, start: int, stop: int) -> tuple[Floats, Floats]:
-        """Return cosines and sines, each [stop - start, dim / 2], of a range of positions.
+        """Return cosines and sines, each [stop - start, dim / 2], for a range of positions.
 
-        What one chunk holds is a view of it, and read-only.
+        A range within one chunk is returned as a read-only view.
 
         Raises:
-            InvalidArgumentError: the range is empty, or goes beyond
-                `limits.PROMPT_TOKENS_MAX` either way.
+            InvalidArgumentError: the range is empty or exceeds +/-`limits.PROMPT_TOKENS_MAX`.
         """
-        far = limits.PROMPT_TOKENS_MAX
-        if not -far <= start < stop <= far:
+        bound = limits.PROMPT_TOKENS_MAX
+        if not -bound <= start < stop <= bound:
             raise InvalidArgumentError(
-                f"positions {start} to {stop}", field="positions", limit=f"within {far}"
+                f"invalid position range {start} to {stop}",
+                field="positions",
+                limit=f"a non-empty range within -{bound} to {bound}",
             )
         first, last = start // _CHUNK_POSITIONS, (stop - 1) // _CHUNK_POSITIONS
         chunks = [self._chunk(settings, number) for number in range(first, last + 1)]
@@ -169,35 +168,35 @@ class RopeTables:
             if found is not None:
                 self._chunks.move_to_end(key)
                 return found
-        # Two threads may both make a chunk; they make the same, and one of them is kept.
-        made = _make(settings, number)
+        # Two threads may build the same chunk; only one copy is kept.
+        chunk = _make(settings, number)
         with self._lock:
             if key not in self._chunks:
-                self._chunks[key] = made
-                self._bytes += made[0].nbytes + made[1].nbytes
+                self._chunks[key] = chunk
+                self._bytes += chunk[0].nbytes + chunk[1].nbytes
             while self._bytes > self._bytes_max and len(self._chunks) > 1:
-                _, gone = self._chunks.popitem(last=False)
-                self._bytes -= gone[0].nbytes + gone[1].nbytes
-        return made
+                _, evicted = self._chunks.popitem(last=False)
+                self._bytes -= evicted[0].nbytes + evicted[1].nbytes
+        return chunk
 
     def rotate(
         self, settings: RopeSettings, keys: Floats, from_position: int, to_position: int
     ) -> Floats:
-        """Return keys as they would be if their first token were at another position.
+        """Return the keys as if their first token were at another position.
 
         Args:
-            settings: the rotary settings of the model.
-            keys: rotated keys, [..., tokens, head_size], float32; elements behind
-                `settings.dim` are not rotated.
-            from_position: where the first token is.
-            to_position: where it is to be.
+            settings: the model's rotary settings.
+            keys: rotated float32 keys, [..., tokens, head_size]; elements from `settings.dim` on
+                are unchanged.
+            from_position: current position of the first token.
+            to_position: its new position.
 
         Returns:
-            New keys; as exact as float32 is, not bit-equal to keys computed there.
+            New keys, accurate to float32 but not bit-identical to keys computed at that position.
 
         Raises:
-            InvalidArgumentError: heads are smaller than what is rotated, or the distance is too
-                far.
+            InvalidArgumentError: heads are smaller than `settings.dim`, or the distance is too
+                large.
         """
         if keys.ndim < 2 or keys.shape[-1] < settings.dim:
             raise InvalidArgumentError(
@@ -209,10 +208,10 @@ class RopeTables:
         cosine, sine = self.angles(settings, distance, distance + 1)
         half = settings.dim // 2
         left, right = keys[..., :half], keys[..., half : settings.dim]
-        turned = keys.copy()
-        turned[..., :half] = left * cosine - right * sine
-        turned[..., half : settings.dim] = right * cosine + left * sine
-        return turned
+        rotated = keys.copy()
+        rotated[..., :half] = left * cosine - right * sine
+        rotated[..., half : settings.dim] = right * cosine + left * sine
+        return rotated
 
 
 def _make(settings: RopeSettings, number: int) -> tuple[Floats, Floats]:
@@ -229,5 +228,5 @@ SHARED: Final = RopeTables()
 
 
 def rotate(settings: RopeSettings, keys: Floats, from_position: int, to_position: int) -> Floats:
-    """Return keys at another position, by the shared tables; see `RopeTables.rotate`."""
+    """Move keys using the process-wide tables; see `RopeTables.rotate`."""
     return SHARED.rotate(settings, keys, from_position, to_position)

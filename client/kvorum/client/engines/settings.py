@@ -1,4 +1,4 @@
-"""GeneratorSettings: what a generator may spend on the cache, frozen and checked."""
+"""Time and memory limits of `CachedGenerator`."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from kvorum.core.errors import InvalidArgumentError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GeneratorSettings:
-    """Bounds of what a generator may spend on the cache.
+    """Limits on the time and memory that a generator spends on the cache.
 
     Attributes:
-        lookup_budget_s: seconds that a lookup may take; None for the client's own budget.
-        lease_s: seconds for which found blocks are to stay readable until they are fetched.
-        fetch_min_s: seconds that a fetch may always take; None for 0.5 s plus 1 s per 100 MiB.
-        fetch_deadline_s: seconds that a fetch may take at most.
-        fetch_share: share of the time to recompute a prefix that its fetch may take, above 0 and
-            at most 1; applies where that is more than `fetch_min_s`.
-        store_generated: whether full blocks that hold generated tokens are stored too, for
-            conversations that go on.
-        store_deadline_s: seconds that storing one window of up to 128 MiB may take.
-        store_jobs_max: prompts whose blocks may wait to be stored.
-        store_bytes_max: bytes of KV that those prompts may hold; a prompt that does not fit keeps
-            its beginning. None for 1 GiB, not counting the largest prompt.
+        lookup_budget_s: time limit of a lookup in seconds; None uses the client's budget.
+        lease_s: seconds for which found blocks are leased until they are fetched.
+        fetch_min_s: minimum fetch deadline in seconds; None for 0.5 s plus 1 s per 100 MiB.
+        fetch_deadline_s: maximum fetch deadline in seconds.
+        fetch_share: fetch deadline as a fraction of the prefix's recompute time, above 0 and at
+            most 1; applies when that exceeds `fetch_min_s`.
+        store_generated: whether to also store full blocks of generated tokens, for multi-turn
+            conversations.
+        store_deadline_s: time limit in seconds for storing one window of up to 128 MiB.
+        store_jobs_max: maximum prompts in the store queue.
+        store_bytes_max: maximum KV bytes in the store queue; a prompt that does not fit is
+            truncated. None for 1 GiB, not counting the largest prompt.
         verify_weights: whether each request checksums the base weights, which reads them once.
             False relies on torch's version counters, which miss writes through `.data`.
 
     Raises:
-        InvalidArgumentError: a value is out of its range.
+        InvalidArgumentError: a value is out of range.
     """
 
     lookup_budget_s: float | None = None

@@ -103,14 +103,14 @@ def _checksum(tensor: torch.Tensor) -> Hashable:
         return None
     if hasattr(tensor, "__tensor_flatten__"):  # quantized or sharded: a wrapper of plain tensors
         return tuple(_checksum(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
-    octets = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
-    return crc32c((octets if octets.is_cpu else fold(octets).cpu()).numpy().data)
+    data = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    return crc32c((data if data.is_cpu else fold(data).cpu()).numpy().data)
 
 
-def fold(octets: torch.Tensor) -> torch.Tensor:
+def fold(data: torch.Tensor) -> torch.Tensor:
     """Reduce bytes to row and column sums on their device, so that little is copied to the host."""
-    if octets.storage_offset() % 8:
-        octets = octets.clone()
-    end = octets.numel() - octets.numel() % (8 * _ROW_WORDS)
-    rows = octets[:end].view(torch.int64).view(-1, _ROW_WORDS)
-    return torch.cat([torch.cat([rows.sum(0), rows.sum(1)]).view(torch.uint8), octets[end:]])
+    if data.storage_offset() % 8:
+        data = data.clone()
+    end = data.numel() - data.numel() % (8 * _ROW_WORDS)
+    rows = data[:end].view(torch.int64).view(-1, _ROW_WORDS)
+    return torch.cat([torch.cat([rows.sum(0), rows.sum(1)]).view(torch.uint8), data[end:]])

@@ -1,7 +1,7 @@
-"""StoreQueue: blocks on their way to the cluster, stored by one thread in the background.
+"""Stores blocks from a background thread.
 
-Generation must not wait for the cluster, so a full queue truncates or drops a job and logs it.
-That only costs a later hit.
+Generation must not wait for the cluster, so a full queue truncates or drops a job and logs it. That
+only costs a later hit.
 """
 
 from __future__ import annotations
@@ -25,18 +25,17 @@ _BYTES_MAX_DEFAULT: Final = 1 << 30
 _DRAIN_BASE_S: Final = 30.0
 _DRAIN_BYTES_PER_S_MIN: Final = 32 << 20
 _IDLE_S: Final = 5.0
-"""Seconds without work after which the thread ends, so that a forgotten queue is not kept alive."""
+"""Idle time after which the thread exits, so that an unused queue can be collected."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreJob:
-    """Blocks of one prompt that are to be stored.
+    """The blocks of one prompt to store.
 
     Attributes:
         run: copies the blocks out of their cache and sends them; called once, in the background.
-        nbytes: bytes that the job keeps in memory until it has run.
-        blocks: blocks to be stored.
-        truncate: returns a job for the leading blocks that fit in so many bytes, or None.
+        nbytes: memory that the job retains until it has run.
+        truncate: returns a job for the leading blocks that fit in the given bytes, or None.
     """
 
     run: Callable[[], StoreResult]
@@ -47,16 +46,16 @@ class StoreJob:
 
 @dataclass(slots=True)
 class StoreStats:
-    """What became of the blocks, in blocks but for `failures`.
+    """Counters of the background store, in blocks except for `failures`.
 
     Attributes:
         queued: accepted into the queue.
-        dropped: not accepted, or thrown away by `close`.
+        dropped: not accepted, or discarded by `close`.
         stored: newly stored.
-        already_stored: found stored by somebody else.
-        staged: waiting at a node for parts of other ranks.
-        refused: not stored by the cluster, or skipped because an earlier window was not.
-        failures: how often each class of error was met, by its name.
+        already_stored: already present in the cluster.
+        staged: waiting at a node for the parts of other ranks.
+        refused: rejected by the cluster, or skipped because an earlier window was.
+        failures: number of errors by class name.
     """
 
     queued: int = 0
@@ -69,14 +68,9 @@ class StoreStats:
 
 
 class StoreQueue:
-    """A bounded queue with one worker thread, which lives while there is work.
+    """A bounded queue whose worker thread runs only while there is work.
 
-    Args:
-        jobs_max: jobs that wait or run.
-        bytes_max: bytes that those jobs keep in memory; None for 1 GiB besides the largest job.
-
-    Raises:
-        InvalidArgumentError: a bound is not positive.
+    The limits cover waiting and running jobs. `bytes_max=None` allows 1 GiB plus the largest job.
     """
 
     def __init__(self, jobs_max: int, bytes_max: int | None) -> None:
@@ -90,7 +84,7 @@ class StoreQueue:
         self._waiting: deque[StoreJob] = deque()
         self._open_sizes: list[int] = []  # bytes of each waiting or running job
         self._closed = False
-        self._defect: BaseException | None = None
+        self._crash: BaseException | None = None
         self._thread: threading.Thread | None = None
 
     @property
@@ -133,24 +127,16 @@ class StoreQueue:
             return job.blocks
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until every queued job has run; return whether that came true in time.
-
-        Raises:
-            InternalError: the worker met a defect; what waited was thrown away.
-        """
+        """Wait for all queued jobs; False on timeout. Raises `InternalError` after a crash."""
         with self._changed:
             done = self._changed.wait_for(lambda: not self._open_sizes, timeout_s)
-            self._raise_defect()
+            self._raise_crash()
             return done
 
     def close(self, timeout_s: float) -> bool:
-        """Take no more jobs, run what is queued until the time is over, and throw away the rest.
+        """Stop accepting jobs, run queued ones until the timeout, and drop the rest.
 
-        Returns:
-            Whether every job ran and the worker ended. A second call does nothing.
-
-        Raises:
-            InternalError: the worker met a defect.
+        Returns whether every job ran and the worker exited. Idempotent; raises like `flush`.
         """
         deadline = time.monotonic() + timeout_s
         with self._changed:
@@ -163,12 +149,12 @@ class StoreQueue:
             thread.join(max(0.0, deadline - time.monotonic()))
             done = done and not thread.is_alive()
         with self._changed:
-            self._raise_defect()
+            self._raise_crash()
         return done
 
     def _admit(self, job: StoreJob) -> StoreJob | None:
         sizes = self._open_sizes
-        if self._closed or self._defect is not None:
+        if self._closed or self._crash is not None:
             self._drop(job.blocks, "the store queue is closed")
             return None
         if len(sizes) >= self._jobs_max:
@@ -197,12 +183,12 @@ class StoreQueue:
                 self._finish(job)
                 # An idle worker must not keep the last prompt's cache in memory.
                 del job
-        except BaseException as defect:  # noqa: BLE001  # raised by flush and close
+        except BaseException as error:  # noqa: BLE001  # raised by flush and close
             with self._changed:
-                self._defect = defect
+                self._crash = error
                 self._drop_waiting()
                 self._open_sizes.clear()
-            _LOG.exception("store queue stopped by a defect")
+            _LOG.exception("store queue worker crashed")
 
     def _next(self) -> StoreJob | None:
         with self._changed:
@@ -244,8 +230,8 @@ class StoreQueue:
         self._waiting.clear()
         self._changed.notify_all()
 
-    def _raise_defect(self) -> None:
-        if self._defect is not None:
+    def _raise_crash(self) -> None:
+        if self._crash is not None:
             raise InternalError(
-                f"the store queue stopped: {type(self._defect).__name__}: {self._defect}"
-            ) from self._defect
+                f"the store queue stopped: {type(self._crash).__name__}: {self._crash}"
+            ) from self._crash

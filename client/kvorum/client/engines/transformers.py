@@ -1,8 +1,8 @@
-"""Connector to Hugging Face transformers: a causal language model that never computes KV twice.
+"""Connector to Hugging Face transformers.
 
-`CachedGenerator` looks a prompt up, fetches the longest stored prefix straight into the model's
-cache, lets the model compute the rest, and stores new full blocks in the background. Whatever
-happens to the cluster, it generates.
+`CachedGenerator` looks up a prompt, fetches the longest stored prefix into the model's cache,
+computes the rest, and stores new full blocks in the background. Cluster failures never fail a
+generation.
 """
 
 from __future__ import annotations
@@ -62,29 +62,25 @@ __all__ = ["CachedGenerator", "Generation", "GeneratorSettings", "Prefix", "fing
 
 _LOG: Final = logging.getLogger(__name__)
 
-_PACE_TOKENS: Final = 64
+_WARMUP_TOKENS: Final = 64
 _WINDOW_BYTES: Final = 128 << 20
 
 
 class CachedGenerator:
-    """A causal language model of transformers with its prompts' KV in a Kvorum cluster.
+    """Wraps a transformers causal language model to share prompt KV through a Kvorum cluster.
 
-    Prompts of a batch run one by one. Padding them to one length would change the shapes of the
-    model's matrix products, and with them the last bits of the KV, and some models derive
-    positions from padded input: a row of a padded batch is not exactly the prompt alone.
-
-    Not to be used from several threads at a time, as its model isn't either.
+    The prompts of a batch run one by one, because padding would change the last bits of the KV and,
+    in some models, the positions. Like its model, it is not thread-safe.
 
     Args:
         model: the model, in evaluation mode.
         client: a client whose fingerprint is `fingerprint_of` this model.
-        tokenizer: the model's tokenizer; needed for prompts and results as text.
-        settings: bounds of what the cache may cost.
+        tokenizer: the model's tokenizer; required for text prompts and results.
+        settings: time and memory limits.
 
     Raises:
         InvalidArgumentError: the model's KV cannot be cached, or the model is in training mode.
-        FingerprintError: the client's fingerprint is not that of this model; the error names the
-            field.
+        FingerprintError: the client's fingerprint does not match the model; names the field.
 
     Example:
         >>> with CachedGenerator(model, client, tokenizer=tokenizer) as generator:  # doctest: +SKIP
@@ -102,7 +98,7 @@ class CachedGenerator:
         self._settings = settings or GeneratorSettings()
         if model.training:
             raise InvalidArgumentError(
-                "the model is in training mode", field="model", limit="after model.eval()"
+                "the model is in training mode", field="model", hint="call model.eval() first"
             )
         self._shape = CacheShape.probe(model)
         self._fingerprint = client.fingerprint
@@ -114,9 +110,9 @@ class CachedGenerator:
         self._reader = PrefixReader(client, self._shape, self._settings)
         self._bypassed: Counter[str] = Counter()
         self._queue = StoreQueue(self._settings.store_jobs_max, self._settings.store_bytes_max)
-        # How fast the model is bounds every fetch, the first one too.
-        positions = getattr(text_config(model), "max_position_embeddings", None) or _PACE_TOKENS
-        sample = [0] * min(_PACE_TOKENS, positions - 1)
+        # Measure the prefill speed, which sets the deadline of even the first fetch.
+        positions = getattr(text_config(model), "max_position_embeddings", None) or _WARMUP_TOKENS
+        sample = [0] * min(_WARMUP_TOKENS, positions - 1)
         self.generate(sample, max_new_tokens=1, cached=False)
         # After the first generation, so that lazily created state does not count as a change.
         self._guard = ModelGuard(
@@ -157,19 +153,19 @@ class CachedGenerator:
         """Generate for one prompt.
 
         Args:
-            prompt: text, to which the tokenizer adds its special tokens; token ids of shape [n]
-                or [1, n]; or what a tokenizer or processor returns for one prompt.
-            max_new_tokens: most tokens to generate.
-            greedy: take the likeliest token each time; False lets the model's generation
-                configuration decide.
-            cached: False neither reads nor stores: plain generation by the same code.
+            prompt: text, to which the tokenizer adds its special tokens; token ids of shape [n] or
+                [1, n]; or a tokenizer's or processor's output for one prompt.
+            max_new_tokens: maximum number of tokens to generate.
+            greedy: always pick the likeliest token; False uses the model's generation
+                configuration.
+            cached: False generates with the same code but neither reads nor stores.
             cache_salt: only requests with the same salt share blocks.
-            options: passed to the model's `generate`. Images, and any other option that may
-                change the KV, bypass the cache; `bypassed` counts the reasons.
+            options: passed to the model's `generate`. Images, and any other option that may change
+                the KV, bypass the cache; `bypassed` counts the reasons.
 
         Raises:
-            InvalidArgumentError: the prompt is empty or not token ids, or an option interferes
-                with the cache or asks for more than one sequence.
+            InvalidArgumentError: the prompt is empty or not token ids, or an option interferes with
+                the cache or requests several sequences.
         """
         started = time.perf_counter()
         tokens, inputs = self._inputs(prompt)
@@ -185,7 +181,7 @@ class CachedGenerator:
         known = 0 if prefix is None else self._restore(cache, prefix, tokens.size)
         sequence = self._run(tokens, cache, arguments)
         total_s = time.perf_counter() - started
-        self._reader.pace.observe(tokens.size - known, first.at - read_at)
+        self._reader.prefill_rate.observe(tokens.size - known, first.at - read_at)
         queued = 0
         if prefix is not None and extras is not None:
             end = self._storable_tokens(cache, tokens.size, len(sequence))
@@ -235,20 +231,17 @@ class CachedGenerator:
         ]
 
     def flush(self, timeout_s: float | None = None) -> bool:
-        """Wait until all queued blocks were sent; return whether that came true in time.
+        """Wait until all queued blocks are sent; return False on timeout.
 
         The default timeout is 30 s plus 1 s per 32 MiB queued.
 
         Raises:
-            InternalError: the background store met a defect.
+            InternalError: the background store crashed.
         """
         return self._queue.flush(self._queue.drain_timeout_s if timeout_s is None else timeout_s)
 
     def close(self, timeout_s: float | None = None) -> bool:
-        """Send what is queued, within the time, and end the background thread; see `flush`.
-
-        Model and client stay open: they belong to the caller.
-        """
+        """Flush, then stop the background thread. The model and the client stay open."""
         return self._queue.close(self._queue.drain_timeout_s if timeout_s is None else timeout_s)
 
     def key_extras(
@@ -300,10 +293,10 @@ class CachedGenerator:
         return self._reader.read(tokens, extras)
 
     def _restore(self, cache: DynamicCache, prefix: Prefix, prompt_tokens: int) -> int:
-        """Put what was read into `cache`; return the tokens that the model need not compute."""
+        """Load the prefix into `cache`; return the number of tokens restored."""
         if prefix.kv is None:
             return 0
-        # The model must see at least one token to say what follows it.
+        # The model needs at least one input token to produce logits.
         known = min(prefix.tokens, prompt_tokens - 1)
         fill(cache, prefix.kv[:, :, :, :known], self._shape.devices)
         rope.clear_position_offsets(self._model)
@@ -312,7 +305,7 @@ class CachedGenerator:
     def _run(
         self, tokens: npt.NDArray[np.uint32], cache: DynamicCache, arguments: dict[str, Any]
     ) -> list[int]:
-        """Let the model compute what `cache` lacks and generate; return all tokens."""
+        """Prefill the rest of the prompt and generate; return all tokens."""
         ids = torch.from_numpy(tokens.astype("int64"))[None].to(self._model.device)
         with torch.inference_mode():
             inputs = {"attention_mask": torch.ones_like(ids), self._cache_argument: cache}
@@ -322,7 +315,7 @@ class CachedGenerator:
 
     def _storable_tokens(self, cache: DynamicCache, prompt_tokens: int, all_tokens: int) -> int:
         """Return how many leading tokens may be stored, in whole blocks."""
-        # The last generated token was never put through the model, and so has no KV.
+        # The last generated token was never fed to the model, so it has no KV.
         held: int = min(cache.get_seq_length(), all_tokens)
         if not self._settings.store_generated:
             held = min(held, prompt_tokens)
@@ -372,6 +365,6 @@ class CachedGenerator:
                 extras=extras,
             )
             blocks += result.blocks
-            if result.refused:  # no lookup reaches the blocks behind a gap
+            if result.refused:  # no lookup reaches blocks after a gap
                 break
         return StoreResult(tuple(blocks))

@@ -1,4 +1,4 @@
-"""Histories: what clients did and saw, and whether one register could have done it."""
+"""Records client operations and checks the histories for linearizability."""
 
 from kvorum.client.history.check import Report, Violation, check
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome

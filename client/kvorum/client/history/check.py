@@ -1,4 +1,4 @@
-"""Whether histories hold: key by key, by the quickest way that decides."""
+"""Checks histories key by key, with the fastest algorithm that applies."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _DELETES: Final = (Kind.DELETE, Kind.DELETE_IF_VERSION)
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A key whose history cannot have happened.
+    """A key whose history violates its tier's guarantee.
 
     Attributes:
         key: the key.
-        kind: what is wrong, in words.
-        operations: some that show it, at most six.
+        kind: description of the violation.
+        operations: up to six operations that demonstrate it.
     """
 
     key: str
@@ -37,21 +37,21 @@ class Violation:
     operations: tuple[Operation, ...]
 
     def as_json(self) -> dict[str, Any]:
-        """Return it as JSON values."""
+        """Return a JSON-serializable dict."""
         shown = [msgspec.to_builtins(operation) for operation in self.operations]
         return {"key": self.key, "kind": self.kind, "operations": shown}
 
 
 @dataclass(slots=True)
 class Report:
-    """What became of a check.
+    """Result of a check.
 
     Attributes:
-        keys: keys that were looked at.
-        operations: operations on them.
-        violations: keys whose histories cannot have happened; at most 1,000 are listed.
-        violated: how many there are.
-        gave_up: keys that could not be decided; that is no pass.
+        keys: number of keys checked.
+        operations: number of operations on them.
+        violations: the first 1,000 violations.
+        violated: total number of keys with a violation.
+        gave_up: undecided keys, which do not count as passed.
     """
 
     keys: int = 0
@@ -62,11 +62,11 @@ class Report:
 
     @property
     def ok(self) -> bool:
-        """Whether every key was decided, and holds."""
+        """Whether every key was decided and has no violation."""
         return not self.violated and not self.gave_up
 
     def as_json(self) -> dict[str, Any]:
-        """Return it as JSON values."""
+        """Return a JSON-serializable dict."""
         return {
             "keys": self.keys,
             "operations": self.operations,
@@ -85,13 +85,13 @@ def check(
 ) -> Report:
     """Check every key.
 
-    On the strong tier a key must be linearizable from absence on. On the eventual tier a read may
-    be old, or find nothing; but it must not show what nobody wrote, as a mixture of two writes is.
+    A strong-tier key must be linearizable, starting absent. An eventual-tier read may be stale or
+    miss, but must not return a value that was never written, such as a mix of two writes.
 
     Args:
         by_key: the operations on each key, in any order.
-        undecided: keys of which something is not known.
-        steps_max: see `kvorum.client.history.search.decide`.
+        undecided: keys with an incomplete history, which are reported as undecided.
+        steps_max: state transitions that the search may try per key before it gives up.
     """
     report = Report(gave_up=sorted(set(undecided)))
     for key, operations in by_key.items():
@@ -108,25 +108,25 @@ def check(
 
 
 def _check_key(key: str, operations: Sequence[Operation], steps_max: int) -> Violation | Verdict:
-    telling = [operation for operation in operations if _tells(operation)]
-    invented = _never_written(telling)
-    if invented is not None:
-        return Violation(key, NEVER_WRITTEN, (invented,))
-    if any(operation.tier != STRONG for operation in telling):
+    informative = [operation for operation in operations if _is_informative(operation)]
+    phantom = _never_written(informative)
+    if phantom is not None:
+        return Violation(key, NEVER_WRITTEN, (phantom,))
+    if any(operation.tier != STRONG for operation in informative):
         return Verdict.HOLDS
-    resolved = _needed(_resolved(telling))
+    resolved = _drop_unread_writes(_resolve_writes(informative))
     if zones.applies(resolved):
         found = zones.conflict(resolved)
         return Verdict.HOLDS if found is None else _violation(key, found.kind, found.operations)
     decision = search.decide(resolved, steps_max)
     if decision.verdict is Verdict.VIOLATED and decision.operation is not None:
-        shown = _before(telling, decision.operation)
+        shown = _context_of(informative, decision.operation)
         return _violation(key, UNEXPLAINED, shown)
     return decision.verdict
 
 
-def _tells(operation: Operation) -> bool:
-    """Whether it could contradict others: it took effect, may have, or saw something."""
+def _is_informative(operation: Operation) -> bool:
+    """Return whether an operation took effect, may have, or observed the key."""
     if operation.outcome is Outcome.FAIL:
         return operation.op in _CONDITIONAL and operation.version is not None
     return operation.writes or operation.outcome is Outcome.OK
@@ -147,8 +147,8 @@ def _never_written(operations: Sequence[Operation]) -> Operation | None:
     return None
 
 
-def _resolved(operations: Sequence[Operation]) -> list[Operation]:
-    """Give writes what reads tell of them; what was never read becomes one value for all."""
+def _resolve_writes(operations: Sequence[Operation]) -> list[Operation]:
+    """Complete writes from the reads of their values; unread unknown writes share one digest."""
     puts = Counter(
         one.digest for one in operations if not is_observation(one) and one.op not in _DELETES
     )
@@ -182,21 +182,21 @@ def _resolve(
     version = read.version if operation.version is None else operation.version
     if not unknown:
         return msgspec.structs.replace(operation, version=version)
-    # Only this write can have made what the read showed: it took effect before that ended.
+    # Only this write can have produced the value, so it took effect before the read ended.
     return msgspec.structs.replace(
         operation, outcome=Outcome.OK, complete_ns=read.complete_ns, version=version
     )
 
 
-def _needed(operations: list[Operation]) -> list[Operation]:
-    """Leave out writes that nobody read, of unknown outcome, unless a condition may need them."""
+def _drop_unread_writes(operations: list[Operation]) -> list[Operation]:
+    """Drop unread writes of unknown outcome, unless a conditional operation may depend on them."""
     certain = [operation for operation in operations if operation.digest != _UNREAD]
     conditional = any(operation.op in _CONDITIONAL for operation in certain)
     return operations if conditional else certain
 
 
-def _before(operations: Sequence[Operation], last: Operation) -> tuple[Operation, ...]:
-    """Return an operation and those that began last before it ended."""
+def _context_of(operations: Sequence[Operation], last: Operation) -> tuple[Operation, ...]:
+    """Return `last` and the operations that started most recently before it ended."""
     end_ns = last.complete_ns or 0
     begun = [one for one in operations if one.invoke_ns <= end_ns and one is not last]
     begun.sort(key=lambda one: one.invoke_ns)

@@ -1,7 +1,7 @@
-"""One operation of a client on one key: what it asked, what it was told, and when.
+"""One recorded operation on one key.
 
-Times are nanoseconds of one clock that all clients of a history share: on one machine,
-`time.monotonic_ns`. An operation took effect, if at all, between its two times.
+Times are nanoseconds of a clock that all clients of a history share, such as `time.monotonic_ns` on
+one machine. An operation takes effect, if at all, between its invocation and completion.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ class Kind(enum.StrEnum):
     DELETE = "delete"
     DELETE_IF_VERSION = "delete_if_version"
     TRUNCATED = "truncated"
-    """No operation: the history ends here although its client went on."""
+    """Marker: recording stopped here, but the client continued."""
 
 
 class Outcome(enum.StrEnum):
-    """What the client was told."""
+    """The outcome that the client observed."""
 
     OK = "ok"
     FAIL = "fail"
-    """It took no effect, and never will."""
+    """It had no effect and never will."""
     UNKNOWN = "unknown"
     """It may have taken effect, or may still do so at any later time."""
 
@@ -42,19 +42,18 @@ class Operation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaul
     """One line of a history.
 
     Attributes:
-        op: what it does.
-        key: on which key.
-        digest: names the value that was written or read; None for a key that was absent.
-        version: of what was written or read; with the outcome `fail`, the version that was there
-            instead of the one that was asked for, 0 for none. None if nothing was said.
-        if_version: the version that a conditional operation asked for; 0 for an absent key.
-        invoke_ns: when it began.
-        complete_ns: when its outcome came; None if it is unknown.
-        outcome: what the client was told.
-        client: who did it; no two operations of one client need overlap, but they may.
-        id: number of the operation among those of its client; a later line with the same one
-            replaces an earlier one. 0 for a line that nothing replaces.
-        tier: how much its namespace promises: "strong" or "eventual".
+        op: the kind of operation.
+        key: the key.
+        digest: identifies the value written or read; None if the key was absent.
+        version: the version written or read. After a failed condition, the actual version, 0 for
+            absent. None if not reported.
+        if_version: the version that a conditional operation required; 0 for an absent key.
+        invoke_ns: invocation time.
+        complete_ns: completion time; None if the outcome is unknown.
+        outcome: the outcome that the client observed.
+        client: name of the client; its operations may overlap.
+        id: per-client id. A later line with the same id replaces this one; 0 is never replaced.
+        tier: tier of the namespace: "strong" or "eventual".
     """
 
     op: Kind

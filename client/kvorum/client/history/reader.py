@@ -1,4 +1,4 @@
-"""Histories from files: one JSON object a line, as `Recorder` writes them."""
+"""Reads the JSON Lines files that `Recorder` writes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _PUTS: Final = (Kind.PUT, Kind.PUT_IF_ABSENT, Kind.PUT_IF_VERSION)
 
 @dataclass(slots=True)
 class History:
-    """What some clients did.
+    """The merged histories of several clients.
 
     Attributes:
         by_key: the operations on each key.
-        truncated: clients that went on after their history ends.
+        truncated: clients whose recording stopped early.
     """
 
     by_key: dict[str, list[Operation]] = field(default_factory=dict)
@@ -36,7 +36,7 @@ def read_histories(paths: Iterable[Path]) -> History:
     """Read the histories of all clients of one run.
 
     Raises:
-        InvalidArgumentError: a line is no operation, or contradicts itself; it names the line.
+        InvalidArgumentError: a line is malformed or inconsistent; the message names it.
         TooLargeError: a line is too long, or there are too many operations.
         OSError: a file cannot be read.
     """
@@ -49,7 +49,7 @@ def read_histories(paths: Iterable[Path]) -> History:
             count += 1
             if count > OPERATIONS_MAX:
                 raise TooLargeError(
-                    "the histories are too long",
+                    "the histories have too many lines",
                     field="history",
                     limit=f"{OPERATIONS_MAX} lines",
                 )
@@ -77,31 +77,31 @@ def _operations(path: Path) -> Iterable[Operation]:
                     limit=f"{LINE_BYTES_MAX} bytes",
                 )
             if not line.endswith(b"\n"):
-                return  # its client died while it wrote this line, and was never told more
+                return  # torn last line: the client died while writing it
             try:
                 operation = decoder.decode(line)
                 _check(operation)
-            except ValueError as error:  # msgspec's errors are some
+            except ValueError as error:  # includes msgspec's errors
                 raise InvalidArgumentError(
-                    f"line {number} of {path} is no operation: {error}",
+                    f"invalid operation on line {number} of {path}: {error}",
                     field="history",
-                    limit="one JSON object a line, as docs/consistency.md describes it",
+                    hint="expected one JSON object per line; see docs/design/consistency.md",
                 ) from error
             yield operation
 
 
 def _check(operation: Operation) -> None:
     if operation.tier not in (STRONG, EVENTUAL):
-        raise ValueError("tier is neither strong nor eventual")
+        raise ValueError(f"tier must be strong or eventual, got {operation.tier!r}")
     if operation.op is Kind.TRUNCATED:
         return
     known = operation.outcome is not Outcome.UNKNOWN
     if known and operation.complete_ns is None:
-        raise ValueError("an outcome is known, and complete_ns is missing")
+        raise ValueError("complete_ns is required when the outcome is known")
     if operation.complete_ns is not None and operation.complete_ns < operation.invoke_ns:
-        raise ValueError("it ended before it began")
+        raise ValueError("complete_ns is before invoke_ns")
     if operation.op is Kind.GET and operation.digest is not None and operation.version == 0:
-        raise ValueError("what was read has the version 0, which is that of nothing")
+        raise ValueError("a read value has version 0, which means absent")
     if operation.op in _PUTS and operation.digest is None:
         raise ValueError("a put has no digest")
     if operation.op in _CONDITIONED and operation.if_version is None:

@@ -1,7 +1,7 @@
-"""Recorder: writes down what a client does, so that `kvorum check` can judge it.
+"""Appends a client's operations to a history file for `kvorum check`.
 
-A write is written down before it is sent and again when its outcome is known, so that a history
-has every write that can have taken effect, however its client ended. Reads are buffered.
+A write is logged before it is sent and again with its outcome, so the history contains every write
+that may have taken effect, even after a crash. Reads are buffered.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ _LOG: Final = logging.getLogger(__name__)
 
 
 class Recorder:
-    """Appends operations to a file; any thread may use it.
+    """Thread-safe writer of one history file.
 
-    Trouble with the file never reaches the client's work: recording ends, the log says so, and
-    `error` tells why. A history that ends early says so in its last line if it still can.
+    File errors never fail the client's calls: recording stops, and the reason is logged. A history
+    that reaches its size limit ends with a `TRUNCATED` line.
 
     Attributes:
-        error: what ended the recording; None while it goes on.
+        error: why recording stopped; None while it continues.
 
     Args:
-        path: the file; it is made, or appended to.
-        client: who records; unlike any other client of the same run.
-        bytes_max: size at which the recording ends.
-        clock_ns: nanoseconds of a clock that all clients of the run share.
+        path: the file to create or append to.
+        client: name of the client, unique within the run.
+        bytes_max: size at which recording stops.
+        clock_ns: nanosecond clock shared by all clients of the run.
 
     Raises:
-        InvalidArgumentError: the client has no name.
+        InvalidArgumentError: `client` is empty.
         OSError: the file cannot be opened.
     """
 
@@ -58,7 +58,9 @@ class Recorder:
         clock_ns: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         if not client:
-            raise InvalidArgumentError("a recorder without a name", field="client", limit="a name")
+            raise InvalidArgumentError(
+                "the client name is empty", field="client", limit="1 or more characters"
+            )
         self.error: str | None = None
         self._client = client
         self._clock_ns = clock_ns
@@ -67,13 +69,13 @@ class Recorder:
         self._encoder = msgspec.json.Encoder()
         self._lines: list[bytes] = []
         self._lock = threading.Lock()
-        self._file: BinaryIO | None = Path(path).open("ab", buffering=0)  # noqa: SIM115  # till close
+        self._file: BinaryIO | None = Path(path).open("ab", buffering=0)  # noqa: SIM115  # closed by `close`
 
     def now_ns(self) -> int:
-        """Return the time by the history's clock."""
+        """Return the current time of the history's clock."""
         return self._clock_ns()
 
-    def begin(  # all but two are given by name
+    def begin(
         self,
         op: Kind,
         key: str,
@@ -83,15 +85,15 @@ class Recorder:
         tier: str = STRONG,
         invoke_ns: int | None = None,
     ) -> Operation:
-        """Note that an operation begins now; return what `end` needs.
+        """Record the invocation of an operation and return it for `end`.
 
         Args:
-            op: what it does.
-            key: on which key.
-            digest: names the value that a put writes.
-            if_version: the version that a conditional operation asks for.
-            tier: how much the namespace promises.
-            invoke_ns: when it began, if not now.
+            op: the kind of operation.
+            key: the key.
+            digest: identifies the value that a put writes.
+            if_version: the version that a conditional operation requires.
+            tier: tier of the namespace.
+            invoke_ns: invocation time; None for now.
         """
         if invoke_ns is None:
             invoke_ns = self._clock_ns()
@@ -112,16 +114,16 @@ class Recorder:
         digest: str | None = None,
         version: int | None = None,
     ) -> None:
-        """Note the outcome of an operation, now.
+        """Record that an operation completed now.
 
         Args:
-            begun: what `begin` returned.
-            outcome: what the client was told.
-            digest: names the value that a get returned; None if the key was absent.
-            version: of what was written or read, or what was there instead.
+            begun: the result of `begin`.
+            outcome: the outcome that the client observed.
+            digest: identifies the value that a get returned; None if the key was absent.
+            version: the version written or read, or the actual one after a failed condition.
         """
         if outcome is Outcome.UNKNOWN and begun.writes:
-            return  # as it was written down when it began
+            return  # `begin` already logged it as unknown
         complete_ns = None if outcome is Outcome.UNKNOWN else self._clock_ns()
         self._write(
             msgspec.structs.replace(
@@ -134,12 +136,12 @@ class Recorder:
         )
 
     def flush(self) -> None:
-        """Hand everything to the operating system."""
+        """Write buffered lines to the file, without fsync."""
         with self._lock:
             self._flush()
 
     def close(self) -> None:
-        """Write what is left and close the file; closing twice does nothing."""
+        """Flush and close the file. Idempotent."""
         with self._lock:
             self._flush()
             self._close()
@@ -164,7 +166,7 @@ class Recorder:
             if self._bytes_left < 0:
                 self._lines.append(self._last_line())
                 self._flush()
-                self._end("the history is as long as it may be")
+                self._end("the history reached its size limit")
                 return
             self._lines.append(line)
             if now or len(self._lines) >= BUFFER_LINES:
@@ -201,7 +203,7 @@ class Recorder:
 
 
 def value_digest(runs: Iterable[memoryview]) -> str:
-    """Return what names a value in a history: the BLAKE2b of its bytes, in hexadecimal."""
+    """Return the hexadecimal BLAKE2b digest that identifies a value in a history."""
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for run in runs:
         digest.update(run)

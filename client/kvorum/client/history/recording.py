@@ -1,9 +1,7 @@
-"""Recording: what a client's fetches, stores and deletions mean as operations on keys.
+"""Translates client calls into history operations.
 
-A part of a block is a key, and the digest of its bytes is its value. Only whole blocks are
-recorded, and only those that decode to the bytes that were stored.
-
-ValueRecording: what calls about named values mean as operations on keys.
+For blocks, the key is one part of a block and the value is the digest of its bytes. Only reads of
+all layers and lossless blocks are recorded.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeAlias
 
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
 from kvorum.client.history.recorder import Recorder, value_digest
 from kvorum.client.ops.calls import FetchCall, StoreCall
@@ -33,7 +31,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.v1 import named_pb2
 
 Written: TypeAlias = "Callable[[NamedWrite], NamedWrite]"
-"""Takes what a write came to, and returns it."""
+"""Records the result of a write and returns it."""
 
 _PUTS: Final = {
     named_pb2.NAMED_CONDITION_UNSPECIFIED: Kind.PUT,
@@ -43,51 +41,46 @@ _PUTS: Final = {
 _NUMBERS: Final = itertools.count(1)
 
 
-class ValueRecording:
-    """Writes down reads and writes of the named values of one namespace.
-
-    Args:
-        recorder: where to; None to record nothing.
-        namespace: the namespace.
-    """
+class NamedValueRecorder:
+    """Records named-value operations; does nothing if `recorder` is None."""
 
     def __init__(self, recorder: Recorder | None, namespace: str) -> None:
         self._recorder = recorder
         self._namespace = namespace
 
     @contextmanager
-    def putting(
+    def record_put(
         self,
         name: str,
         value: bytes,
         condition: named_pb2.NamedCondition.ValueType,
         if_version: int,
         *,
-        mortal: bool,
+        expires: bool,
     ) -> Iterator[Written]:
-        """Note that a value is written; hand what it came to to what this yields.
+        """Record a put; pass its result to the yielded function.
 
-        The end of a value's time is no operation of anybody, so that a key whose values may end is
-        judged as one that may be stale or absent.
+        Expiry is not an operation in the history, so a value with a TTL is checked by the eventual
+        tier's rules.
         """
-        with self._writing(
+        with self._record_write(
             name,
             _PUTS[condition],
             digest=value_digest([memoryview(value)]) if self._recorder is not None else None,
             if_version=if_version or None,
-            tier=EVENTUAL if mortal else STRONG,
+            tier=EVENTUAL if expires else STRONG,
         ) as written:
             yield written
 
     @contextmanager
-    def deleting(self, name: str, if_version: int) -> Iterator[Written]:
-        """Note that a value is deleted; hand what it came to to what this yields."""
+    def record_delete(self, name: str, if_version: int) -> Iterator[Written]:
+        """Record a deletion; pass its result to the yielded function."""
         op = Kind.DELETE_IF_VERSION if if_version else Kind.DELETE
-        with self._writing(name, op, if_version=if_version or None) as written:
+        with self._record_write(name, op, if_version=if_version or None) as written:
             yield written
 
     @contextmanager
-    def _writing(
+    def _record_write(
         self,
         name: str,
         op: Kind,
@@ -98,7 +91,7 @@ class ValueRecording:
     ) -> Iterator[Written]:
         recorder = self._recorder
         if recorder is None:
-            yield _nowhere
+            yield _identity
             return
         begun = recorder.begin(op, self._key(name), digest=digest, if_version=if_version, tier=tier)
 
@@ -117,12 +110,12 @@ class ValueRecording:
             recorder.end(begun, Outcome.FAIL)
             raise
 
-    def reading(self) -> int:
-        """Return when a read began."""
+    def now_ns(self) -> int:
+        """Return the invocation time for `read`."""
         return 0 if self._recorder is None else self._recorder.now_ns()
 
     def read(self, name: str, found: NamedValue | None, begun_ns: int) -> NamedValue | None:
-        """Note what a linearizable read found, and return it."""
+        """Record the result of a linearizable read and return it."""
         if self._recorder is None:
             return found
         begun: Operation = self._recorder.begin(Kind.GET, self._key(name), invoke_ns=begun_ns)
@@ -137,21 +130,15 @@ class ValueRecording:
         return f"{self._namespace}/{name}"
 
 
-def _nowhere(done: NamedWrite) -> NamedWrite:
+def _identity(done: NamedWrite) -> NamedWrite:
     return done
 
 
-class Recording:
-    """Writes down fetches, stores and deletions, or nothing if there is no file.
-
-    Args:
-        path: the history's file; None to record nothing.
-        fingerprint: the client's fingerprint.
-        part: which part of each block the client reads and writes.
+class BlockRecorder:
+    """Records block operations; does nothing if `path` is None.
 
     Raises:
-        InvalidArgumentError: blocks are lossy, so that what is read is not what was stored; or the
-            file cannot be opened.
+        InvalidArgumentError: the codec class is lossy, or the file cannot be opened.
     """
 
     def __init__(self, path: str | None, fingerprint: Fingerprint, part: int) -> None:
@@ -161,7 +148,7 @@ class Recording:
             return
         if fingerprint.codec_class != "lossless":
             raise InvalidArgumentError(
-                f"a history of blocks of the class {fingerprint.codec_class}",
+                f"cannot record a history for codec class {fingerprint.codec_class}",
                 field="settings.history",
                 limit="lossless blocks",
             )
@@ -171,28 +158,30 @@ class Recording:
             raise InvalidArgumentError(
                 f"the history {path} cannot be opened: {error.strerror}",
                 field="settings.history",
-                limit="a file that can be written",
+                hint="use a path that is writable",
             ) from error
 
-    def storing(self, view: View, call: StoreCall) -> None:
-        """Note that the blocks of a store are about to be sent; what was noted stays."""
-        if self._recorder is None or call.begun:
+    def begin_store(self, meta: ClusterMetadata, call: StoreCall) -> None:
+        """Record the invocation of a store, once per call."""
+        if self._recorder is None or call.history_ops:
             return
         op = Kind.PUT if call.overwrite else Kind.PUT_IF_ABSENT
-        keys = view.chain(call.tokens, call.extras).keys
-        for at in call.left():
+        keys = meta.chain(call.tokens, call.extras).keys
+        for at in call.remaining():
             digest = value_digest(call.source.runs(at - call.first_block))
             key = self._key(keys[at])
-            call.begun[at] = self._recorder.begin(op, key, digest=digest, tier=_tier(view.strong))
+            call.history_ops[at] = self._recorder.begin(
+                op, key, digest=digest, tier=_tier(meta.strong)
+            )
 
-    def stored(self, call: StoreCall, result: StoreResult) -> StoreResult:
-        """Note what became of a store, and return it.
+    def record_store(self, call: StoreCall, result: StoreResult) -> StoreResult:
+        """Record the outcome of a store and return it.
 
-        On the eventual tier, whatever is not stored for sure may be: a replica may have taken what
-        was refused later. On the strong one a refusal is final, unless it says otherwise.
+        On the eventual tier a refused block stays unknown, because an earlier attempt may have
+        stored it. On the strong tier a refusal is final unless it is an `OutcomeUnknownError`.
         """
         for block in result.blocks if self._recorder is not None else ():
-            begun = call.begun.get(block.index)
+            begun = call.history_ops.get(block.index)
             if begun is not None:
                 self._end(begun, block)
         return result
@@ -209,24 +198,24 @@ class Recording:
         elif not isinstance(block.error, OutcomeUnknownError):
             self._recorder.end(begun, Outcome.FAIL)
 
-    def fetched(self, call: FetchCall, fetched: Fetched) -> Fetched:
-        """Note what a fetch brought, and return it."""
+    def record_fetch(self, call: FetchCall, fetched: Fetched) -> Fetched:
+        """Record the blocks of a fetch and return it."""
         is_strong = bool(call.hit.consistency)
         if is_strong and call.hit.consistency != Consistency.LINEARIZABLE:
-            return fetched  # it may be of any time
+            return fetched  # replica reads may be arbitrarily stale
         if self._recorder is not None and call.layers is None:
             for block, data in zip(call.hit.blocks, fetched.blocks, strict=False):
                 begun = self._recorder.begin(
-                    Kind.GET, self._key(block.key), tier=_tier(is_strong), invoke_ns=call.begun_ns
+                    Kind.GET, self._key(block.key), tier=_tier(is_strong), invoke_ns=call.started_ns
                 )
                 version = block.group if is_strong else None
                 self._recorder.end(begun, Outcome.OK, digest=value_digest([data]), version=version)
         return fetched
 
     @contextmanager
-    def deleting(self, view: View, keys: Iterable[bytes]) -> Iterator[None]:
-        """Note that blocks are deleted in what follows; whether they were is open if it raises."""
-        recorder, tier = self._recorder, _tier(view.strong)
+    def record_delete(self, meta: ClusterMetadata, keys: Iterable[bytes]) -> Iterator[None]:
+        """Record a deletion; its outcome stays unknown if the body raises."""
+        recorder, tier = self._recorder, _tier(meta.strong)
         if recorder is None:
             yield
             return
@@ -235,13 +224,13 @@ class Recording:
         for one in begun:
             recorder.end(one, Outcome.OK)
 
-    def values(self, view: View) -> ValueRecording:
-        """Return what writes down what is done to named values."""
-        # On the eventual tier no order of reads and writes has to explain what is read.
-        return ValueRecording(self._recorder if view.strong else None, view.namespace)
+    def values(self, meta: ClusterMetadata) -> NamedValueRecorder:
+        """Return the recorder for named values."""
+        # Eventual-tier named values have no ordering guarantee to check.
+        return NamedValueRecorder(self._recorder if meta.strong else None, meta.namespace)
 
     def close(self) -> None:
-        """Write what is left and close the file."""
+        """Flush and close the file."""
         if self._recorder is not None:
             self._recorder.close()
 
@@ -249,10 +238,10 @@ class Recording:
         return f"{key.hex()}/{self._part}"
 
 
-def _tier(is_strong: bool) -> str:  # a value, and no switch
+def _tier(is_strong: bool) -> str:
     return STRONG if is_strong else EVENTUAL
 
 
 def _client_name() -> str:
-    # A host's name and a process's number may both come back: the rest makes it unlike any other.
+    # Host names and pids can repeat; the suffix makes the name unique.
     return f"{socket.gethostname()}-{os.getpid()}-{next(_NUMBERS)}-{os.urandom(4).hex()}"

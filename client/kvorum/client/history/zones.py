@@ -1,10 +1,9 @@
-"""Whether a register whose writes are blind and all write different values was linearizable.
+"""O(n log n) linearizability check for a register with unconditional writes of unique values.
 
-Gibbons and Korach, "Testing shared memories", SIAM Journal on Computing 26(4), 1997: a write and
-the reads of its value form a cluster. With f the first end among them and s the last beginning, one
-cluster has to come before another if its f lies before the other's s. The history is linearizable
-if no read ended before its write began, and no two clusters have to come before each other. Sorted
-by f, that takes O(n log n): clusters with f < s must not overlap, and none with s <= f may lie
+Gibbons and Korach, "Testing shared memories", SIAM Journal on Computing 26(4), 1997. A write and
+the reads of its value form a cluster, with first completion f and last invocation s. The interval
+between f and s is its zone (unrelated to availability zones). The history is linearizable if no
+read ends before its write begins, zones with f < s do not overlap, and no zone with s <= f lies
 inside one of those.
 """
 
@@ -24,7 +23,7 @@ VERSIONS = "versions contradict the order of operations"
 
 
 class Conflict(NamedTuple):
-    """What is wrong, and operations that show it."""
+    """A violation and the operations that demonstrate it."""
 
     kind: str
     operations: tuple[Operation, ...]
@@ -56,7 +55,7 @@ class _Cluster:
 
 
 def applies(operations: Iterable[Operation]) -> bool:
-    """Whether `conflict` can judge these operations: reads, and blind writes of unlike values."""
+    """Return whether the operations are only reads and unconditional writes of unique values."""
     written: set[str | None] = set()
     for operation in operations:
         if operation.op is Kind.PUT:
@@ -69,11 +68,10 @@ def applies(operations: Iterable[Operation]) -> bool:
 
 
 def conflict(operations: Sequence[Operation]) -> Conflict | None:
-    """Return what contradicts linearizability; None if nothing does.
+    """Return a violation of linearizability, if there is one.
 
-    Args:
-        operations: of one key that was absent at first, without failed ones and without reads of
-            unknown outcome; every value that was read has been written.
+    The key starts absent. `operations` must exclude failures and reads of unknown outcome, and
+    every value read must have been written.
     """
     clusters: dict[str | None, _Cluster] = {None: _Cluster(None)}
     for operation in operations:
@@ -87,10 +85,12 @@ def conflict(operations: Sequence[Operation]) -> Conflict | None:
             if write is not None and _end(operation) < write.invoke_ns:
                 return Conflict(FUTURE, (write, operation))
             cluster.add(operation)
-    return _crossed(list(clusters.values())) or _disordered(clusters.values(), operations)
+    return _zone_conflict(list(clusters.values())) or _version_conflict(
+        clusters.values(), operations
+    )
 
 
-def _crossed(clusters: list[_Cluster]) -> Conflict | None:
+def _zone_conflict(clusters: list[_Cluster]) -> Conflict | None:
     forward = sorted(
         (one for one in clusters if one.first_end < one.last_begin), key=lambda one: one.first_end
     )
@@ -106,8 +106,10 @@ def _crossed(clusters: list[_Cluster]) -> Conflict | None:
     return None
 
 
-def _disordered(clusters: Iterable[_Cluster], operations: Iterable[Operation]) -> Conflict | None:
-    """Versions must grow in an order that real time allows, and name one value each."""
+def _version_conflict(
+    clusters: Iterable[_Cluster], operations: Iterable[Operation]
+) -> Conflict | None:
+    """Check that versions map one-to-one to values and increase in real-time order."""
     known: dict[int, Operation] = {}
     for operation in operations:
         if operation.version and operation.digest is not None:

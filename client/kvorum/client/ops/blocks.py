@@ -1,4 +1,4 @@
-"""Keeping: delete, touch, pin, unpin and stat, at every replica of the blocks."""
+"""Block operations without payload: delete, touch, pin, unpin and stat."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.cluster.metadata import View
-from kvorum.client.errors import miss_of, reason_of, write_error
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.policy import Consistency
 from kvorum.client.results import BlockStat
-from kvorum.client.transport.rpc import Caller, Link, namespace_ref, request_context
+from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras
@@ -25,254 +25,241 @@ from kvorum.v1 import cache_pb2, common_pb2
 
 T = TypeVar("T")
 
-Ask: TypeAlias = "Callable[[Link, dict[str, Any]], tuple[Any, Any]]"
-"""Returns the method of a link and the request, given the fields that all requests share."""
+BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
+"""Builds (method, request) from a node's stubs and the common request fields."""
 
 
 @dataclass(frozen=True, slots=True)
-class BlockName:
-    """A block as the calls here name it: position in the chain, key and slot."""
+class BlockId:
+    """A block's position in the chain, key and slot."""
 
     index: int
     key: bytes
     slot: int
 
 
-def names_of(view: View, tokens: Array, extras: KeyExtras | None = None) -> list[BlockName]:
+def block_ids(
+    meta: ClusterMetadata, tokens: Array, extras: KeyExtras | None = None
+) -> list[BlockId]:
     """Return the full blocks of a prompt."""
-    chain = view.chain(tokens, extras)
-    return [BlockName(at, key, chain.slot(at)) for at, key in enumerate(chain.keys)]
+    chain = meta.chain(tokens, extras)
+    return [BlockId(at, key, chain.slot(at)) for at, key in enumerate(chain.keys)]
 
 
 @dataclass(frozen=True, slots=True)
-class Answers(Generic[T]):
-    """What the replicas of one block said, nearest first, and the first error if one failed."""
+class ReplicaResponses(Generic[T]):
+    """The replicas' responses for one block, nearest first, and the first error."""
 
-    given: tuple[tuple[Member, T], ...]
+    responses: tuple[tuple[Member, T], ...]
     error: KvorumError | None
 
     def require(self) -> tuple[tuple[Member, T], ...]:
-        """Return what was said.
-
-        Raises:
-            KvorumError: no replica answered.
-        """
-        if not self.given:
-            raise self.error or UnavailableError("no replica of the block's slot can be reached")
-        return self.given
+        """Return the responses, or raise if no replica responded."""
+        if not self.responses:
+            raise self.error or UnavailableError("no replica of the block's slot is reachable")
+        return self.responses
 
 
 class _Stat(NamedTuple):
-    """What one node said of one block, and how many seconds old that may be."""
-
-    told: cache_pb2.BlockStat
+    stat: cache_pb2.BlockStat
     staleness_s: float
 
 
-class _NotAskedError(UnavailableError):
-    """A node was not even asked."""
+class _NotSentError(UnavailableError):
+    """The request was not sent because the node's breaker is open."""
 
 
-class Keeping:
-    """Calls about blocks that carry no payload.
+class BlockOps:
+    """Sends block operations to the replicas and combines their responses."""
 
-    Args:
-        caller: calls nodes.
-    """
+    def __init__(self, rpc: RpcClient) -> None:
+        self._rpc = rpc
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-
-    async def delete(self, view: View, blocks: Sequence[BlockName], end: float) -> int:
-        """Delete blocks and what continues them; return how many went.
-
-        Raises:
-            KvorumError: no replica of a block could be told.
-        """
-        answers = await self._ask_all(
-            view,
+    async def delete(
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+    ) -> int:
+        """Delete blocks and their descendants; raises if some block has no reachable replica."""
+        block_results = await self._call_replicas(
+            meta,
             blocks,
             lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
             lambda response: response.deleted_blocks,
-            end,
+            deadline,
             writes=True,
-            copies=True,
+            hot_copies=True,
         )
-        return sum(max(count for _, count in answer.require()) for answer in answers)
+        return sum(max(count for _, count in result.require()) for result in block_results)
 
     async def touch(
-        self, view: View, blocks: Sequence[BlockName], lease_s: float, end: float
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], lease_s: float, deadline: float
     ) -> int:
-        """Mark blocks as used and renew their lease; return how many are there."""
+        """Mark blocks as used and renew their lease; return how many are present."""
         lease_ms = round(lease_s * 1000)
-        answers = await self._ask_all(
-            view,
+        block_results = await self._call_replicas(
+            meta,
             blocks,
             lambda link, common: (
                 link.cache.Touch,
                 cache_pb2.TouchRequest(**common, lease_ms=lease_ms),
             ),
             lambda response: response.misses,
-            end,
-            copies=True,
+            deadline,
+            hot_copies=True,
         )
-        return sum(any(not miss for _, miss in answer.given) for answer in answers)
+        return sum(any(not miss for _, miss in result.responses) for result in block_results)
 
     async def pin(
-        self, view: View, blocks: Sequence[BlockName], end: float, *, pinned: bool
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float, *, pinned: bool
     ) -> int:
-        """Pin or unpin blocks; return how many of them at least one replica holds.
+        """Pin or unpin blocks; return how many are present on at least one replica."""
 
-        Raises:
-            KvorumError: no replica of a block could be told.
-        """
-
-        def ask(link: Link, common: dict[str, Any]) -> tuple[Any, Any]:
+        def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
             if pinned:
                 return link.cache.Pin, cache_pb2.PinRequest(**common)
             return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
 
-        answers = await self._ask_all(view, blocks, ask, lambda response: response.misses, end)
-        return sum(any(not miss for _, miss in answer.require()) for answer in answers)
+        block_results = await self._call_replicas(
+            meta, blocks, build, lambda response: response.misses, deadline
+        )
+        return sum(any(not miss for _, miss in result.require()) for result in block_results)
 
     async def stat(
-        self, view: View, blocks: Sequence[BlockName], end: float, consistency: Consistency
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        deadline: float,
+        consistency: Consistency,
     ) -> list[BlockStat]:
-        """Describe blocks; what no replica describes has a reason."""
-        answers = await self._ask_all(
-            view,
+        """Describe blocks; missing ones have a reason."""
+        block_results = await self._call_replicas(
+            meta,
             blocks,
             lambda link, common: (
                 link.cache.Stat,
                 cache_pb2.StatRequest(**common, consistency=consistency.number),
             ),
             _stats,
-            end,
+            deadline,
         )
-        return [_stat(block, answer) for block, answer in zip(blocks, answers, strict=True)]
+        return [_stat(block, result) for block, result in zip(blocks, block_results, strict=True)]
 
-    async def _ask_all(  # noqa: PLR0913  # flags are given by name
+    async def _call_replicas(  # noqa: PLR0913  # flags are keyword-only
         self,
-        view: View,
-        blocks: Sequence[BlockName],
-        ask: Ask,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        build: BuildRequest,
         items_of: Callable[[Any], Sequence[T]],
-        end: float,
+        deadline: float,
         *,
         writes: bool = False,
-        copies: bool = False,
-    ) -> list[Answers[T]]:
-        """Ask every replica of every block; return the answers for each block.
+        hot_copies: bool = False,
+    ) -> list[ReplicaResponses[T]]:
+        """Call every replica of every block and return the responses per block.
 
-        With `copies` also nodes that may hold one because its slot is hot. On the strong tier one
-        replica answers for all: the nearest that does.
+        `hot_copies` adds the nodes that may cache a hot slot. On the strong tier, one replica
+        responds for all.
         """
-        if view.strong:
-            return await self._ask_first(view, blocks, ask, items_of, end, writes=writes)
+        if meta.strong:
+            return await self._call_first_replica(
+                meta, blocks, build, items_of, deadline, writes=writes
+            )
         by_node: defaultdict[Member, list[int]] = defaultdict(list)
-        members_of = view.holders_of if copies else view.replicas_of
+        members_of = meta.holders_of if hot_copies else meta.replicas_of
         replicas = [members_of(block.slot) for block in blocks]
         for position, members in enumerate(replicas):
             for member in members:
                 by_node[member].append(position)
-        given: dict[tuple[int, Member], T | KvorumError] = {}
+        results: dict[tuple[int, Member], T | KvorumError] = {}
         async with asyncio.TaskGroup() as group:
             for member, positions in by_node.items():
                 for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
                     batch = positions[start : start + limits.BATCH_ITEMS_MAX]
                     names = [blocks[position] for position in batch]
-                    call = partial(self._ask_one, view, member, names, ask, items_of, end)
-                    group.create_task(_collect(call, member, batch, given))
+                    call = partial(self._call_node, meta, member, names, build, items_of, deadline)
+                    group.create_task(_collect(call, member, batch, results))
         return [
-            _answers(members, [given[position, member] for member in members])
+            _replica_responses(members, [results[position, member] for member in members])
             for position, members in enumerate(replicas)
         ]
 
-    async def _ask_first(
+    async def _call_first_replica(
         self,
-        view: View,
-        blocks: Sequence[BlockName],
-        ask: Ask,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        build: BuildRequest,
         items_of: Callable[[Any], Sequence[T]],
-        end: float,
+        deadline: float,
         *,
         writes: bool,
-    ) -> list[Answers[T]]:
-        """Ask one replica of every block, and the next one where that is sure to have done nothing.
-
-        Raises:
-            OutcomeUnknownError: a write may have taken effect, or may still do so.
-        """
+    ) -> list[ReplicaResponses[T]]:
+        """Call the nearest replica of each block, failing over only when that is safe."""
         groups: defaultdict[tuple[Member, ...], list[int]] = defaultdict(list)
         for position, block in enumerate(blocks):
-            groups[view.replicas_of(block.slot)].append(position)
-        found: dict[int, Answers[T]] = {}
+            groups[meta.replicas_of(block.slot)].append(position)
+        found: dict[int, ReplicaResponses[T]] = {}
         for replicas, positions in groups.items():
             for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
                 batch = positions[start : start + limits.BATCH_ITEMS_MAX]
                 names = [blocks[position] for position in batch]
-                call = partial(self._ask_one, view, blocks=names, ask=ask, items_of=items_of)
-                member, items = await _first(replicas, call, end, writes=writes)
+                call = partial(self._call_node, meta, blocks=names, build=build, items_of=items_of)
+                member, items = await _first_response(replicas, call, deadline, writes=writes)
                 for at, position in enumerate(batch):
                     item = items if isinstance(items, KvorumError) else items[at]
-                    found[position] = _answers([member], [item])
+                    found[position] = _replica_responses([member], [item])
         return [found[position] for position in range(len(blocks))]
 
-    async def _ask_one(
+    async def _call_node(
         self,
-        view: View,
+        meta: ClusterMetadata,
         member: Member,
-        blocks: Sequence[BlockName],
-        ask: Ask,
+        blocks: Sequence[BlockId],
+        build: BuildRequest,
         items_of: Callable[[Any], Sequence[T]],
-        end: float,
+        deadline: float,
     ) -> Sequence[T]:
-        """Ask one node about some blocks.
-
-        Raises:
-            KvorumError: what the node answered, or what became of the call.
-        """
-        if not self._caller.health.allows(member.name):
-            raise _NotAskedError(f"{member.name} does not answer")
+        if not self._rpc.health.allows(member.name):
+            raise _NotSentError(f"{member.name} is unavailable: circuit breaker open")
         common = {
-            "context": request_context(view.map_digest),
-            "namespace": namespace_ref(view.namespace, view.fingerprint_digest),
+            "context": request_context(meta.map_digest),
+            "namespace": namespace_ref(meta.namespace, meta.fingerprint_digest),
             "blocks": [common_pb2.BlockRef(key=block.key, slot=block.slot) for block in blocks],
         }
-        method, request = ask(self._caller.link(member), common)
-        response = await self._caller.unary(member, method, request, end - time.monotonic())
+        method, request = build(self._rpc.link(member), common)
+        response = await self._rpc.unary(member, method, request, deadline - time.monotonic())
         items = items_of(response)
         if len(items) != len(blocks):
-            raise UnavailableError(f"{member.name} answered another number of items")
+            raise UnavailableError(
+                f"response from {member.name}: expected {len(blocks)} items, got {len(items)}"
+            )
         return items
 
 
-async def _first(
+async def _first_response(
     replicas: Sequence[Member],
     call: Callable[..., Any],
-    end: float,
+    deadline: float,
     *,
     writes: bool,
 ) -> tuple[Member, Any]:
-    """Return the first answer, or the last error, with the replica that it came from.
+    """Return the first response or the last error, with its replica.
 
     Raises:
         OutcomeUnknownError: a write may have taken effect, or may still do so.
     """
     last: tuple[Member, KvorumError] | None = None
     for count, member in enumerate(replicas, 1):
-        left_s = max(end - time.monotonic(), 0.0)
+        left_s = max(deadline - time.monotonic(), 0.0)
         share = 1 if writes else len(replicas) - count + 1
         try:
-            return member, await call(member, end=time.monotonic() + left_s / share)
+            return member, await call(member, deadline=time.monotonic() + left_s / share)
         except KvorumError as error:
-            if writes and not isinstance(error, _NotAskedError):
-                known = write_error(error, error.__cause__, member.name)
-                if known is not error:
-                    raise known from error
+            if writes and not isinstance(error, _NotSentError):
+                classified = grpc_write_error(error, error.__cause__, member.name)
+                if classified is not error:
+                    raise classified from error
             last = (member, error)
     if last is None:
-        raise UnavailableError("no replica of the block's slot is known")
+        raise UnavailableError("the block's slot has no known replica")
     return last
 
 
@@ -285,30 +272,32 @@ async def _collect(
     call: Callable[[], Any],
     member: Member,
     batch: Sequence[int],
-    given: dict[tuple[int, Member], T | KvorumError],
+    results: dict[tuple[int, Member], T | KvorumError],
 ) -> None:
     try:
         items: Sequence[T | KvorumError] = await call()
     except KvorumError as error:
         items = [error] * len(batch)
-    given.update({(position, member): item for position, item in zip(batch, items, strict=True)})
+    results.update({(position, member): item for position, item in zip(batch, items, strict=True)})
 
 
-def _answers(members: Sequence[Member], items: Sequence[T | KvorumError]) -> Answers[T]:
-    given, error = [], None
+def _replica_responses(
+    members: Sequence[Member], items: Sequence[T | KvorumError]
+) -> ReplicaResponses[T]:
+    results, error = [], None
     for member, item in zip(members, items, strict=True):
         if isinstance(item, KvorumError):
             error = error or item
         else:
-            given.append((member, item))
-    return Answers(tuple(given), error)
+            results.append((member, item))
+    return ReplicaResponses(tuple(results), error)
 
 
-def _stat(block: BlockName, answer: Answers[_Stat]) -> BlockStat:
-    holders = [(member, stat.told) for member, stat in answer.given if not stat.told.miss]
+def _stat(block: BlockId, result: ReplicaResponses[_Stat]) -> BlockStat:
+    holders = [(member, stat.stat) for member, stat in result.responses if not stat.stat.miss]
     if not holders:
-        reasons = [miss_of(stat.told.miss) for _, stat in answer.given]
-        unknown = reason_of(answer.error) if answer.error else MissReason.NODE_DOWN
+        reasons = [parse_miss_reason(stat.stat.miss) for _, stat in result.responses]
+        unknown = miss_reason_of(result.error) if result.error else MissReason.NODE_DOWN
         return BlockStat(block.index, block.key, reasons[0] if reasons else unknown)
     nearest = holders[0][1]
     return BlockStat(
@@ -325,5 +314,5 @@ def _stat(block: BlockName, answer: Answers[_Stat]) -> BlockStat:
         digest=nearest.digest,
         zones=tuple(nearest.zones) or tuple(member.zone for member, _ in holders),
         version=nearest.version,
-        staleness_s=answer.given[0][1].staleness_s if nearest.version else 0.0,
+        staleness_s=result.responses[0][1].staleness_s if nearest.version else 0.0,
     )

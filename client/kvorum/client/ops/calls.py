@@ -1,7 +1,7 @@
-"""Calls: lookups, fetches and stores under way, and what was learned before the general way begins.
+"""Validated arguments and progress of one lookup, fetch, store or view.
 
-The direct way of the synchronous client begins a call in its caller's thread. Where anything is out
-of the ordinary it leaves the rest, and what it learned, to the general way on the event loop.
+`SyncDriver` records its progress and failures in the call, and `AsyncDriver` continues from there.
+Deadlines are in seconds of `time.monotonic`.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from kvorum.core.keys import Chain
 
 
 @dataclass(slots=True)
-class Trouble:
-    """What the direct way met.
+class FailedAttempts:
+    """Nodes that failed in the caller's thread.
 
     Attributes:
-        late: nodes that did not begin to answer in their usual time.
-        stalled: nodes that made no progress in the middle of a transfer.
-        failed: nodes with the errors that they answered.
+        late: did not start responding in time.
+        stalled: stopped making progress during a transfer.
+        failed: responded with an error.
     """
 
     late: list[str] = field(default_factory=list)
@@ -38,21 +38,16 @@ class Trouble:
 
 @dataclass(slots=True)
 class _Call:
-    """What all calls have in common.
+    """State common to all calls. `started_ns` is 0 unless a history is recorded."""
 
-    Attributes:
-        trouble: what else was learned; None if nothing was.
-        begun_ns: when it began, by `time.monotonic_ns`; 0 if no history is recorded.
-    """
+    failures: FailedAttempts | None = field(default=None, init=False)
+    started_ns: int = field(default=0, init=False)
 
-    trouble: Trouble | None = field(default=None, init=False)
-    begun_ns: int = field(default=0, init=False)
-
-    def note(self) -> Trouble:
-        """Return what was learned, to be added to: there is trouble."""
-        if self.trouble is None:
-            self.trouble = Trouble()
-        return self.trouble
+    def failed_attempts(self) -> FailedAttempts:
+        """Return `failures`, creating it on first use."""
+        if self.failures is None:
+            self.failures = FailedAttempts()
+        return self.failures
 
 
 @dataclass(slots=True)
@@ -60,16 +55,11 @@ class LookupCall(_Call):
     """One lookup.
 
     Attributes:
-        tokens: token ids of the prompt.
-        blocks: its full blocks.
-        budget_s: seconds to wait for the cluster; None for the default budget.
-        lease_s: seconds for which to lease what is found.
-        budget: the time left; None before the prompt is hashed, which the budget does not cover.
-        chain: keys of the prompt, once hashed.
-        state: the responses that the caller's thread received; None if there were none.
-        consistency: how fresh the answer must be, on the strong tier.
-        is_patient: whether the budget may be as long as the strong tier needs.
-        extras: per-request inputs to the keys.
+        blocks: number of full blocks in the prompt.
+        budget_s: time to wait for the cluster; None for the adaptive budget.
+        budget: the time left; starts after the prompt is hashed.
+        state: the responses that the caller's thread received, if any.
+        budget_is_default: whether the caller gave no budget, so the strong tier may extend it.
     """
 
     tokens: Array
@@ -80,45 +70,24 @@ class LookupCall(_Call):
     chain: Chain | None = None
     state: LookupState | None = None
     consistency: Consistency = Consistency.LINEARIZABLE
-    is_patient: bool = False
+    budget_is_default: bool = False
     extras: KeyExtras | None = None
 
 
 @dataclass(slots=True)
 class FetchCall(_Call):
-    """One fetch.
-
-    Attributes:
-        hit: whose blocks are fetched.
-        destination: where the bytes go.
-        layers: range of layers; None for all.
-        end: when to stop, in seconds of the monotonic clock.
-        earlier: what has come already.
-    """
+    """One fetch. `partial` is what the caller's thread has already received."""
 
     hit: Hit
     destination: Destination
     layers: tuple[int, int] | None
-    end: float
-    earlier: FetchOutcome | None = None
+    deadline: float
+    partial: FetchOutcome | None = None
 
 
 @dataclass(slots=True)
 class StoreCall(_Call):
-    """One store.
-
-    Attributes:
-        tokens: token ids of the prompt.
-        source: the bytes of its blocks from `first_block` on.
-        first_block: the first block to store.
-        blocks: full blocks of the prompt.
-        writer: name of the group of workers whose parts belong together.
-        overwrite: whether blocks that are there are replaced.
-        end: when to stop, in seconds of the monotonic clock.
-        done: results so far, by position of the block in the chain.
-        begun: what a history says of it, likewise.
-        extras: per-request inputs to the keys.
-    """
+    """One store of blocks `first_block` to `blocks`. Both dicts are keyed by chain position."""
 
     tokens: Array
     source: Source
@@ -126,32 +95,24 @@ class StoreCall(_Call):
     blocks: int
     writer: str
     overwrite: bool
-    end: float
-    done: dict[int, StoredBlock] = field(default_factory=dict)
-    begun: dict[int, Operation] = field(default_factory=dict)
+    deadline: float
+    results: dict[int, StoredBlock] = field(default_factory=dict)
+    history_ops: dict[int, Operation] = field(default_factory=dict)
     extras: KeyExtras | None = None
 
-    def left(self) -> list[int]:
-        """Return the positions of the blocks that have no result yet, in order."""
+    def remaining(self) -> list[int]:
+        """Return the positions of the blocks without a result, in order."""
         positions = range(self.first_block, self.blocks)
-        if not self.done:
+        if not self.results:
             return list(positions)
-        return [at for at in positions if at not in self.done]
+        return [at for at in positions if at not in self.results]
 
 
 class ViewCall(NamedTuple):
-    """One view.
-
-    Attributes:
-        hit: whose blocks are shown.
-        layers: range of layers; None for all.
-        lease_s: seconds that the view is to last.
-        verify: whether to compare checksums.
-        end: when to stop, in seconds of the monotonic clock.
-    """
+    """One zero-copy view."""
 
     hit: Hit
     layers: tuple[int, int] | None
     lease_s: float
     verify: bool
-    end: float
+    deadline: float

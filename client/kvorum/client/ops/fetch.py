@@ -1,16 +1,7 @@
-"""Fetch: brings the blocks of a hit from the nearest replicas that deliver them, in time.
+"""Fetches the blocks of a hit on the event loop, from several replicas in parallel.
 
-Blocks are grouped by node and stream in parallel. What a node misses, spoils or holds up is asked
-of the next replica; a node that holds blocks up is waited for where there is no other to ask. A
-block is written by one answer at a time, so bytes never mix.
-
-Reading: one answer of one node to a fetch, from the request to the last byte.
-
-Settling: decodes what a fetch brought, and tells nodes which of their blocks don't decode.
-
-A block whose checksum is right and that does not decode was spoiled before its checksum was made:
-the node that sent it would send the same again. So it counts as one with a wrong checksum: the
-node is told, and the fetch goes on at another replica.
+Blocks that a node misses, corrupts or delays are requested from the next replica, as `FetchPlan`
+decides. Only one attempt at a time writes to a block, so responses never mix.
 """
 
 from __future__ import annotations
@@ -27,22 +18,22 @@ from typing import Any, Final, NamedTuple
 
 import grpc.aio
 
-from kvorum.client.buffers.codec import Coder, noting
+from kvorum.client.buffers.codec import BlockCodec, with_decoding
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.cluster.metadata import View
-from kvorum.client.errors import reason_of
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.errors import miss_reason_of
 from kvorum.client.ops.calls import FetchCall
-from kvorum.client.ops.planner import Budgets, FetchPlan, is_busy
+from kvorum.client.ops.planner import FetchPlan, RequestBudgets, is_overloaded
 from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.settings import ClientSettings, Transport
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.connection import Channel
-from kvorum.client.transport.bulk.get import Blocks, Getting, Request, Whole
-from kvorum.client.transport.bulk.pool import Grip, Lines
-from kvorum.client.transport.bulk.stream import Patience
-from kvorum.client.transport.grpc_get import Assembly, Expected
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.get import BulkGet, ExclusiveWrite, GetItems, GetRequest
+from kvorum.client.transport.bulk.pool import CancelHandle, Transports
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.grpc_get import ExpectedItem, GetAssembler
 from kvorum.client.transport.rpc import (
     CALL_S_MIN,
     clear_tracebacks,
@@ -58,43 +49,29 @@ from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.bulk import GetItem, Opcode, pack_read
 from kvorum.v1.status import from_rpc_error
 
-_END_S: Final = 0.01
-_SLACK: Final = 2.0
-"""Stalls that a transfer thread sits out: the fetch, which sees all nodes, gives up before it."""
+_EOF_WAIT_S: Final = 0.01
+_THREAD_STALLS: Final = 2.0
+"""Transfer threads wait this many stall periods, so that `FetchRunner` decides first."""
 _TICK_S: Final = 0.02
 _BUSY_S: Final = 0.03
-_ANEW_STALLS: Final = 2
-"""Stalls after which a node is asked anew that nobody can replace."""
-_UNREACHED_S: Final = 0.1
-"""Seconds between two attempts to reach a node that fell silent."""
+_RECONNECT_STALLS: Final = 2
+"""Stall periods after which a node without alternatives gets a new request."""
+_UNREACHABLE_RETRY_S: Final = 0.1
+"""Delay between attempts to reach a silent node."""
 
 
-class Sink(NamedTuple):
-    """Where the bytes of an answer go.
-
-    Attributes:
-        destination: the memory.
-        claim: says whether a position may be written now; called in any thread.
-        done: is told what became of a position; see `Assembly`.
-    """
+class BlockSink(NamedTuple):
+    """The destination of a read, with its `claim` and `done` callbacks; see `GetRequest`."""
 
     destination: Destination
     claim: Callable[[int], bool]
     done: Callable[[int, MissReason | bool], None]
 
 
-class GetCall(NamedTuple):
-    """What all calls of one fetch have in common.
+class GetContext(NamedTuple):
+    """Parameters shared by all requests of one fetch. `frame_sizes` is None for opaque blocks."""
 
-    Attributes:
-        view: what is known of the cluster.
-        hit: whose blocks are fetched, with its leases.
-        part: which part.
-        layers: range of layers; None for all.
-        frame_sizes: bytes of each frame of an item; None if only the answer knows.
-    """
-
-    view: View
+    meta: ClusterMetadata
     hit: Hit
     part: int
     layers: tuple[int, int] | None
@@ -102,25 +79,25 @@ class GetCall(NamedTuple):
 
     def bulk_request(
         self,
-        channel: Channel,
-        patience: Patience,
+        conn: Connection,
+        timeouts: Timeouts,
         positions: Sequence[int],
         blocks: Sequence[LocatedBlock],
-        sink: Sink,
+        sink: BlockSink,
         all_done: Callable[[int, int], None] | None = None,
-    ) -> Request:
-        """Return the request for blocks at these positions on a channel of the bulk plane."""
-        view, hit, part, layers, frame_sizes = self
+    ) -> GetRequest:
+        """Return the bulk request for `blocks`, which go to `positions`."""
+        meta, hit, part, layers, frame_sizes = self
         destination, claim, done = sink
         incarnation = 0
         for lease in hit.leases:
-            if lease.node == channel.node:
+            if lease.node == conn.node:
                 incarnation = lease.incarnation
-        items = Blocks(blocks, part, layers or (0, 0))
-        handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
-        whole = None if all_done is None else Whole(items, all_done)
-        largest = max([block.size_bytes for block in blocks]) // view.fingerprint.parts or 1
-        return Request(
+        items = GetItems(blocks, part, layers or (0, 0))
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+        whole = None if all_done is None else ExclusiveWrite(items, all_done)
+        largest = max([block.size_bytes for block in blocks]) // meta.fingerprint.parts or 1
+        return GetRequest(
             items,
             positions,
             frame_sizes,
@@ -133,13 +110,13 @@ class GetCall(NamedTuple):
             largest,
         )
 
-    def request(self, blocks: Sequence[LocatedBlock], node: str) -> cache_pb2.GetRequest:
-        """Return the request to a node for these blocks."""
+    def grpc_request(self, blocks: Sequence[LocatedBlock], node: str) -> cache_pb2.GetRequest:
+        """Return the gRPC request for `blocks`."""
         begin, end = self.layers or (0, 0)
         lease = next((lease for lease in self.hit.leases if lease.node == node), None)
         return cache_pb2.GetRequest(
-            context=request_context(self.view.map_digest),
-            namespace=namespace_ref(self.view.namespace, self.view.fingerprint_digest),
+            context=request_context(self.meta.map_digest),
+            namespace=namespace_ref(self.meta.namespace, self.meta.fingerprint_digest),
             items=[
                 cache_pb2.GetItem(
                     block=common_pb2.BlockRef(key=block.key, slot=block.slot),
@@ -161,85 +138,74 @@ class GetCall(NamedTuple):
         )
 
 
-class Reading:
-    """One node's answer: over the bulk plane, and what did not come that way over gRPC.
+class FetchAttempt:
+    """One read from one node: over the bulk protocol, then over gRPC for what is left.
 
     Attributes:
-        member: the node that was asked.
-        positions: the blocks that it was asked for.
-        hedged: whether another replica was asked because this one was slow.
-        dropped: whether it was given up.
-        silent: whether the node said nothing for long, which it may do because it is busy.
-        bytes_by_transport: payload bytes that came each way.
-        corrupt: blocks whose bytes or headers were not what was announced.
-        reported: those of them that were reported to the node.
-
-    Args:
-        lines: the ways to nodes.
-        member: the node to ask.
-        call: what all requests of the fetch have in common.
-        blocks: what to ask for, by position in the destination.
-        sink: where the bytes go.
+        hedged: whether it is a hedge or has been hedged.
+        dropped: whether it was abandoned.
+        silent: whether the node sent nothing for a stall period; it may only be busy.
+        reported: number of corrupt blocks reported to the node.
     """
 
     def __init__(
         self,
-        lines: Lines,
+        transports: Transports,
         member: Member,
-        call: GetCall,
+        call: GetContext,
         blocks: Mapping[int, LocatedBlock],
-        sink: Sink,
+        sink: BlockSink,
     ) -> None:
         self.member = member
         self.positions = tuple(blocks)
         self.hedged = self.dropped = self.silent = False
         self.bytes_by_transport: Counter[str] = Counter()
         self.corrupt = self.reported = 0
-        self._lines = lines
-        self._call = call
-        self._left = dict(blocks)
+        self._transports = transports
+        self._context = call
+        self._pending = dict(blocks)
         self._sink = sink
         self._started_at = self._progress_at = time.monotonic()
         self._begun = False
-        self._asked_at = float("inf")
+        self._sent_at = float("inf")
         self._queued = False
-        self._assembly: Assembly | None = None
-        self._grip = Grip()
-        self._getting: Getting | None = None
+        self._assembler: GetAssembler | None = None
+        self._cancel_handle = CancelHandle()
+        self._bulk_get: BulkGet | None = None
 
     @property
     def begun(self) -> bool:
-        """Whether a frame came."""
-        return self._begun or (self._getting is not None and self._getting.begun)
+        """Whether the response has started."""
+        return self._begun or (self._bulk_get is not None and self._bulk_get.begun)
 
     @property
     def started_at(self) -> float:
-        """When the node was asked, in seconds of the monotonic clock; now if it was not yet."""
+        """When the request was sent; now while it is queued for a thread."""
         return time.monotonic() if self._queued else self._started_at
 
     @property
     def progress_at(self) -> float:
-        """When the last bytes came, or the node was asked."""
+        """When the last bytes arrived, or else when the request was sent."""
         if self._queued:
             return time.monotonic()
-        if self._getting is not None:
-            return self._getting.progress_at
+        if self._bulk_get is not None:
+            return self._bulk_get.progress_at
         return self._progress_at
 
     def drop(self) -> None:
-        """Give the answer up: whatever it has not brought will be free for others."""
+        """Abandon the attempt, so that others can claim its remaining blocks."""
         self.dropped = True
-        if self._assembly is not None:
+        if self._assembler is not None:
             self._fail_rest(MissReason.TIMEOUT)
 
-    async def run(self, end: float) -> KvorumError | None:
-        """Read the answer to its end; return the error that ended it, if one did."""
+    async def run(self, deadline: float) -> KvorumError | None:
+        """Read the whole response; return the error that ended it, if any."""
         name = self.member.name
         try:
-            if self._lines.plane.pool(self.member) is not None:
-                await self._read_bulk(end)
-            if self._left and not self.dropped:
-                await self._read(end)
+            if self._transports.bulk.pool(self.member) is not None:
+                await self._read_bulk(deadline)
+            if self._pending and not self.dropped:
+                await self._read_grpc(deadline)
         except grpc.aio.AioRpcError as error:
             return self._fail(from_rpc_error(error, name))
         except KvorumError as error:
@@ -247,38 +213,38 @@ class Reading:
         except asyncio.CancelledError as error:
             clear_tracebacks(error)
             raise_if_cancelled()
-            self.silent = True  # it did not answer a probe, and its connections were closed
+            self.silent = True  # a failed probe closed its channels
             return self._fail(UnavailableError(f"the channel to {name} was closed"))
         finally:
             if self.dropped:
                 self._fail_rest(MissReason.TIMEOUT)
             # A cancelled task's traceback still refers to this object.
-            self._assembly = None
+            self._assembler = None
             del self._sink
         return None
 
     def _fail(self, error: KvorumError) -> KvorumError:
         if isinstance(error, DeadlineError | UnavailableError) and not self.begun:
-            self.silent |= time.monotonic() - self._asked_at >= self._lines.plane.stall_s
-        self._lines.caller.failed(self.member.name, error)
-        self._fail_rest(reason_of(error))
+            self.silent |= time.monotonic() - self._sent_at >= self._transports.bulk.stall_s
+        self._transports.rpc.record_failure(self.member.name, error)
+        self._fail_rest(miss_reason_of(error))
         return error
 
     def _fail_rest(self, reason: MissReason) -> None:
-        for position in list(self._left):
+        for position in list(self._pending):
             self._done(position, reason)
 
     def _done(self, position: int, outcome: MissReason | bool) -> None:
-        if self._left.pop(position, None) is not None:
+        if self._pending.pop(position, None) is not None:
             self._sink.done(position, outcome)
 
-    # ------------------------------------------------------------ over the bulk plane
-
-    async def _read_bulk(self, end: float) -> None:
+    async def _read_bulk(self, deadline: float) -> None:
         outcomes: list[tuple[int, MissReason | bool]] = []
         self._queued = True
         try:
-            await self._lines.plane.threads.work(lambda: self._transfer(end, outcomes), self._grip)
+            await self._transports.bulk.executor.run_transfer(
+                lambda: self._transfer(deadline, outcomes), self._cancel_handle
+            )
         except asyncio.CancelledError:
             self.dropped = True
             raise
@@ -287,143 +253,129 @@ class Reading:
             self._progress_at = self._started_at = time.monotonic()
             for position, outcome in outcomes:
                 self._done(position, outcome)
-            if self._getting is not None:
-                self._take_counts(self._getting)
-                self._getting = None
+            if self._bulk_get is not None:
+                self._record_counts(self._bulk_get)
+                self._bulk_get = None
 
-    def _transfer(self, end: float, outcomes: list[tuple[int, MissReason | bool]]) -> None:
-        """Read what can be read over the bulk plane; runs in a transfer thread."""
-        plane, member = self._lines.plane, self.member
-        self._asked_at = self._started_at = self._progress_at = time.monotonic()
-        self._queued = False  # to be slow to take a connection is to be slow
-        channel = plane.acquire(member, end)
-        if channel is None:
+    def _transfer(self, deadline: float, outcomes: list[tuple[int, MissReason | bool]]) -> None:
+        """Read over the bulk protocol; runs in a transfer thread."""
+        bulk, member = self._transports.bulk, self.member
+        self._sent_at = self._started_at = self._progress_at = time.monotonic()
+        self._queued = False  # connection time counts towards the node's latency
+        conn = bulk.acquire(member, deadline)
+        if conn is None:
             return
-        patience = Patience(end, plane.stall_s * _SLACK)
+        timeouts = Timeouts(deadline, bulk.stall_s * _THREAD_STALLS)
 
         def note(position: int, outcome: MissReason | bool) -> None:
             outcomes.append((position, outcome))
 
-        def get(channel: Channel) -> None:
-            request = self._call.bulk_request(
-                channel,
-                patience,
-                list(self._left),
-                list(self._left.values()),
-                self._sink._replace(done=noting(self._sink.destination, note)),
+        def get(conn: Connection) -> None:
+            request = self._context.bulk_request(
+                conn,
+                timeouts,
+                list(self._pending),
+                list(self._pending.values()),
+                self._sink._replace(done=with_decoding(self._sink.destination, note)),
             )
-            self._getting = Getting(channel, request, patience, patience.stall_s)
-            self._getting.run()
+            self._bulk_get = BulkGet(conn, request, timeouts, timeouts.stall_s)
+            self._bulk_get.run()
 
-        exchange.exchange(plane, member, channel, get, self._grip)
+        exchange.run_on_connection(bulk, member, conn, get, self._cancel_handle)
 
-    def _take_counts(self, getting: Getting) -> None:
-        health = self._lines.caller.health.of(self.member.name)
-        self.bytes_by_transport[getting.transport] += getting.payload_bytes
-        self.corrupt += getting.corrupt
-        self.reported += len(getting.spoiled)
-        if getting.begun:
+    def _record_counts(self, bulk_get: BulkGet) -> None:
+        health = self._transports.rpc.health.of(self.member.name)
+        self.bytes_by_transport[bulk_get.transport] += bulk_get.payload_bytes
+        self.corrupt += bulk_get.corrupt
+        self.reported += len(bulk_get.corrupt_items)
+        if bulk_get.begun:
             self._begun = True
-            health.reads.add(getting.first_s)
-        if getting.complete:
+            health.reads.add(bulk_get.first_byte_s)
+        if bulk_get.complete:
             health.breaker.record_success()
 
-    # ------------------------------------------------------------ over gRPC
-
-    async def _read(self, end: float) -> None:
-        caller, blocks = self._lines.caller, dict(self._left)
-        self._asked_at = min(self._asked_at, time.monotonic())
-        sizes = self._call.frame_sizes
-        assembly = self._assembly = Assembly(
-            [Expected(position, block.group, sizes) for position, block in blocks.items()],
+    async def _read_grpc(self, deadline: float) -> None:
+        rpc, blocks = self._transports.rpc, dict(self._pending)
+        self._sent_at = min(self._sent_at, time.monotonic())
+        sizes = self._context.frame_sizes
+        assembler = self._assembler = GetAssembler(
+            [ExpectedItem(position, block.group, sizes) for position, block in blocks.items()],
             self._sink.destination,
             claim=self._sink.claim,
-            done=noting(self._sink.destination, self._done),
+            done=with_decoding(self._sink.destination, self._done),
         )
-        call = caller.link(self.member).get()(
-            self._call.request(list(blocks.values()), self.member.name),
-            timeout=max(end - time.monotonic(), CALL_S_MIN),
-            metadata=caller.metadata,
+        call = rpc.link(self.member).get()(
+            self._context.grpc_request(list(blocks.values()), self.member.name),
+            timeout=max(deadline - time.monotonic(), CALL_S_MIN),
+            metadata=rpc.metadata,
         )
         try:
-            while not assembly.over:
+            while not assembler.finished:
                 frame: Any = await call.read()
                 if frame is grpc.aio.EOF:
-                    raise ChecksumError(f"{self.member.name} cut the answer short", field="chunks")
-                self._note_progress()
-                assembly.take(frame)
-                del frame  # the next one finds its memory, which is in the processor's cache
-            await _end_of(call)
+                    raise ChecksumError(
+                        f"truncated response from {self.member.name}", field="chunks"
+                    )
+                self._record_progress()
+                assembler.feed(frame)
+                del frame  # the next frame reuses this memory while it is cached
+            await _await_eof(call)
         finally:
             call.cancel()
-            self.bytes_by_transport[Transport.GRPC.value] += assembly.payload_bytes
-            self.corrupt += assembly.corrupt
-        caller.health.of(self.member.name).breaker.record_success()
+            self.bytes_by_transport[Transport.GRPC.value] += assembler.payload_bytes
+            self.corrupt += assembler.corrupt
+        rpc.health.of(self.member.name).breaker.record_success()
 
-    def _note_progress(self) -> None:
+    def _record_progress(self) -> None:
         self._progress_at = time.monotonic()
         if not self._begun:
             self._begun = True
-            reads = self._lines.caller.health.of(self.member.name).reads
+            reads = self._transports.rpc.health.of(self.member.name).reads
             reads.add(self._progress_at - self._started_at)
 
 
-async def _end_of(call: grpc.aio.UnaryStreamCall[Any, Any]) -> None:
-    """Let the call end by itself, which spares the node a cancellation; nothing depends on it."""
+async def _await_eof(call: grpc.aio.UnaryStreamCall[Any, Any]) -> None:
+    """Briefly wait for the stream to end, which saves the node a cancellation."""
     with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError):
-        async with asyncio.timeout(_END_S):
+        async with asyncio.timeout(_EOF_WAIT_S):
             await call.read()
 
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """What all calls of one fetch have in common.
-
-    Attributes:
-        group: runs the calls.
-        members: the nodes that may be asked, by name.
-        blocks: what is fetched, by position.
-        destination: where the bytes go.
-        call: what all requests have in common.
-        plan: decides whom to ask.
-        end: when to stop, in seconds of the monotonic clock.
-        is_rest: whether it goes on with what another one began.
-    """
+    """State of one run. `is_continuation` is set if an earlier run fetched some blocks."""
 
     group: asyncio.TaskGroup
     members: Mapping[str, Member]
     blocks: Sequence[LocatedBlock]
     destination: Destination
-    call: GetCall
+    context: GetContext
     plan: FetchPlan
-    end: float
-    is_rest: bool
+    deadline: float
+    is_continuation: bool
 
 
-class Fetch:
-    """One fetch.
-
-    Args:
-        lines: the ways to nodes.
-        budgets: pay for hedges and retries.
-        settings: waits.
-        stats: counts.
-    """
+class FetchRunner:
+    """Executes the `FetchPlan` of one fetch."""
 
     def __init__(
-        self, lines: Lines, budgets: Budgets, settings: ClientSettings, stats: ClientStats
+        self,
+        transports: Transports,
+        budgets: RequestBudgets,
+        settings: ClientSettings,
+        stats: ClientStats,
     ) -> None:
-        self._lines = lines
-        self._health = lines.caller.health
+        self._transports = transports
+        self._health = transports.rpc.health
         self._budgets = budgets
         self._hedges, self._retries = budgets
         self._settings = settings
         self._stall_s = settings.stall_s
         self._stats = stats
-        self._running: dict[asyncio.Task[KvorumError | None], Reading] = {}
-        self._bytes: Counter[str] = Counter()
-        self._transports: Counter[str] = Counter()
-        self._lock = threading.Lock()  # claims come from transfer threads, too
+        self._running: dict[asyncio.Task[KvorumError | None], FetchAttempt] = {}
+        self._bytes_by_zone: Counter[str] = Counter()
+        self._bytes_by_transport: Counter[str] = Counter()
+        self._lock = threading.Lock()  # transfer threads also claim blocks
         self._errors: list[KvorumError] = []
         self._nodes: dict[int, str] = {}
 
@@ -431,66 +383,68 @@ class Fetch:
         self,
         blocks: Sequence[LocatedBlock],
         destination: Destination,
-        call: GetCall,
-        end: float,
-        earlier: FetchOutcome | None = None,
+        call: GetContext,
+        deadline: float,
+        previous: FetchOutcome | None = None,
     ) -> FetchOutcome:
-        """Bring blocks; never raises for a cluster in trouble. Nothing is written afterwards.
+        """Fetch `blocks`, continuing from `previous`; cluster failures never raise.
 
-        Args:
-            blocks: what to bring, a prefix.
-            destination: where the bytes go; the caller finishes it.
-            call: what all calls of this fetch have in common.
-            end: when to stop, in seconds of the monotonic clock.
-            earlier: what an earlier run for the same destination came to, to go on from.
+        Nothing is written to `destination` after this returns. The caller finishes it.
         """
-        self._stall_s = self._settings.stall_of(strong=call.view.strong)
-        members = {member.name: member for member in call.view.map.members}
-        tried = frozenset[str]() if earlier is None else earlier.tried
-        candidates = self._candidates(call.view, members, blocks, tried)
+        self._stall_s = self._settings.stall_of(strong=call.meta.strong)
+        members = {member.name: member for member in call.meta.map.members}
+        tried = frozenset[str]() if previous is None else previous.tried
+        candidates = self._candidates(call.meta, members, blocks, tried)
         plan = FetchPlan(candidates, self._settings.attempts_max, self._health.allows)
-        if earlier is not None:
-            plan.skip(earlier.received)
-            for position, nodes in earlier.spoiled.items():
-                if position not in earlier.received:
-                    plan.spoiled(position, nodes)
-            self._nodes.update((at, earlier.sender(at)) for at in earlier.received)
-            self._bytes.update(earlier.bytes_by_zone)
-            self._transports.update(earlier.bytes_by_transport)
+        if previous is not None:
+            plan.mark_received(previous.received)
+            for position, nodes in previous.corrupt_sources.items():
+                if position not in previous.received:
+                    plan.mark_corrupt(position, nodes)
+            self._nodes.update((at, previous.sender(at)) for at in previous.received)
+            self._bytes_by_zone.update(previous.bytes_by_zone)
+            self._bytes_by_transport.update(previous.bytes_by_transport)
         async with asyncio.TaskGroup() as group:
             job = _Job(
-                group, members, blocks, destination, call, plan, end, is_rest=earlier is not None
+                group,
+                members,
+                blocks,
+                destination,
+                call,
+                plan,
+                deadline,
+                is_continuation=previous is not None,
             )
-            while (now := time.monotonic()) < end:
+            while (now := time.monotonic()) < deadline:
                 for node, positions in plan.assign(now).items():
                     self._start(job, node, positions)
-                if plan.settled():
+                if plan.finished():
                     break
                 await self._wait(job)
-                self._leave_stalled(job)
+                self._abandon_stalled(job)
                 self._hedge(job)
             for task in self._running:
                 task.cancel()
-        for reading in self._running.values():
-            self._count(reading)
-            if self._is_slow(reading):
-                self._health.late(reading.member.name)
+        for attempt in self._running.values():
+            self._count(attempt)
+            if self._is_slow(attempt):
+                self._health.record_timeout(attempt.member.name)
         self._running.clear()
         kept, reason = plan.prefix()
         return FetchOutcome(
             kept,
             reason,
-            self._bytes,
+            self._bytes_by_zone,
             self._errors,
             plan.received(),
-            self._transports,
+            self._bytes_by_transport,
             nodes=self._nodes,
-            spoiled={} if earlier is None else earlier.spoiled,
+            corrupt_sources={} if previous is None else previous.corrupt_sources,
         )
 
     def _candidates(
         self,
-        view: View,
+        meta: ClusterMetadata,
         members: Mapping[str, Member],
         blocks: Sequence[LocatedBlock],
         tried: Collection[str],
@@ -503,13 +457,13 @@ class Fetch:
         for block in blocks:
             if (block.nodes, block.slot) not in orders:
                 known = [members[name] for name in block.nodes if name in members]
-                if view.strong:  # a former owner is sure to refuse
-                    known = [one for one in known if one.shard == view.map.shard_of(block.slot)]
-                holders = view.map.nearest(known, view.zone)
-                names = [member.name for member in (*holders, *view.replicas_of(block.slot))]
+                if meta.strong:  # a former owner is sure to refuse
+                    known = [one for one in known if one.shard == meta.map.shard_of(block.slot)]
+                holders = meta.map.nearest(known, meta.zone)
+                names = [member.name for member in (*holders, *meta.replicas_of(block.slot))]
                 order = sorted(
                     dict.fromkeys(names),
-                    key=lambda name: (self._health.doubted(name), name in tried),
+                    key=lambda name: (self._health.is_suspect(name), name in tried),
                 )
                 orders[block.nodes, block.slot] = order
         return [orders[block.nodes, block.slot] for block in blocks]
@@ -517,22 +471,22 @@ class Fetch:
     def _start(
         self, job: _Job, node: str, positions: Sequence[int], *, hedge: bool = False
     ) -> None:
-        """Ask a node for blocks, in as many calls as the protocol wants."""
-        again = job.plan.started(node, positions)
+        """Request blocks from a node, in batches of at most `BATCH_ITEMS_MAX`."""
+        is_retry = job.plan.started(node, positions)
         if hedge:
             self._stats.hedges += 1
-        elif again:
+        elif is_retry:
             self._stats.failovers += 1
-        elif not job.is_rest:
+        elif not job.is_continuation:
             self._budgets.earn()
         for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
             batch = positions[start : start + limits.BATCH_ITEMS_MAX]
-            reading = self._reading(job, node, batch)
-            reading.hedged = hedge
-            self._running[job.group.create_task(reading.run(job.end))] = reading
+            attempt = self._new_attempt(job, node, batch)
+            attempt.hedged = hedge
+            self._running[job.group.create_task(attempt.run(job.deadline))] = attempt
 
-    def _reading(self, job: _Job, node: str, positions: Sequence[int]) -> Reading:
-        owner = object()  # not the reading: a reference cycle would keep the destination alive
+    def _new_attempt(self, job: _Job, node: str, positions: Sequence[int]) -> FetchAttempt:
+        owner = object()  # not the attempt: a reference cycle would keep the destination alive
 
         def claim(position: int) -> bool:
             with self._lock:
@@ -544,16 +498,18 @@ class Fetch:
                 if outcome is True:
                     self._nodes[position] = node
                 elif outcome is False:
-                    job.plan.yielded(node, position)
+                    job.plan.mark_yielded(node, position)
 
         blocks = {position: job.blocks[position] for position in positions}
-        sink = Sink(job.destination, claim, done)
-        return Reading(self._lines, job.members[node], job.call, blocks, sink)
+        sink = BlockSink(job.destination, claim, done)
+        return FetchAttempt(self._transports, job.members[node], job.context, blocks, sink)
 
     async def _wait(self, job: _Job) -> None:
-        """Wait until an answer is over, or something else is to be done."""
+        """Wait until an attempt ends or a hedge, retry or stall check is due."""
         now = time.monotonic()
-        timeout = max(min(job.end, now + _TICK_S, self._hedge_at(), job.plan.due()) - now, 0)
+        timeout = max(
+            min(job.deadline, now + _TICK_S, self._hedge_at(), job.plan.next_retry_at()) - now, 0
+        )
         if not self._running:
             await asyncio.sleep(timeout)
             return
@@ -561,147 +517,131 @@ class Fetch:
             self._running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
         )
         for task in done:
-            reading = self._running.pop(task)
-            self._count(reading)
+            attempt = self._running.pop(task)
+            self._count(attempt)
             error = None if task.cancelled() else task.result()
             if error is not None:
-                self._note_silence(job, reading, error)
-                self._take_error(job, reading, error)
+                self._record_silence(job, attempt, error)
+                self._handle_error(job, attempt, error)
 
-    def _note_silence(self, job: _Job, reading: Reading, error: KvorumError) -> None:
-        """An answer failed: keep a node in mind that fell silent, or can't be reached since."""
-        name, unreached = reading.member.name, isinstance(error, UnavailableError)
-        if reading.dropped or self._lines.plane.closed:
+    def _record_silence(self, job: _Job, attempt: FetchAttempt, error: KvorumError) -> None:
+        """Keep a node as a candidate if it went silent, or has been unreachable since."""
+        name, unreachable = attempt.member.name, isinstance(error, UnavailableError)
+        if attempt.dropped or self._transports.bulk.closed:
             return
-        if reading.silent or (unreached and job.plan.is_silent(name)):
-            wait_s = _UNREACHED_S if unreached else 0.0
-            job.plan.fell_silent(name, reading.positions, time.monotonic() + wait_s)
+        if attempt.silent or (unreachable and job.plan.is_silent(name)):
+            wait_s = _UNREACHABLE_RETRY_S if unreachable else 0.0
+            job.plan.mark_silent(name, attempt.positions, time.monotonic() + wait_s)
 
-    def _count(self, reading: Reading) -> None:
-        """An answer is over: count what came of it."""
-        self._bytes[reading.member.zone] += reading.bytes_by_transport.total()
-        self._transports.update(reading.bytes_by_transport)
-        self._stats.count_corrupt(reading.corrupt, reading.reported)
+    def _count(self, attempt: FetchAttempt) -> None:
+        self._bytes_by_zone[attempt.member.zone] += attempt.bytes_by_transport.total()
+        self._bytes_by_transport.update(attempt.bytes_by_transport)
+        self._stats.count_corrupt(attempt.corrupt, attempt.reported)
 
-    def _take_error(self, job: _Job, reading: Reading, error: KvorumError) -> None:
+    def _handle_error(self, job: _Job, attempt: FetchAttempt, error: KvorumError) -> None:
         self._errors.append(error)
         if not self._retries.allows(error):
-            job.plan.give_up(reading.positions)
-        elif is_busy(error):
+            job.plan.give_up(attempt.positions)
+        elif is_overloaded(error):
             wait_s = error.retry_after_s or _BUSY_S * random.uniform(0.5, 1.5)  # noqa: S311  # jitter
             until = time.monotonic() + wait_s
-            if until < job.end:
-                job.plan.postpone(reading.member.name, reading.positions, until)
+            if until < job.deadline:
+                job.plan.postpone(attempt.member.name, attempt.positions, until)
 
-    def _leave_stalled(self, job: _Job) -> None:
-        """Give up on answers that made no progress for long, if their blocks can go elsewhere.
+    def _abandon_stalled(self, job: _Job) -> None:
+        """Abandon stalled attempts whose blocks have another replica.
 
-        If they can't, the same node is asked anew after a while: the connection may be dead.
+        Without one, repeat the request after a while, because the connection may be dead.
         """
         now = time.monotonic()
-        for task, reading in self._running.items():
-            silent_s = now - reading.progress_at
-            if reading.dropped or silent_s < self._stall_s:
+        for task, attempt in self._running.items():
+            silent_s = now - attempt.progress_at
+            if attempt.dropped or silent_s < self._stall_s:
                 continue
-            if not reading.silent:
-                reading.silent = True
-                self._health.stalled(reading.member.name)
-            if silent_s >= _ANEW_STALLS * self._stall_s or job.plan.hedge(reading.positions):
-                job.plan.fell_silent(reading.member.name, reading.positions, now)
-                reading.drop()
+            if not attempt.silent:
+                attempt.silent = True
+                self._health.record_stall(attempt.member.name)
+            if silent_s >= _RECONNECT_STALLS * self._stall_s or job.plan.hedge(attempt.positions):
+                job.plan.mark_silent(attempt.member.name, attempt.positions, now)
+                attempt.drop()
                 task.cancel()
 
-    def _slow_at(self, reading: Reading) -> float:
-        """Return when an answer that has not begun is slower than the node usually is."""
-        return reading.started_at + self._health.of(reading.member.name).reads.hedge_delay_s
+    def _slow_at(self, attempt: FetchAttempt) -> float:
+        return attempt.started_at + self._health.of(attempt.member.name).reads.hedge_delay_s
 
-    def _is_slow(self, reading: Reading) -> bool:
-        return not reading.begun and time.monotonic() >= self._slow_at(reading)
+    def _is_slow(self, attempt: FetchAttempt) -> bool:
+        return not attempt.begun and time.monotonic() >= self._slow_at(attempt)
 
     def _hedge_at(self) -> float:
-        """Return when the first answer that has not begun becomes slow."""
+        """Return when the next hedge is due."""
         waited_for = (r for r in self._running.values() if not (r.begun or r.hedged or r.dropped))
         return min(map(self._slow_at, waited_for), default=float("inf"))
 
     def _hedge(self, job: _Job) -> None:
-        """Ask another replica beside those that have not begun to answer in their usual time."""
-        for reading in list(self._running.values()):
-            if reading.hedged or not self._is_slow(reading):
+        """Hedge the attempts whose response has not started within the node's usual latency."""
+        for attempt in list(self._running.values()):
+            if attempt.hedged or not self._is_slow(attempt):
                 continue
-            reading.hedged = True
-            for node, positions in job.plan.hedge(reading.positions).items():
+            attempt.hedged = True
+            for node, positions in job.plan.hedge(attempt.positions).items():
                 if self._hedges.spend():
                     self._start(job, node, positions, hedge=True)
 
 
-class Settling:
-    """Settles the fetches of one client.
+class FetchDecoder:
+    """Decodes fetched blocks and reports undecodable ones to the node that sent them.
 
-    Args:
-        coder: decodes blocks.
-        lines: the ways to nodes.
-        stats: counts.
+    Such a block was corrupted before it was checksummed, so the node would send the same bytes
+    again. It is treated as a checksum failure and fetched from another replica.
     """
 
-    def __init__(self, coder: Coder, lines: Lines, stats: ClientStats) -> None:
-        self._coder = coder
-        self._plane = lines.plane
+    def __init__(self, codec: BlockCodec, transports: Transports, stats: ClientStats) -> None:
+        self._codec = codec
+        self._bulk = transports.bulk
         self._stats = stats
 
-    def settle(self, call: FetchCall, outcome: FetchOutcome, get: GetCall) -> bool:
-        """Decode what a fetch brought, and keep in its outcome what of that is intact.
+    def decode(self, call: FetchCall, outcome: FetchOutcome, get: GetContext) -> bool:
+        """Decode and remove undecodable blocks from `outcome`; return whether there were none.
 
-        Called in any thread but that of the event loop.
-
-        Args:
-            call: the fetch.
-            outcome: what it came to; changed.
-            get: what its requests have in common.
-
-        Returns:
-            Whether all could be decoded; what could not is left to other replicas.
+        Blocks, so it must not run on the event loop.
         """
-        bad = self._coder.decode(call.destination, outcome.blocks)
+        bad = self._codec.decode(call.destination, outcome.blocks)
         if not bad:
             return True
         senders: defaultdict[str, list[int]] = defaultdict(list)
         for position in bad:
             sender = outcome.sender(position)
             senders[sender].append(position)
-            outcome.spoiled.setdefault(position, set()).add(sender)
+            outcome.corrupt_sources.setdefault(position, set()).add(sender)
         outcome.blocks, outcome.reason = bad[0], MissReason.CHECKSUM
         outcome.received = outcome.received.difference(bad)
-        told = 0
+        reported = 0
         for name, positions in senders.items():
-            member = get.view.holder((name,))
+            member = get.meta.holder((name,))
             if member is not None and self._report(member, call, positions, get):
-                told += len(positions)
-        self._stats.count_corrupt(len(bad), told)
+                reported += len(positions)
+        self._stats.count_corrupt(len(bad), reported)
         return False
 
     def _report(
-        self, member: Member, call: FetchCall, positions: Sequence[int], get: GetCall
+        self, member: Member, call: FetchCall, positions: Sequence[int], get: GetContext
     ) -> bool:
-        """Tell a node which of its blocks don't decode; return whether it took note.
-
-        Only the bulk plane has a word for it. Nothing depends on it: the node looks at its copy
-        again, and counts.
-        """
-        channel = self._plane.acquire(member, call.end)
-        if channel is None:
+        """Report blocks, best effort and over the bulk protocol only; return whether it worked."""
+        conn = self._bulk.acquire(member, call.deadline)
+        if conn is None:
             return False
-        patience = Patience(call.end, self._plane.stall_s)
+        timeouts = Timeouts(call.deadline, self._bulk.stall_s)
         begin, end = get.layers or (0, 0)
         blocks = [call.hit.blocks[position] for position in positions]
         items = [GetItem(b.key, get.part, b.group, b.slot, begin, end) for b in blocks]
 
-        def tell(channel: Channel) -> bool:
-            handle = channel.handle(get.view.namespace, get.view.fingerprint_digest, patience)
+        def report(conn: Connection) -> bool:
+            handle = conn.handle(get.meta.namespace, get.meta.fingerprint_digest, timeouts)
             body = pack_read(items)
-            channel.ask(Opcode.REPORT, body, patience, handle=handle, count=len(items))
+            conn.call(Opcode.REPORT, body, timeouts, handle=handle, count=len(items))
             return True
 
         try:
-            return exchange.exchange(self._plane, member, channel, tell) or False
+            return exchange.run_on_connection(self._bulk, member, conn, report) or False
         except KvorumError:
             return False

@@ -1,7 +1,4 @@
-"""Named values: small mutable entries of a namespace, by name.
-
-Calls about named values, checked before anybody is asked.
-"""
+"""Validation and RPCs for named values: small mutable entries of a namespace."""
 
 from __future__ import annotations
 
@@ -16,10 +13,10 @@ from typing import Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
-from kvorum.client.transport.rpc import Caller, raise_if_cancelled, request_context
+from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
@@ -41,7 +38,7 @@ NAME_BYTES_MAX: Final = 512
 VALUE_BYTES_MAX: Final = 64 << 20
 _PIECE_BYTES: Final = limits.FRAME_BYTES
 _PAGE: Final = 1_000
-_ELSEWHERE: Final = frozenset(
+_FAILOVER_CODES: Final = frozenset(
     {
         ErrorCode.DRAINING,
         ErrorCode.NOT_LEADER,
@@ -50,28 +47,20 @@ _ELSEWHERE: Final = frozenset(
         ErrorCode.UNAVAILABLE,
     }
 )
-"""What a node answers that did nothing, and where another one may do it."""
-_UNREAD: Final = (ChecksumError, DeadlineError)
-"""What one node may fail to send, and another one has."""
-_AGAIN_S: Final = 0.1
-_AGAIN_S_MAX: Final = 0.8
+"""Errors after which the request had no effect and another replica may succeed."""
+_READ_FAILOVER_ERRORS: Final = (ChecksumError, DeadlineError)
+"""Additional errors after which a read tries another replica."""
+_RETRY_S: Final = 0.1
+_RETRY_S_MAX: Final = 0.8
 
 T = TypeVar("T")
 Attempt: TypeAlias = "Callable[[Member, float], Awaitable[T]]"
-"""Asks one node, in some seconds."""
+"""Calls one node with a timeout in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class NamedPut:
-    """A write, checked.
-
-    Attributes:
-        name: of the value.
-        value: its bytes.
-        condition: when it takes effect.
-        if_version: the version that the condition names.
-        ttl_ms: milliseconds after which it ends; 0 for never.
-    """
+    """A validated write. `ttl_ms` is 0 for no expiry."""
 
     name: str
     value: bytes
@@ -88,24 +77,25 @@ def prepare_put(
     if_version: int | None,
     ttl_s: float,
 ) -> NamedPut:
-    """Return a write, checked.
-
-    Raises:
-        InvalidArgumentError: an argument is malformed or out of its range.
-    """
+    """Validate the arguments of a write; raises `InvalidArgumentError`."""
     check_value_name(name)
     data = bytes(value)
     if len(data) > VALUE_BYTES_MAX:
         raise InvalidArgumentError(
-            f"a value of {len(data)} bytes", field="value", limit=f"{VALUE_BYTES_MAX} bytes"
+            f"value has {len(data)} bytes", field="value", limit=f"{VALUE_BYTES_MAX} bytes"
         )
     if if_absent and if_version is not None:
         raise InvalidArgumentError(
-            "a write has one condition", field="if_version", limit="if_absent or if_version"
+            "if_absent and if_version are mutually exclusive",
+            field="if_version",
+            limit="one condition",
         )
     if if_version is not None and if_version < 1:
         raise InvalidArgumentError(
-            f"if_version is {if_version}", field="if_version", limit="1 or more; if_absent for none"
+            f"if_version is {if_version}",
+            field="if_version",
+            limit="1 or more",
+            hint="use if_absent for a value that must not exist",
         )
     if not 0 <= ttl_s < 2**50:
         raise InvalidArgumentError(f"ttl_s is {ttl_s}", field="ttl_s", limit="0 to 2**50 s")
@@ -118,33 +108,25 @@ def prepare_put(
     return NamedPut(name, data, condition, if_version or 0, ttl_ms)
 
 
-def check_value_name(name: str, field: str = "name", least: int = 1) -> str:
-    """Return the name of a value, or a prefix, if it is one.
-
-    Raises:
-        InvalidArgumentError: it is too long, or has a zero byte.
-    """
+def check_value_name(name: str, field: str = "name", size_min: int = 1) -> str:
+    """Validate a name or prefix; raises `InvalidArgumentError`."""
     size = len(name.encode())
-    if not least <= size <= NAME_BYTES_MAX or "\0" in name:
+    if not size_min <= size <= NAME_BYTES_MAX or "\0" in name:
         raise InvalidArgumentError(
-            f"{field} has {size} bytes, or a zero byte",
+            f"invalid {field} of {size} bytes",
             field=field,
-            limit=f"{least} to {NAME_BYTES_MAX} bytes of UTF-8 without zero bytes",
+            limit=f"{size_min} to {NAME_BYTES_MAX} bytes of UTF-8 without zero bytes",
         )
     return name
 
 
-class Naming:
-    """Calls about named values.
+class NamedValueOps:
+    """Sends named-value requests, with failover between replicas."""
 
-    Args:
-        caller: calls nodes.
-    """
+    def __init__(self, rpc: RpcClient) -> None:
+        self._rpc = rpc
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-
-    async def put(self, view: View, call: NamedPut, end: float) -> NamedWrite:
+    async def put(self, meta: ClusterMetadata, call: NamedPut, deadline: float) -> NamedWrite:
         """Write a value.
 
         Raises:
@@ -152,8 +134,8 @@ class Naming:
             KvorumError: it took no effect.
         """
         opening = named_pb2.PutNamedOpen(
-            context=request_context(view.map_digest),
-            ref=named_pb2.NamedRef(namespace=view.namespace, name=call.name),
+            context=request_context(meta.map_digest),
+            ref=named_pb2.NamedRef(namespace=meta.namespace, name=call.name),
             size_bytes=len(call.value),
             crc32c=crc32c(call.value),
             condition=call.condition,
@@ -167,56 +149,52 @@ class Naming:
                 yield named_pb2.PutNamedRequest(data=call.value[at : at + _PIECE_BYTES])
 
         async def attempt(member: Member, timeout_s: float) -> NamedWrite:
-            writing = self._stub(member).PutNamed(
-                pieces(), timeout=timeout_s, metadata=self._caller.metadata
+            stream = self._stub(member).PutNamed(
+                pieces(), timeout=timeout_s, metadata=self._rpc.metadata
             )
-            with verdict(writing):
-                answer = await writing
-            return NamedWrite(answer.applied, answer.version)
+            with verdict(stream):
+                response = await stream
+            return NamedWrite(response.applied, response.version)
 
-        return await self._first(view, call.name, attempt, end, writes=True)
+        return await self._call_replicas(meta, call.name, attempt, deadline, writes=True)
 
-    async def delete(self, view: View, name: str, if_version: int, end: float) -> NamedWrite:
+    async def delete(
+        self, meta: ClusterMetadata, name: str, if_version: int, deadline: float
+    ) -> NamedWrite:
         """Delete a value; see `put`."""
         request = named_pb2.DeleteNamedRequest(
-            context=request_context(view.map_digest),
-            ref=named_pb2.NamedRef(namespace=view.namespace, name=name),
+            context=request_context(meta.map_digest),
+            ref=named_pb2.NamedRef(namespace=meta.namespace, name=name),
             if_version=if_version,
         )
 
         async def attempt(member: Member, timeout_s: float) -> NamedWrite:
-            answer = await self._stub(member).DeleteNamed(
-                request, timeout=timeout_s, metadata=self._caller.metadata
+            response = await self._stub(member).DeleteNamed(
+                request, timeout=timeout_s, metadata=self._rpc.metadata
             )
-            return NamedWrite(answer.applied, answer.version)
+            return NamedWrite(response.applied, response.version)
 
-        return await self._first(view, name, attempt, end, writes=True)
+        return await self._call_replicas(meta, name, attempt, deadline, writes=True)
 
     async def get(
-        self, view: View, name: str, consistency: Consistency, end: float
+        self, meta: ClusterMetadata, name: str, consistency: Consistency, deadline: float
     ) -> NamedValue | None:
-        """Return a value; None if there is none.
-
-        Raises:
-            KvorumError: nobody could say, and why.
-        """
+        """Return a value, or None if it does not exist."""
         request = named_pb2.GetNamedRequest(
-            context=request_context(view.map_digest),
-            ref=named_pb2.NamedRef(namespace=view.namespace, name=name),
+            context=request_context(meta.map_digest),
+            ref=named_pb2.NamedRef(namespace=meta.namespace, name=name),
             consistency=consistency.number,
         )
 
         attempt = partial(self._read, request)
-        if view.strong:
-            return await self._first(view, name, attempt, end, writes=False)
-        return await self._nearest(_replicas(view, name), attempt, end)
+        if meta.strong:
+            return await self._call_replicas(meta, name, attempt, deadline, writes=False)
+        return await self._nearest(_replicas(meta, name), attempt, deadline)
 
     async def _read(
         self, request: named_pb2.GetNamedRequest, member: Member, timeout_s: float
     ) -> NamedValue | None:
-        call = self._stub(member).GetNamed(
-            request, timeout=timeout_s, metadata=self._caller.metadata
-        )
+        call = self._stub(member).GetNamed(request, timeout=timeout_s, metadata=self._rpc.metadata)
         first: named_pb2.GetNamedResponse | None = None
         value = bytearray()
         async for piece in call:
@@ -225,48 +203,52 @@ class Naming:
             if len(value) > first.size_bytes:
                 break
         if first is None:
-            raise UnavailableError(f"{member.name} answered nothing")
+            raise UnavailableError(f"empty response from {member.name}")
         if not first.version:
             return None
         if len(value) != first.size_bytes or crc32c(value) != first.crc32c:
-            raise ChecksumError(f"{member.name} sent another value", field="data")
+            raise ChecksumError(
+                f"corrupt value from {member.name}: expected {first.size_bytes} bytes with "
+                f"CRC-32C {first.crc32c:#010x}, got {len(value)} with {crc32c(value):#010x}",
+                field="data",
+            )
         staleness_s = first.answerer.staleness_ms / 1000
         return NamedValue(request.ref.name, bytes(value), first.version, staleness_s)
 
     async def _nearest(
-        self, replicas: Sequence[Member], attempt: Attempt[NamedValue | None], end: float
+        self, replicas: Sequence[Member], attempt: Attempt[NamedValue | None], deadline: float
     ) -> NamedValue | None:
-        """Return what the nearest replica has that has something: others may not have heard yet."""
+        """Return the value from the nearest replica that has one; replication may lag."""
         is_absent = False
         for member in replicas:
-            share_s = (end - time.monotonic()) / len(replicas)
+            share_s = (deadline - time.monotonic()) / len(replicas)
             try:
                 found = await attempt(member, max(share_s, 0.001))
             except (grpc.aio.AioRpcError, KvorumError):
-                continue  # if nobody answers, all are asked again below, which says why
+                continue  # if all fail, the retry below raises the error
             except asyncio.CancelledError:
                 raise_if_cancelled()
                 continue
             if found is not None:
                 return found
             is_absent = True
-        return None if is_absent else await self._of(replicas, attempt, end, writes=False)
+        return (
+            None
+            if is_absent
+            else await self._with_failover(replicas, attempt, deadline, writes=False)
+        )
 
     async def list(
-        self, view: View, prefix: str, consistency: Consistency, end: float
+        self, meta: ClusterMetadata, prefix: str, consistency: Consistency, deadline: float
     ) -> list[NamedEntry]:
-        """Return the values whose names begin with a prefix, by name, of every shard.
-
-        Raises:
-            KvorumError: a shard could not say, and why.
-        """
+        """Return the entries of all shards whose names start with `prefix`, sorted by name."""
         found: list[NamedEntry] = []
-        for replicas in _shards(view):
+        for replicas in _shards(meta):
             after = ""
             while True:
                 request = named_pb2.ListNamedRequest(
-                    context=request_context(view.map_digest),
-                    namespace=view.namespace,
+                    context=request_context(meta.map_digest),
+                    namespace=meta.namespace,
                     prefix=prefix,
                     after=after,
                     count=_PAGE,
@@ -278,30 +260,24 @@ class Naming:
                     timeout_s: float,
                     request: named_pb2.ListNamedRequest = request,
                 ) -> named_pb2.ListNamedResponse:
-                    answer: named_pb2.ListNamedResponse = await self._stub(member).ListNamed(
-                        request, timeout=timeout_s, metadata=self._caller.metadata
+                    response: named_pb2.ListNamedResponse = await self._stub(member).ListNamed(
+                        request, timeout=timeout_s, metadata=self._rpc.metadata
                     )
-                    return answer
+                    return response
 
-                page = await self._of(replicas, attempt, end, writes=False)
+                page = await self._with_failover(replicas, attempt, deadline, writes=False)
                 found += [NamedEntry(one.name, one.version, one.size_bytes) for one in page.entries]
                 if len(page.entries) < _PAGE:
                     break
                 after = page.entries[-1].name
         return sorted(found, key=lambda entry: entry.name)
 
-    async def watch(self, view: View, prefix: str) -> AsyncIterator[NamedChange]:
-        """Yield changes of values whose names begin with a prefix, from now on, without an end.
-
-        It goes on at another replica when one is lost, from where it was.
-
-        Raises:
-            KvorumError: the cluster refuses it.
-        """
+    async def watch(self, meta: ClusterMetadata, prefix: str) -> AsyncIterator[NamedChange]:
+        """Yield changes under `prefix` forever, resuming at another replica after a failure."""
         queue: asyncio.Queue[NamedChange | KvorumError] = asyncio.Queue(_PAGE)
         tasks = [
-            asyncio.ensure_future(self._watch_shard(view, prefix, replicas, queue))
-            for replicas in _shards(view)
+            asyncio.ensure_future(self._watch_shard(meta, prefix, replicas, queue))
+            for replicas in _shards(meta)
         ]
         try:
             while True:
@@ -315,7 +291,7 @@ class Naming:
 
     async def _watch_shard(
         self,
-        view: View,
+        meta: ClusterMetadata,
         prefix: str,
         replicas: Sequence[Member],
         queue: asyncio.Queue[NamedChange | KvorumError],
@@ -323,13 +299,13 @@ class Naming:
         revision, at = 0, 0
         while True:
             request = named_pb2.WatchNamedRequest(
-                context=request_context(view.map_digest),
-                namespace=view.namespace,
+                context=request_context(meta.map_digest),
+                namespace=meta.namespace,
                 prefix=prefix,
                 after_revision=revision,
             )
             member = replicas[at % len(replicas)]
-            call = self._stub(member).WatchNamed(request, metadata=self._caller.metadata)
+            call = self._stub(member).WatchNamed(request, metadata=self._rpc.metadata)
             try:
                 async for step in call:
                     revision = step.revision
@@ -343,57 +319,63 @@ class Naming:
                     await queue.put(error)
                     return
             except asyncio.CancelledError:
-                raise_if_cancelled()  # else the channel was closed, and nobody would notice the end
+                raise_if_cancelled()  # otherwise the channel was closed: resume elsewhere
             finally:
                 call.cancel()
             at += 1
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
 
     def _stub(self, member: Member) -> named_pb2_grpc.NamedServiceAsyncStub:
-        return self._caller.link(member).named
+        return self._rpc.link(member).named
 
-    async def _first(
-        self, view: View, name: str, attempt: Attempt[T], end: float, *, writes: bool
+    async def _call_replicas(
+        self,
+        meta: ClusterMetadata,
+        name: str,
+        attempt: Attempt[T],
+        deadline: float,
+        *,
+        writes: bool,
     ) -> T:
-        return await self._of(_replicas(view, name), attempt, end, writes=writes)
+        return await self._with_failover(_replicas(meta, name), attempt, deadline, writes=writes)
 
-    async def _of(
-        self, replicas: Sequence[Member], attempt: Attempt[T], end: float, *, writes: bool
+    async def _with_failover(
+        self, replicas: Sequence[Member], attempt: Attempt[T], deadline: float, *, writes: bool
     ) -> T:
-        """Ask one replica after the other, nearest first, while that is sure to do no harm."""
-        last: KvorumError = UnavailableError("no replica of the name's slot can be reached")
-        pause_s = _AGAIN_S
+        """Try the replicas in order until the deadline, as long as a retry is safe."""
+        last: KvorumError = UnavailableError("no replica of the name's slot is reachable")
+        pause_s = _RETRY_S
         while True:
             for position, member in enumerate(replicas):
-                left_s = end - time.monotonic()
+                left_s = deadline - time.monotonic()
                 if left_s <= 0:
-                    raise DeadlineError(f"the deadline passed: {last}") from last
+                    raise DeadlineError(f"deadline exceeded; last error: {last}") from last
                 share_s = left_s / (len(replicas) - position)
                 try:
                     return await attempt(member, max(share_s, 0.001))
                 except grpc.aio.AioRpcError as error:
                     last = from_rpc_error(error, member.name)
-                    if writes and not _did_nothing(error, last):
-                        raise OutcomeUnknownError(
-                            f"what became of the write is not known: {last}"
-                        ) from error
+                    if writes and not _had_no_effect(error, last):
+                        raise OutcomeUnknownError(f"write outcome unknown: {last}") from error
                 except asyncio.CancelledError as error:
                     raise_if_cancelled()
                     last = UnavailableError(f"the channel to {member.name} was closed")
                     if writes:
                         raise OutcomeUnknownError(str(last)) from error
-                except KvorumError as error:  # what came of a read is not what was announced
+                except KvorumError as error:  # the value failed verification
                     last = error
-                if last.code not in _ELSEWHERE and (writes or not isinstance(last, _UNREAD)):
+                if last.code not in _FAILOVER_CODES and (
+                    writes or not isinstance(last, _READ_FAILOVER_ERRORS)
+                ):
                     raise last
-            # A cluster that refuses everybody is not helped by more of them.
+            # Every replica failed: back off, so as not to add to an overload.
             wait_s = max(pause_s * random.uniform(0.5, 1.0), last.retry_after_s or 0.0)  # noqa: S311
-            await asyncio.sleep(min(wait_s, max(end - time.monotonic(), 0.0)))
-            pause_s = min(2 * pause_s, _AGAIN_S_MAX)
+            await asyncio.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
+            pause_s = min(2 * pause_s, _RETRY_S_MAX)
 
 
-def _did_nothing(error: grpc.aio.AioRpcError, found: KvorumError) -> bool:
-    """Whether a failed write is sure to have taken no effect: the node says so itself."""
+def _had_no_effect(error: grpc.aio.AioRpcError, found: KvorumError) -> bool:
+    """Return whether a failed write certainly had no effect."""
     if isinstance(found, (OutcomeUnknownError, DeadlineError)):
         return False
     if any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
@@ -402,18 +384,18 @@ def _did_nothing(error: grpc.aio.AioRpcError, found: KvorumError) -> bool:
     return error.code() is grpc.StatusCode.UNAVAILABLE and "Connection refused" in details
 
 
-def _replicas(view: View, name: str) -> tuple[Member, ...]:
-    """Return who serves a value, nearest first: all members of its shard, or those who hold it."""
-    slot = named_slot(view.namespace, name)
-    if view.strong:
-        return view.map.nearest(view.map.replicas(slot, limits.ZONES_MAX), view.zone)
-    return view.replicas_of(slot)
+def _replicas(meta: ClusterMetadata, name: str) -> tuple[Member, ...]:
+    """Return the nodes that serve a name, nearest first; on the strong tier, its whole shard."""
+    slot = named_slot(meta.namespace, name)
+    if meta.strong:
+        return meta.map.nearest(meta.map.replicas(slot, limits.ZONES_MAX), meta.zone)
+    return meta.replicas_of(slot)
 
 
-def _shards(view: View) -> list[tuple[Member, ...]]:
+def _shards(meta: ClusterMetadata) -> list[tuple[Member, ...]]:
     """Return the members of every shard, nearest first."""
-    shards = sorted({member.shard for member in view.map.members})
+    shards = sorted({member.shard for member in meta.map.members})
     return [
-        view.map.nearest([one for one in view.map.members if one.shard == shard], view.zone)
+        meta.map.nearest([one for one in meta.map.members if one.shard == shard], meta.zone)
         for shard in shards
     ]

@@ -34,7 +34,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.miss_reason import MissReason
 
-_ELSEWHERE: Final = (
+_NODE_LOCAL_ERRORS: Final = (
     ChecksumError,
     DeadlineError,
     IncarnationError,
@@ -43,35 +43,30 @@ _ELSEWHERE: Final = (
     NamespaceNotFoundError,
     NotOwnerError,
 )
-"""Errors that are final at one node and need not be at another."""
+"""Errors that are final at one node but may not occur at another."""
 
 
-class Budget:
-    """How many requests may be sent beyond the first ones: a share of these, plus a burst.
-
-    Args:
-        share: what each first request earns.
-        burst: what may be spent before anything was earned, and saved at most.
-    """
+class RequestBudget:
+    """Token bucket for extra requests: each first request adds `share`, up to `burst`."""
 
     def __init__(self, share: float, burst: int) -> None:
         self._share = share
         self._tokens = float(burst)
         self._tokens_max = max(self._tokens, 1.0)
-        self._lock = threading.Lock()  # the event loop and callers' threads have one budget
+        self._lock = threading.Lock()  # shared by the event loop and caller threads
 
     def earn(self) -> None:
-        """A first request was sent."""
+        """Credit one first request."""
         with self._lock:
             self._tokens = min(self._tokens_max, self._tokens + self._share)
 
     @property
-    def affords(self) -> bool:
-        """Whether one more request could be paid for now."""
+    def available(self) -> bool:
+        """Whether a token is available."""
         return self._tokens >= 1.0
 
     def spend(self) -> bool:
-        """Return whether one more request may be sent now, and count it."""
+        """Take a token; return False if there is none."""
         with self._lock:
             if self._tokens < 1.0:
                 return False
@@ -79,71 +74,68 @@ class Budget:
             return True
 
     def allows(self, error: KvorumError) -> bool:
-        """Return whether another node may be asked for what one refused, and count it."""
-        return may_help_elsewhere(error) and (not is_busy(error) or self.spend())
+        """Return whether to retry elsewhere after `error`; an overload error costs a token."""
+        return can_fail_over(error) and (not is_overloaded(error) or self.spend())
 
 
-class Budgets(NamedTuple):
-    """What pays for further requests of one kind of call."""
+class RequestBudgets(NamedTuple):
+    """The hedge and retry budgets of one kind of operation."""
 
-    hedges: Budget
-    retries: Budget
+    hedges: RequestBudget
+    retries: RequestBudget
 
     def earn(self) -> None:
-        """A first request was sent."""
+        """Credit one first request."""
         self.hedges.earn()
         self.retries.earn()
 
 
-def open_budgets(settings: ClientSettings) -> tuple[Budgets, Budgets]:
+def open_budgets(settings: ClientSettings) -> tuple[RequestBudgets, RequestBudgets]:
     """Return the budgets of lookups and of fetches, each with hedges of its own."""
-    retries = Budget(settings.retry_budget, settings.retry_burst)
-    lookups, fetches = (Budget(settings.hedge_budget, settings.hedge_burst) for _ in range(2))
-    return Budgets(lookups, retries), Budgets(fetches, retries)
+    retries = RequestBudget(settings.retry_budget, settings.retry_burst)
+    lookups, fetches = (
+        RequestBudget(settings.hedge_budget, settings.hedge_burst) for _ in range(2)
+    )
+    return RequestBudgets(lookups, retries), RequestBudgets(fetches, retries)
 
 
-def may_help_elsewhere(error: KvorumError) -> bool:
-    """Return whether another replica may do what one refused with `error`."""
-    return error.retryable or isinstance(error, _ELSEWHERE)
+def can_fail_over(error: KvorumError) -> bool:
+    """Return whether another replica may succeed after `error`."""
+    return error.retryable or isinstance(error, _NODE_LOCAL_ERRORS)
 
 
-def is_busy(error: KvorumError) -> bool:
-    """Return whether a node refused because it has too much to do: a retry adds to that."""
+def is_overloaded(error: KvorumError) -> bool:
+    """Return whether the node shed load, which a retry would add to."""
     return isinstance(error, OverloadedError) and not isinstance(error, DrainingError)
 
 
 @dataclass(slots=True)
 class _Block:
-    """One block of the hit.
+    """Fetch state of one block.
 
     Attributes:
-        untried: replicas that may still be asked for it, nearest first.
-        attempts: times that a replica was asked for it.
-        undecided: those of them that say nothing against the replica: it may yet bring the block.
-        not_before: when to ask the next one, in seconds.
-        open: answers under way that may still bring it.
-        owner: the answer that writes it now.
-        received: whether it is there, intact.
-        reason: why the last answer did not bring it.
+        untried: remaining candidate replicas, in order of preference.
+        inconclusive: attempts that do not count towards `attempts_max`.
+        not_before: earliest time of the next attempt.
+        owner: the attempt that is writing the block.
+        reason: why the last attempt failed.
     """
 
     untried: list[str]
     attempts: int = 0
-    undecided: int = 0
+    inconclusive: int = 0
     not_before: float = 0.0
-    open: int = 0
+    in_flight: int = 0
     owner: object = None
     received: bool = False
     reason: MissReason = MissReason.TIMEOUT
 
 
 class FetchPlan:
-    """The blocks of one fetch, by position.
+    """Decides which replica to read each block of a fetch from, and when the fetch is over.
 
-    Args:
-        candidates: the replicas of each block, nearest first.
-        attempts_max: times that replicas are asked for one block.
-        allows: says whether a node is worth asking.
+    Only the contiguous prefix is useful, so nothing is requested beyond a block that no replica can
+    deliver. `allows` returns whether a node's breaker admits requests.
     """
 
     def __init__(
@@ -157,13 +149,11 @@ class FetchPlan:
         self._allows = allows
         self._silent: set[str] = set()
 
-    # ------------------------------------------------------------ what to do
-
     def assign(self, now: float) -> dict[str, list[int]]:
-        """Return which node to ask for which positions now; `started` must follow."""
+        """Return the positions to request from each node now; `started` must follow."""
         by_node: defaultdict[str, list[int]] = defaultdict(list)
         for position, block in enumerate(self._blocks):
-            if block.received or block.open or (block.untried and now < block.not_before):
+            if block.received or block.in_flight or (block.untried and now < block.not_before):
                 continue
             node = self._next(block)
             if node is None:
@@ -172,7 +162,7 @@ class FetchPlan:
         return dict(by_node)
 
     def _next(self, block: _Block) -> str | None:
-        while block.untried and self._may_ask(block):
+        while block.untried and self._has_attempts(block):
             node = block.untried.pop(0)
             if node in self._silent or self._allows(node):
                 return node
@@ -181,73 +171,68 @@ class FetchPlan:
         return None
 
     def hedge(self, positions: Iterable[int]) -> dict[str, list[int]]:
-        """Return which other node to ask for positions that are slow; `started` must follow."""
+        """Return the alternative node for each slow position; `started` must follow."""
         by_node: defaultdict[str, list[int]] = defaultdict(list)
         for position in positions:
             block = self._blocks[position]
             node = next((node for node in block.untried if self._allows(node)), None)
-            if node is not None and not block.received and self._may_ask(block):
+            if node is not None and not block.received and self._has_attempts(block):
                 by_node[node].append(position)
         return dict(by_node)
 
-    def _may_ask(self, block: _Block) -> bool:
-        return block.attempts - block.undecided < self._attempts_max
+    def _has_attempts(self, block: _Block) -> bool:
+        return block.attempts - block.inconclusive < self._attempts_max
 
-    def due(self) -> float:
-        """Return when a block may be asked for again; infinity if none waits.
-
-        Behind one that nobody can bring any more none is asked for, so none waits there.
-        """
-        coming = takewhile(lambda b: b.received or b.open or b.untried, self._blocks)
-        waiting = (b.not_before for b in coming if not (b.received or b.open))
+    def next_retry_at(self) -> float:
+        """Return when the next delayed retry within the reachable prefix is due, or infinity."""
+        coming = takewhile(lambda b: b.received or b.in_flight or b.untried, self._blocks)
+        waiting = (b.not_before for b in coming if not (b.received or b.in_flight))
         return min(waiting, default=float("inf"))
 
-    def settled(self) -> bool:
-        """Return whether all blocks arrived, or all before one that cannot arrive any more."""
+    def finished(self) -> bool:
+        """Return whether the prefix cannot grow any further."""
         for block in self._blocks:
             if not block.received:
-                return not block.open and not block.untried
+                return not block.in_flight and not block.untried
         return True
 
     def prefix(self) -> tuple[int, MissReason | None]:
-        """Return how many blocks from the first arrived, and why not the next one."""
+        """Return the length of the received prefix and why the next block is missing."""
         for position, block in enumerate(self._blocks):
             if not block.received:
-                return position, MissReason.TIMEOUT if block.open else block.reason
+                return position, MissReason.TIMEOUT if block.in_flight else block.reason
         return len(self._blocks), None
 
     def received(self) -> frozenset[int]:
-        """Return the positions of all blocks that arrived, those behind a gap included."""
+        """Return all received positions, including those after a gap."""
         return frozenset(at for at, block in enumerate(self._blocks) if block.received)
 
-    # ------------------------------------------------------------ what happened
-
-    def skip(self, positions: Iterable[int]) -> None:
-        """Blocks are there already, intact."""
+    def mark_received(self, positions: Iterable[int]) -> None:
+        """Record blocks that an earlier run received."""
         for position in positions:
             self._blocks[position].received = True
 
-    def spoiled(self, position: int, nodes: Collection[str]) -> None:
-        """Nodes sent a block that turned out to be wrong: they are not asked for it again."""
+    def mark_corrupt(self, position: int, nodes: Collection[str]) -> None:
+        """Exclude nodes whose copy of a block is corrupt."""
         block = self._blocks[position]
         block.reason = MissReason.CHECKSUM
         block.attempts += 1
         block.untried = [node for node in block.untried if node not in nodes]
 
     def started(self, node: str, positions: Iterable[int]) -> bool:
-        """A node was asked for positions; return whether any was asked for before."""
+        """Record a request; return whether any of its positions is a retry."""
         again = False
         for position in positions:
             block = self._blocks[position]
             again |= block.attempts > 0
             block.attempts += 1
-            block.open += 1
+            block.in_flight += 1
             if node in block.untried:
                 block.untried.remove(node)
         return again
 
     def claim(self, position: int, owner: object) -> bool:
-        """Return whether an answer may write to a position; no other may until it is over."""
+        """Give `owner` exclusive write access to a position; False if it is taken or received."""
         block = self._blocks[position]
         if block.received or block.owner not in (None, owner):
             return False
@@ -255,9 +240,9 @@ class FetchPlan:
         return True
 
     def done(self, position: int, owner: object, outcome: MissReason | bool) -> None:
-        """An answer is over for a position; see `Assembly`."""
+        """Record an attempt's outcome for a position; see `GetRequest`."""
         block = self._blocks[position]
-        block.open -= 1
+        block.in_flight -= 1
         if outcome is True:
             block.received = True
         if block.owner is owner:
@@ -268,45 +253,44 @@ class FetchPlan:
             block.reason = outcome
 
     def give_up(self, positions: Iterable[int]) -> None:
-        """No other node is to be asked for positions."""
+        """Stop retrying these positions."""
         for position in positions:
             self._blocks[position].untried.clear()
 
-    def yielded(self, node: str, position: int) -> None:
-        """A node left a position to another answer: it can still bring it if that one fails."""
-        self._ask_again(node, position)
+    def mark_yielded(self, node: str, position: int) -> None:
+        """Requeue a node that lost the claim on a position, in case the winner fails."""
+        self._requeue(node, position)
 
-    def fell_silent(self, node: str, positions: Iterable[int], until: float) -> None:
-        """A node said nothing for long: it may be asked again after the others, from `until` on.
+    def mark_silent(self, node: str, positions: Iterable[int], until: float) -> None:
+        """Requeue a silent node after the others, from `until` on.
 
-        That holds as long as the fetch, even if the node seems to be down by then: a busy one may
-        be the only one that has the blocks.
+        It stays a candidate even if its breaker opens: it may be busy and hold the only copy.
         """
         self._silent.add(node)
         for position in positions:
-            self._ask_again(node, position)
-            self._wait(position, until)
+            self._requeue(node, position)
+            self._delay(position, until)
 
     def is_silent(self, node: str) -> bool:
-        """Return whether a node fell silent, and may be waited for."""
+        """Return whether a node went silent during this fetch."""
         return node in self._silent
 
-    def _ask_again(self, node: str, position: int) -> None:
+    def _requeue(self, node: str, position: int) -> None:
         block = self._blocks[position]
-        block.undecided += 1
+        block.inconclusive += 1
         if not block.received and node not in block.untried:
             block.untried.append(node)
 
-    def _wait(self, position: int, until: float) -> None:
-        """Ask for a position no sooner than `until` if only one node is left to be asked."""
+    def _delay(self, position: int, until: float) -> None:
+        """Delay the next attempt if only one candidate is left."""
         block = self._blocks[position]
         block.not_before = until if len(block.untried) == 1 else 0.0
 
     def postpone(self, node: str, positions: Iterable[int], until: float) -> None:
-        """A node was too busy: it may be asked again for positions, but not before `until`."""
+        """Requeue an overloaded node, not before `until`."""
         for position in positions:
             block = self._blocks[position]
             if not block.received:
                 if node not in block.untried:
                     block.untried.append(node)
-                self._wait(position, until)
+                self._delay(position, until)

@@ -1,9 +1,7 @@
-"""PrefixMerge: the longest prefix that several nodes' answers add up to. Pure.
+"""Merges lookup responses into the longest prefix and builds the `Hit`. Does no I/O.
 
-A hit that one zone knows counts whatever the others say or fail to say. What is missing decides
-which nodes are worth asking or waiting for: only those that should hold the first missing block.
-
-Hits: what a lookup found, as its caller gets it. Pure.
+A block counts if any replica reports it. Only the replicas of the first missing block are worth
+querying or waiting for.
 """
 
 from __future__ import annotations
@@ -12,16 +10,16 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvorum.client.cluster.metadata import View
-from kvorum.client.results import Hit, LocatedBlock, NodeLease, found_hit
-from kvorum.client.transport.bulk.exchange import Told
-from kvorum.client.transport.bulk.shm import Located
-from kvorum.client.transport.messages import Seen, Span
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.results import Hit, LocatedBlock, NodeLease, full_hit
+from kvorum.client.transport.bulk.exchange import RawLookupResponse
+from kvorum.client.transport.bulk.shm import ShmLocations
+from kvorum.client.transport.messages import BlockInfo, Span
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
-_TELLING: Final = (
+_REASON_PRIORITY: Final = (
     MissReason.DENIED,
     MissReason.FINGERPRINT,
     MissReason.INVALIDATED,
@@ -34,36 +32,29 @@ _TELLING: Final = (
     MissReason.NEVER_STORED,
     MissReason.NODE_DOWN,
 )
-"""If replicas give different reasons, the first of these holds."""
+"""When replicas disagree on the miss reason, the earliest of these wins."""
 
 
-_UNSAID: Final = Seen(None)
-_NEW: Final = tuple.__new__  # a block each, and most of what a lookup of many costs
+_NOT_REPORTED: Final = BlockInfo(None)
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor, which dominates long lookups
 
 
-class Found(NamedTuple):
-    """A block of the prefix: what it is, and the nodes that hold this group, nearest first."""
+class PrefixBlock(NamedTuple):
+    """A block of the prefix and the nodes that hold its part group, nearest first."""
 
-    seen: Seen
+    info: BlockInfo
     nodes: tuple[str, ...]
 
 
 class PrefixMerge:
-    """Adds answers up.
-
-    Attributes:
-        found: the blocks of the prefix so far.
-
-    Args:
-        spans: all blocks of the prompt, in order and without a gap.
-    """
+    """Accumulates responses in `found`. `spans` cover the prompt in order, without gaps."""
 
     def __init__(self, spans: Sequence[Span]) -> None:
-        self.found: list[Found] = []
+        self.found: list[PrefixBlock] = []
         self._spans = spans
         self._count = spans[-1].end if spans else 0
         self._at = 0  # span of the first missing block
-        self._answers: dict[str, Sequence[Seen | None]] = {}
+        self._responses: dict[str, Sequence[BlockInfo | None]] = {}
         self._failures: dict[str, MissReason] = {}
 
     @property
@@ -71,14 +62,14 @@ class PrefixMerge:
         """Whether every block was found."""
         return len(self.found) == self._count
 
-    def answer(self, node: str, blocks: Sequence[Seen | None]) -> None:
-        """Take a node's answer: one entry for each block, None where it is not responsible."""
-        self._answers[node] = blocks
+    def add(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
+        """Add a response with one entry per block; None where the node is not a replica."""
+        self._responses[node] = blocks
         self._advance()
 
-    def answer_own(self, node: str, blocks: Sequence[Seen | None]) -> None:
-        """Take a node's answer about only those spans that it is a replica of."""
-        spread: list[Seen | None] = []
+    def add_partial(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
+        """Add a response that covers only the spans that the node is a replica of."""
+        spread: list[BlockInfo | None] = []
         at = 0
         for span in self._spans:
             size = span.end - span.begin
@@ -89,36 +80,36 @@ class PrefixMerge:
             at += size
             if at > len(blocks):
                 break
-        self.answer(node, spread)
+        self.add(node, spread)
 
     def fail(self, node: str, reason: MissReason) -> None:
-        """Take note that a node gave no answer."""
+        """Record that a node failed."""
         self._failures[node] = reason
 
-    def first(self) -> list[str]:
-        """Return the nearest replica of every span that did not fail, without repetition."""
+    def first_choices(self) -> list[str]:
+        """Return the first replica of each span that has not failed, without duplicates."""
         nearest: dict[str, None] = {}
         for span in self._spans:
             alive = (node for node in span.replicas if node not in self._failures)
             nearest.update(dict.fromkeys(islice(alive, 1)))
         return list(nearest)
 
-    def wanted(self, asked: Collection[str]) -> list[str]:
-        """Return the replicas of the first missing block that were not asked yet."""
+    def untried(self, queried: Collection[str]) -> list[str]:
+        """Return the replicas of the first missing block that were not queried yet."""
         if self.complete:
             return []
         replicas = self._spans[self._at].replicas
-        return [node for node in replicas if node not in asked and node not in self._failures]
+        return [node for node in replicas if node not in queried and node not in self._failures]
 
-    def short(self) -> bool:
-        """Return whether a replica of the first missing block has answered or failed."""
+    def needs_failover(self) -> bool:
+        """Return whether a replica of the first missing block has responded or failed."""
         if self.complete:
             return False
-        known = self._answers.keys() | self._failures.keys()
+        known = self._responses.keys() | self._failures.keys()
         return not known.isdisjoint(self._spans[self._at].replicas)
 
-    def hopes(self, pending: Collection[str]) -> list[str]:
-        """Return those of `pending` that may still hold the first missing block."""
+    def awaited(self, pending: Collection[str]) -> list[str]:
+        """Return the pending nodes that may hold the first missing block."""
         if self.complete:
             return []
         return [node for node in self._spans[self._at].replicas if node in pending]
@@ -130,13 +121,15 @@ class PrefixMerge:
         index = len(self.found)
         replicas = self._spans[self._at].replicas
         reasons = {self._failures[node] for node in replicas if node in self._failures}
-        for node, blocks in self._answers.items():
-            seen = blocks[index] if index < len(blocks) else _UNSAID
-            if seen is not None and seen.miss is not None:
-                reasons.add(seen.miss)
-            elif seen is None and node in replicas:  # by its own, newer map it is none
+        for node, blocks in self._responses.items():
+            info = blocks[index] if index < len(blocks) else _NOT_REPORTED
+            if info is not None and info.miss is not None:
+                reasons.add(info.miss)
+            elif info is None and node in replicas:  # the node has a newer map
                 reasons.add(MissReason.STALE_EPOCH)
-        return next((reason for reason in _TELLING if reason in reasons), MissReason.NODE_DOWN)
+        return next(
+            (reason for reason in _REASON_PRIORITY if reason in reasons), MissReason.NODE_DOWN
+        )
 
     def _advance(self) -> None:
         while not self.complete:
@@ -148,49 +141,40 @@ class PrefixMerge:
 
     def _extend(self, span: Span) -> None:
         """Append the blocks of a span up to the first that no node holds."""
-        order = [node for node in span.replicas if node in self._answers]
-        answers = [(node, self._answers[node]) for node in order]
-        rest = [blocks[len(self.found) : span.end] for _, blocks in answers]
+        order = [node for node in span.replicas if node in self._responses]
+        responses = [(node, self._responses[node]) for node in order]
+        rest = [blocks[len(self.found) : span.end] for _, blocks in responses]
         if rest and rest.count(rest[0]) == len(rest):  # the replicas agree
             holders = tuple(order)
-            for seen in rest[0]:
-                if seen is None or seen.miss is not None:
+            for info in rest[0]:
+                if info is None or info.miss is not None:
                     return
-                self.found.append(tuple.__new__(Found, (seen, holders)))
+                self.found.append(tuple.__new__(PrefixBlock, (info, holders)))
         for index in range(len(self.found), span.end):
-            best: Seen | None = None
+            best: BlockInfo | None = None
             nodes: list[str] = []
-            for node, blocks in answers:
-                seen = blocks[index] if index < len(blocks) else None
-                if seen is None or seen.miss is not None:
+            for node, blocks in responses:
+                info = blocks[index] if index < len(blocks) else None
+                if info is None or info.miss is not None:
                     continue
-                best = best or seen
-                if seen == best:
+                best = best or info
+                if info == best:
                     nodes.append(node)
             if best is None:
                 return
-            self.found.append(Found(best, tuple(nodes)))
+            self.found.append(PrefixBlock(best, tuple(nodes)))
 
 
 def make_hit(
-    view: View,
+    meta: ClusterMetadata,
     chain: Chain,
     merge: PrefixMerge,
     leases: Sequence[tuple[float, NodeLease]],
     transports: tuple[str, ...],
-    located: Located | None = None,
+    located: ShmLocations | None = None,
 ) -> Hit:
-    """Return the hit that the answers add up to.
-
-    Args:
-        view: what is known of the cluster.
-        chain: keys of the prompt.
-        merge: the answers.
-        leases: the nodes' promises, each with the time at which it was asked for.
-        transports: how the answers came.
-        located: where all blocks lie, if a single node answered.
-    """
-    usable = _usable(view, merge.found)
+    """Build the hit from merged responses. Each lease comes with the time of its request."""
+    usable = _usable(meta, merge.found)
     reason = merge.reason() if usable == len(merge.found) else MissReason.FINGERPRINT
     slots = chain.slots()
     keys = chain.keys
@@ -201,67 +185,61 @@ def make_hit(
         ]
     )
     holders = {node for nodes in {block.nodes for block in blocks} for node in nodes}
-    kept = [(asked, lease) for asked, lease in leases if lease.node in holders]
+    kept = [(sent_at, lease) for sent_at, lease in leases if lease.node in holders]
     return Hit(
         len(blocks) * chain.block_tokens,
         blocks,
         reason,
-        min([asked + lease.duration_ms / 1000 for asked, lease in kept], default=None),
-        view.namespace,
-        view.fingerprint_digest,
+        min([sent_at + lease.duration_ms / 1000 for sent_at, lease in kept], default=None),
+        meta.namespace,
+        meta.fingerprint_digest,
         tuple([lease for _, lease in kept]),
         transports,
         located=located if located is not None and len(located) == len(blocks) else None,
     )
 
 
-def whole_hit(view: View, chain: Chain, member: Member, told: Told, asked: float) -> Hit | None:
-    """Return the hit of a prompt of one segment whose blocks one node all has; None if it has not.
-
-    Args:
-        view: what is known of the cluster.
-        chain: keys of the prompt.
-        member: the node.
-        told: what it told.
-        asked: when it was asked, in seconds of the monotonic clock.
-    """
-    sizes, parts, shard = view.block_sizes, view.fingerprint.parts, member.shard
+def single_node_hit(
+    meta: ClusterMetadata, chain: Chain, member: Member, response: RawLookupResponse, sent_at: float
+) -> Hit | None:
+    """Fast path: build the hit of a one-segment prompt; None unless `member` has every block."""
+    sizes, parts, shard = meta.block_sizes, meta.fingerprint.parts, member.shard
     nodes, keys = (member.name,), chain.keys
     slot, index, blocks = slot_of(keys[0]), 0, []
-    found, incarnation, transport, shared = told
+    found, incarnation, transport, shared = response
     _, lease_ms, expires, states, places = found
     for miss, at, count, size_bytes, group in states:
         if miss or at != shard or count != parts or not group or size_bytes not in sizes:
             return None
         values = (index, keys[index], slot, group, size_bytes, count, nodes)
         blocks.append(_NEW(LocatedBlock, values))
-        index += 1  # a lookup of one block is worth not making an iterator for
+        index += 1  # cheaper than `enumerate` for a lookup of one block
     leases: tuple[NodeLease, ...] = ()
     until = None
     if lease_ms:
         leases = (NodeLease(member.name, expires, lease_ms, incarnation),)
-        until = asked + lease_ms / 1000
-    return found_hit(
+        until = sent_at + lease_ms / 1000
+    return full_hit(
         index * chain.block_tokens,
         tuple(blocks),
         until,
-        view.namespace,
-        view.fingerprint_digest,
+        meta.namespace,
+        meta.fingerprint_digest,
         leases,
         (transport,),
-        Located(shared, places, index) if places and shared is not None else None,
+        ShmLocations(shared, places, index) if places and shared is not None else None,
     )
 
 
-def _usable(view: View, found: Collection[Found]) -> int:
-    """Return how many blocks from the first have the parts and sizes that the fingerprint says."""
-    sizes, parts = view.block_sizes, view.fingerprint.parts
-    for index, (seen, _) in enumerate(found):
-        if not fits(seen, sizes, parts):
+def _usable(meta: ClusterMetadata, found: Collection[PrefixBlock]) -> int:
+    """Return how many leading blocks match the fingerprint's part count and sizes."""
+    sizes, parts = meta.block_sizes, meta.fingerprint.parts
+    for index, (info, _) in enumerate(found):
+        if not fits(info, sizes, parts):
             return index
     return len(found)
 
 
-def fits(seen: Seen, sizes: range, parts: int) -> bool:
-    """Return whether a block that is present has the bytes and parts that it must have."""
-    return seen.size_bytes in sizes and seen.parts == parts and bool(seen.group)
+def fits(info: BlockInfo, sizes: range, parts: int) -> bool:
+    """Return whether a present block has a valid size, part count and group."""
+    return info.size_bytes in sizes and info.parts == parts and bool(info.group)

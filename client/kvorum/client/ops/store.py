@@ -1,9 +1,8 @@
-"""Store: sends blocks to the nearest replica that takes them, parts to the first that does.
+"""Stores blocks on the event loop, with failover between replicas.
 
-The blocks of a segment go to one replica, in order, in batches. What that replica cannot take is
-offered to the next one, until the deadline. On the eventual tier, a node that fell silent is asked
-again and again while no other takes the blocks: it may only be busy.
-
+The blocks of a segment go to one replica, in order and in batches. What it rejects goes to the next
+replica, until the deadline. On the eventual tier, a silent node is retried while no other node
+accepts the blocks, because it may only be busy.
 A large prompt is sent in windows, in prompt order, so a store that runs out of time or capacity
 leaves a usable prefix.
 """
@@ -19,14 +18,14 @@ from itertools import groupby
 from typing import Final
 
 from kvorum.client.buffers.sources import Source
-from kvorum.client.ops.planner import Budget, may_help_elsewhere
+from kvorum.client.ops.planner import RequestBudget, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import ClientSettings, Transport
 from kvorum.client.stats import ClientStats
-from kvorum.client.transport.bulk.exchange import storing_at
-from kvorum.client.transport.bulk.pool import Lines
+from kvorum.client.transport.bulk.exchange import open_put
+from kvorum.client.transport.bulk.pool import Transports
 from kvorum.client.transport.grpc_put import put_grpc
-from kvorum.client.transport.messages import PutCall
+from kvorum.client.transport.messages import PutContext
 from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits
 from kvorum.core.errors import (
@@ -53,23 +52,16 @@ NO_CAPACITY: Final = (ArenaFullError, QuotaError)
 _GROUPS_MAX: Final = 4
 _WINDOW_BYTES: Final = 16 << 20
 _BUSY_S: Final = 0.03
-_STAY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
-"""Seconds before each time that parts are offered again to the node at which ranks meet."""
+_SAME_NODE_RETRY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
+"""Delays before parts are resent to the node that collects all ranks' parts."""
 _STRONG: Final = 2
-"""The tier whose groups are versions."""
-_TAKEN: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
+"""Wire number of the strong tier, where the group is the version."""
+_ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
 
 
 @dataclass(slots=True)
 class _Block:
-    """One block to store.
-
-    Attributes:
-        index: position in the chain.
-        bytes: its size.
-        result: what became of it; None while that is open.
-        error: why the last replica did not take it.
-    """
+    """One block to store: its final `result`, or the last `error` while it is pending."""
 
     index: int
     bytes: int
@@ -79,26 +71,23 @@ class _Block:
 
 @dataclass(slots=True)
 class _Group:
-    """Blocks of one window with the same replicas.
+    """Blocks of one window that have the same replicas.
 
     Attributes:
-        replicas: where they may go, in this order.
-        blocks: the blocks, in order.
-        stand_ins: where else they may go, if none of the replicas can be reached.
-        silent: nodes that said nothing when they were offered the blocks, by name.
-        refusals: all other offers, which are bounded in number.
-        window: number of the window.
+        fallback_nodes: used if no replica is reachable.
+        silent: nodes that did not respond, by name.
+        rejections: all other failed attempts, limited by `attempts_max`.
     """
 
     replicas: tuple[Member, ...]
     blocks: list[_Block] = field(default_factory=list)
-    stand_ins: tuple[Member, ...] = ()
+    fallback_nodes: tuple[Member, ...] = ()
     silent: dict[str, Member] = field(default_factory=dict)
-    refusals: int = 0
+    rejections: int = 0
     window: int = 0
 
-    def open(self) -> list[_Block]:
-        """Return the blocks whose result is open."""
+    def pending(self) -> list[_Block]:
+        """Return the blocks without a result."""
         return [block for block in self.blocks if block.result is None]
 
     def waits_for(self, other: _Group) -> bool:
@@ -112,58 +101,45 @@ class _Group:
         return error if isinstance(error, NO_CAPACITY) else None
 
     def error(self) -> KvorumError | None:
-        """Return why the first open block that was offered was not taken."""
-        return next((block.error for block in self.open() if block.error is not None), None)
+        """Return the error of the first pending block that has one."""
+        return next((block.error for block in self.pending() if block.error is not None), None)
 
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """What all batches of one store have in common."""
-
-    call: PutCall
+    context: PutContext
     chain: Chain
     source: Source
-    end: float
+    deadline: float
 
 
-class Store:
-    """Stores blocks.
-
-    Args:
-        lines: the ways to nodes.
-        retries: pays for retries.
-        settings: waits and bounds.
-        stats: counts.
-    """
+class StoreRunner:
+    """Runs stores on the event loop."""
 
     def __init__(
-        self, lines: Lines, retries: Budget, settings: ClientSettings, stats: ClientStats
+        self,
+        transports: Transports,
+        retries: RequestBudget,
+        settings: ClientSettings,
+        stats: ClientStats,
     ) -> None:
-        self._lines = lines
-        self._caller = lines.caller
-        self._health = lines.caller.health
+        self._transports = transports
+        self._rpc = transports.rpc
+        self._health = transports.rpc.health
         self._retries = retries
         self._settings = settings
         self._stats = stats
 
     async def run(
         self,
-        call: PutCall,
+        context: PutContext,
         chain: Chain,
         source: Source,
         indices: Sequence[int],
-        end: float,
+        deadline: float,
     ) -> list[StoredBlock]:
-        """Store blocks; never raises for a cluster in trouble.
-
-        Args:
-            call: what all calls of this store have in common.
-            chain: keys of the prompt.
-            source: the bytes of the blocks.
-            indices: positions in the chain of the blocks to store, in order.
-            end: when to stop, in seconds of the monotonic clock.
-        """
-        job, places = _Job(call, chain, source, end), asyncio.Semaphore(_GROUPS_MAX)
+        """Store the blocks at `indices`, in ascending order; cluster failures never raise."""
+        job, slots = _Job(context, chain, source, deadline), asyncio.Semaphore(_GROUPS_MAX)
         groups = self._groups(job, indices)
         running: dict[asyncio.Task[None], _Group] = {}
         full: KvorumError | None = None
@@ -173,7 +149,7 @@ class Store:
                     await asyncio.wait((task,))
                     full = full or running.pop(task).capacity_error()
                 if full is None:
-                    running[tasks.create_task(self._store_group(group, job, places))] = group
+                    running[tasks.create_task(self._store_group(group, job, slots))] = group
                     continue
                 for block in group.blocks:
                     block.error = full
@@ -182,123 +158,128 @@ class Store:
 
     def _groups(self, job: _Job, indices: Sequence[int]) -> list[_Group]:
         """Group blocks by replicas, in windows of whole segments of at least `_WINDOW_BYTES`."""
-        view, groups = job.call.view, dict[tuple[int, tuple[Member, ...]], _Group]()
+        meta, groups = job.context.meta, dict[tuple[int, tuple[Member, ...]], _Group]()
         window = window_bytes = 0
         for slot, segment in groupby(indices, job.chain.slot):
-            replicas = view.store_order(slot)
+            replicas = meta.store_order(slot)
             if (window, replicas) not in groups:
-                stand_ins = () if view.strong else view.stand_ins(slot)
-                groups[window, replicas] = _Group(replicas, stand_ins=stand_ins, window=window)
+                fallback_nodes = () if meta.strong else meta.fallback_nodes(slot)
+                groups[window, replicas] = _Group(
+                    replicas, fallback_nodes=fallback_nodes, window=window
+                )
             for index in segment:
-                size = sum(job.source.frame_sizes(index - job.call.first_block))
+                size = sum(job.source.frame_sizes(index - job.context.first_block))
                 groups[window, replicas].blocks.append(_Block(index, size))
                 window_bytes += size
             if window_bytes >= _WINDOW_BYTES:
                 window, window_bytes = window + 1, 0
         return list(groups.values())
 
-    async def _store_group(self, group: _Group, job: _Job, places: asyncio.Semaphore) -> None:
-        """Offer the blocks of a group to one replica after the other, as often as is allowed."""
+    async def _store_group(self, group: _Group, job: _Job, slots: asyncio.Semaphore) -> None:
+        """Send a group to one replica after another until it is stored or out of attempts."""
         tried: set[str] = set()
-        while group.open() and (untried := await self._untried(group, tried, job)):
-            async with places:  # for one offer: who waits for a silent node holds up nobody
+        while group.pending() and (untried := await self._untried(group, tried, job)):
+            async with slots:  # held per attempt, so backing off does not block other groups
                 member = untried[0]
-                if time.monotonic() >= job.end:
+                if time.monotonic() >= job.deadline:
                     return
-                if group.refusals or group.silent:
+                if group.rejections or group.silent:
                     self._stats.failovers += 1
                 else:
                     self._retries.earn()
                 tried.add(member.name)
-                asked_at = await self._offer(member, group, _shared(job, len(untried)))
-            if not job.call.view.strong and self._is_silent(member, group, asked_at):
+                sent_at = await self._send_group(member, group, _with_time_share(job, len(untried)))
+            if not job.context.meta.strong and self._is_silent(member, group, sent_at):
                 group.silent[member.name] = member
                 continue
             group.silent.pop(member.name, None)
-            group.refusals += 1
+            group.rejections += 1
             if group.silent and isinstance(group.error(), NotOwnerError | MapMismatchError):
-                return  # a newer map helps, and no wait does
+                return  # needs a newer map; waiting does not help
 
     async def _untried(self, group: _Group, tried: set[str], job: _Job) -> list[Member]:
-        """Return whom to ask next; once all were asked, they have another turn after a pause."""
+        """Return the nodes to try next; after a full round, pause and start another."""
         attempts_max = self._settings.attempts_max
-        if group.refusals < attempts_max and not self._may_retry(group):
-            group.refusals = attempts_max
+        if group.rejections < attempts_max and not self._may_retry(group):
+            group.rejections = attempts_max
         order = self._candidates(group)
         untried = [member for member in order if member.name not in tried]
-        if untried or not tried or not (order or group.refusals < attempts_max):
+        if untried or not tried or not (order or group.rejections < attempts_max):
             return untried
-        await self._pause(group, max(group.refusals, 1), job)
+        await self._pause(group, max(group.rejections, 1), job)
         tried.clear()
-        if group.silent:  # the store goes on anyhow, and who was busy may not be any more
-            group.refusals = min(group.refusals, attempts_max - 1)
+        if group.silent:  # the store continues anyway, so retry the overloaded nodes too
+            group.rejections = min(group.rejections, attempts_max - 1)
         return self._candidates(group)
 
     def _candidates(self, group: _Group) -> list[Member]:
-        """Return whom to ask. Who fell silent comes last, even if it seems to be down by now."""
-        order = self._order(group) if group.refusals < self._settings.attempts_max else []
-        if not group.silent or self._lines.plane.closed:
+        """Return the candidates; silent nodes come last, even if their breaker is open."""
+        order = self._order(group) if group.rejections < self._settings.attempts_max else []
+        if not group.silent or self._transports.bulk.closed:
             return order
         return [*(one for one in order if one.name not in group.silent), *group.silent.values()]
 
-    def _is_silent(self, member: Member, group: _Group, asked_at: float) -> bool:
-        """Return whether a node said nothing to an offer for long, or can't be reached since."""
+    def _is_silent(self, member: Member, group: _Group, sent_at: float) -> bool:
+        """Return whether a node timed out silently, or has been unreachable since it did."""
         error = group.error()
-        if not isinstance(error, DeadlineError | UnavailableError) or self._lines.plane.closed:
+        if not isinstance(error, DeadlineError | UnavailableError) or self._transports.bulk.closed:
             return False
         return (
             member.name in group.silent
-            or time.monotonic() - asked_at >= self._settings.stall_s
-            # It did not answer a probe, and its connections were closed.
+            or time.monotonic() - sent_at >= self._settings.stall_s
+            # A failed probe closed its channels.
             or isinstance(error.__cause__, asyncio.CancelledError)
         )
 
-    async def _offer(self, member: Member, group: _Group, job: _Job) -> float:
-        """Offer the blocks of a group to a replica; return when it was last asked, in seconds.
+    async def _send_group(self, member: Member, group: _Group, job: _Job) -> float:
+        """Send a group to one replica; return the time of the last request.
 
-        Parts are offered again while its trouble may pass, for half of the time at most. Those of
-        all ranks must meet at one node: if one rank went on to the next, and another came a moment
-        later and stayed, none of the blocks would ever be whole.
+        Multi-part blocks retry the same node on transient errors, for up to half the remaining
+        time. A block completes only if all ranks' parts reach the same node, so one rank must not
+        fail over while another stays.
         """
-        asked_at = time.monotonic()
-        stay_end = (asked_at + job.end) / 2
-        await self._store_at(member, group.open(), job)
-        for wait_s in _STAY_S if job.call.view.fingerprint.parts > 1 else ():
-            if time.monotonic() + wait_s >= stay_end or not self._may_pass(member, group.error()):
+        sent_at = time.monotonic()
+        retry_until = (sent_at + job.deadline) / 2
+        await self._store_at(member, group.pending(), job)
+        for wait_s in _SAME_NODE_RETRY_S if job.context.meta.fingerprint.parts > 1 else ():
+            if time.monotonic() + wait_s >= retry_until or not self._is_transient(
+                member, group.error()
+            ):
                 break
             await asyncio.sleep(wait_s)
-            asked_at = time.monotonic()
-            await self._store_at(member, group.open(), job)
-        return asked_at
+            sent_at = time.monotonic()
+            await self._store_at(member, group.pending(), job)
+        return sent_at
 
-    def _may_pass(self, member: Member, error: KvorumError | None) -> bool:
-        """Return whether a node may take in a moment what it refused, as a newborn one does."""
+    def _is_transient(self, member: Member, error: KvorumError | None) -> bool:
+        """Return whether the error should clear shortly, as it does on a starting node."""
         if isinstance(error, UnavailableError):
-            says_so = error.field == "namespace.name" or error.retry_after_s is not None
-            return says_so or self._health.allows(member.name)
+            is_starting = error.field == "namespace.name" or error.retry_after_s is not None
+            return is_starting or self._health.allows(member.name)
         return isinstance(error, NamespaceNotFoundError)
 
     def _may_retry(self, group: _Group) -> bool:
-        """Return whether what one replica did not take may be offered to another one."""
         error = group.error()
         return error is None or self._retries.allows(error)
 
     async def _pause(self, group: _Group, attempt: int, job: _Job) -> None:
-        """Every replica has refused: give them time before they are asked again."""
-        hints = [block.error.retry_after_s for block in group.open() if block.error is not None]
+        """Back off after every replica has rejected the blocks."""
+        hints = [block.error.retry_after_s for block in group.pending() if block.error is not None]
         wait_s = max((hint for hint in hints if hint), default=_BUSY_S * 2**attempt)
-        jitter = random.uniform(0.5, 1.5)  # noqa: S311  # spreads load, guards nothing
-        await asyncio.sleep(max(min(wait_s * jitter, job.end - time.monotonic()), 0))
+        jitter = random.uniform(0.5, 1.5)  # noqa: S311  # jitter
+        await asyncio.sleep(max(min(wait_s * jitter, job.deadline - time.monotonic()), 0))
 
     def _order(self, group: _Group) -> list[Member]:
         """Return the nodes that are worth trying; those in doubt or draining come last."""
         now, health = time.monotonic(), self._health
 
         def misgivings(member: Member) -> bool:
-            return health.doubted(member.name) or health.of(member.name).draining_until > now
+            return health.is_suspect(member.name) or health.of(member.name).draining_until > now
 
         allowed = [member for member in group.replicas if health.allows(member.name)]
-        allowed = allowed or [member for member in group.stand_ins if health.allows(member.name)]
+        allowed = allowed or [
+            member for member in group.fallback_nodes if health.allows(member.name)
+        ]
         return sorted(allowed, key=misgivings)
 
     async def _store_at(self, member: Member, blocks: Sequence[_Block], job: _Job) -> None:
@@ -307,53 +288,46 @@ class Store:
             try:
                 results = await self._put_bulk(member, indices, job)
                 if results is None:
-                    results = await self._put(member, indices, job)
+                    results = await self._put_grpc(member, indices, job)
             except KvorumError as error:
                 for block in batch:
                     _fail(block, error)
                 return
             for block, result in zip(batch, results, strict=True):
-                _take(block, result)
+                _apply_result(block, result)
 
     async def _put_bulk(
         self, member: Member, indices: Sequence[int], job: _Job
     ) -> Sequence[PutResult] | None:
-        """Store blocks over the bulk plane; None if gRPC has to do.
-
-        Raises:
-            KvorumError: what the node answered, or that it was too slow.
-        """
-        plane, health = self._lines.plane, self._health
-        storing = storing_at(plane, member, job.call, job.end)
-        if not storing.possible:
+        """Store over the bulk protocol; None to fall back to gRPC."""
+        bulk, health = self._transports.bulk, self._health
+        put = open_put(bulk, member, job.context, job.deadline)
+        if not put.available:
             return None
         try:
-            results = await plane.threads.work(
-                lambda: storing.run(job.chain, job.source, indices), storing.grip
+            results = await bulk.executor.run_transfer(
+                lambda: put.run(job.chain, job.source, indices), put.cancel_handle
             )
         except KvorumError as error:
             if isinstance(error, DeadlineError):
-                health.stalled(member.name)
-            self._caller.failed(member.name, error)
+                health.record_stall(member.name)
+            self._rpc.record_failure(member.name, error)
             raise
         finally:
-            self._stats.count_stored_bytes(member.zone, storing.sent)
+            self._stats.count_stored_bytes(member.zone, put.sent)
         if results is not None:
             health.of(member.name).breaker.record_success()
         return results
 
-    async def _put(self, member: Member, indices: Sequence[int], job: _Job) -> Sequence[PutResult]:
-        """Store blocks over gRPC.
-
-        Raises:
-            KvorumError: what the node answered, or what became of the call.
-        """
-        opening = await job.call.opening(job.chain, job.source, indices)
-        payload = self._counted(member.zone, job.call.payload(job.source, indices))
-        strong = job.call.view.strong
+    async def _put_grpc(
+        self, member: Member, indices: Sequence[int], job: _Job
+    ) -> Sequence[PutResult]:
+        opening = await job.context.open_message(job.chain, job.source, indices)
+        payload = self._counted(member.zone, job.context.payload(job.source, indices))
+        strong = job.context.meta.strong
         stall_s = self._settings.stall_of(strong=strong)
         return await put_grpc(
-            self._caller, member, opening, payload, job.end, stall_s, strong=strong
+            self._rpc, member, opening, payload, job.deadline, stall_s, strong=strong
         )
 
     def _counted(
@@ -378,49 +352,50 @@ class Store:
             yield batch
 
 
-def _shared(job: _Job, replicas: int) -> _Job:
-    """Return the job with one replica's share of the time.
+def _with_time_share(job: _Job, replicas: int) -> _Job:
+    """On the strong tier, split the time among replicas: a partitioned one fails by timeout."""
+    return (
+        replace(job, deadline=share_deadline(job.deadline, replicas))
+        if job.context.meta.strong
+        else job
+    )
 
-    A replica of the strong tier that is cut off from the others may only find out by waiting.
-    """
-    return replace(job, end=shared_end(job.end, replicas)) if job.call.view.strong else job
 
-
-def shared_end(end: float, replicas: int) -> float:
-    """Return when one of several replicas has had its share of the time until `end`."""
+def share_deadline(deadline: float, replicas: int) -> float:
+    """Return the deadline for one of `replicas` equal shares of the remaining time."""
     now = time.monotonic()
-    return now + max(end - now, 0.0) / replicas
+    return now + max(deadline - now, 0.0) / replicas
 
 
-def _take(block: _Block, result: PutResult) -> None:
-    stored = stored_block(block.index, result)
+def _apply_result(block: _Block, result: PutResult) -> None:
+    stored = accepted_result(block.index, result)
     if stored is not None:
         block.result = stored
     else:
-        _fail(block, result.error or InternalError("the node did not say why it refused"))
+        _fail(block, result.error or InternalError("the node rejected the block without an error"))
 
 
-def ended_block(index: int, result: PutResult) -> StoredBlock | None:
-    """Return what became of a block; None if it is sure to be as if it had not been offered."""
+def final_result(index: int, result: PutResult) -> StoredBlock | None:
+    """Return a block's final result; None if it certainly was not stored and may be retried."""
     if isinstance(result.error, OutcomeUnknownError):
         return _refused(index, result.error)
-    return stored_block(index, result)
+    return accepted_result(index, result)
 
 
-def stored_block(index: int, result: PutResult) -> StoredBlock | None:
-    """Return what became of a block that a node took; None if it did not take it."""
+def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
+    """Return the result of a block that the node accepted; None if it was rejected."""
     outcome, _, tier, group, zones, replicas = result
-    taken = _TAKEN.get(outcome)
-    if taken is None:
+    accepted = _ACCEPTED.get(outcome)
+    if accepted is None:
         return None
     version = group if tier == _STRONG else 0
-    return StoredBlock(index, taken, None, group, zones, replicas, version)
+    return StoredBlock(index, accepted, None, group, zones, replicas, version)
 
 
 def _fail(block: _Block, error: KvorumError) -> None:
     clear_tracebacks(error)
     block.error = error
-    if not may_help_elsewhere(error):
+    if not can_fail_over(error):
         block.result = _refused(block.index, error)
 
 
@@ -431,5 +406,5 @@ def _refused(index: int, error: KvorumError) -> StoredBlock:
 def _result(block: _Block) -> StoredBlock:
     if block.result is not None:
         return block.result
-    error = block.error or UnavailableError("no replica of the block's slot can be reached")
+    error = block.error or UnavailableError("no replica of the block's slot is reachable")
     return _refused(block.index, error)

@@ -1,8 +1,8 @@
-"""Direct: lookups, fetches and stores in the caller's own thread, without a step to the event loop.
+"""Fast path of `Client`: lookups, fetches and stores with blocking I/O in the caller's thread.
 
-It takes the usual case alone: the cluster is known, one healthy node has all the blocks, and a
-channel of the bulk plane is at hand. At anything out of the ordinary it stops, and leaves what it
-learned, what came, and the rest of the time to the general way.
+It saves the thread switch to the event loop when the metadata is known, the nodes are healthy and a
+bulk connection is available. In every other case a method records its progress and failures in the
+call and returns None, and `AsyncDriver` continues.
 """
 
 from __future__ import annotations
@@ -11,27 +11,27 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.client.buffers.codec import noting
+from kvorum.client.buffers.codec import with_decoding
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.health import NodeHealth
-from kvorum.client.cluster.metadata import View
-from kvorum.client.ops.async_driver import Operations
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall
-from kvorum.client.ops.fetch import Sink
+from kvorum.client.ops.fetch import BlockSink
 from kvorum.client.ops.lookup import KEY_S, QUIET_S, LookupBudget, LookupState
-from kvorum.client.ops.planner import Budgets
-from kvorum.client.ops.prefix import whole_hit
-from kvorum.client.ops.store import ended_block, shared_end
+from kvorum.client.ops.planner import RequestBudgets
+from kvorum.client.ops.prefix import single_node_hit
+from kvorum.client.ops.store import final_result, share_deadline
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.connection import Channel
-from kvorum.client.transport.bulk.exchange import Told, storing_at
-from kvorum.client.transport.bulk.get import Getting
-from kvorum.client.transport.bulk.pool import NodePool
-from kvorum.client.transport.bulk.shm import Located
-from kvorum.client.transport.bulk.stream import Patience
-from kvorum.client.transport.messages import LookupAnswer, Question
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.exchange import RawLookupResponse, open_put
+from kvorum.client.transport.bulk.get import BulkGet
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.shm import ShmLocations
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.messages import LookupQuery, LookupResponse
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import DeadlineError, KvorumError
@@ -42,85 +42,79 @@ from kvorum.placement import Member
 _SLOW_S: Final = 0.01
 
 
-class Direct:
-    """The direct way of one client.
+class SyncDriver:
+    """Runs calls in the caller's thread, sharing all state with `AsyncDriver`."""
 
-    Args:
-        operations: the general way, and all that both share.
-    """
-
-    def __init__(self, operations: Operations) -> None:
-        self._operations = operations
-        self._plane = operations.plane
-        self._health = operations.health
-        self._stats = operations.stats
-
-    # ------------------------------------------------------------ lookups
+    def __init__(self, driver: AsyncDriver) -> None:
+        self._driver = driver
+        self._bulk = driver.bulk
+        self._health = driver.health
+        self._stats = driver.stats
 
     def lookup(self, call: LookupCall) -> Hit | None:
-        """Find a prefix; None if the general way has to go on with the call."""
-        view = self._operations.view
-        if view is None or not self._plane.enabled:
+        """Find the longest prefix; None to continue on the event loop."""
+        meta = self._driver.meta
+        if meta is None or not self._bulk.enabled:
             return None
-        filters = self._operations.filters
-        if filters.enabled and filters.rules_out(view, call.tokens, call.extras):
+        filters = self._driver.filters
+        if filters.enabled and filters.is_absent(meta, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
-        chain = call.chain = view.chain(call.tokens, call.extras)
-        lookups = self._operations.lookups
-        budget = call.budget = lookups.budget(view, chain, call.budget_s)
-        question = Question.of(view, chain, call.lease_s)
-        if len(chain.keys) > view.segment_blocks:
-            return self._complete(
-                call, budget, LookupState(question, *lookups.spans(view, chain)), chain
+        chain = call.chain = meta.chain(call.tokens, call.extras)
+        lookups = self._driver.lookups
+        budget = call.budget = lookups.budget(meta, chain, call.budget_s)
+        query = LookupQuery.of(meta, chain, call.lease_s)
+        if len(chain.keys) > meta.segment_blocks:
+            return self._lookup_rounds(
+                call, budget, LookupState(query, *lookups.spans(meta, chain)), chain
             )
-        replicas, asked = view.readers_of(slot_of(chain.keys[0])), time.monotonic()
-        told = self._ask(call, budget, question, replicas, asked)
-        if told is None:
+        replicas, sent_at = meta.readers_of(slot_of(chain.keys[0])), time.monotonic()
+        response = self._lookup_segment(call, budget, query, replicas, sent_at)
+        if response is None:
             return None
-        hit = whole_hit(view, chain, replicas[0], told, asked)
+        hit = single_node_hit(meta, chain, replicas[0], response, sent_at)
         if hit is not None:
             return hit
-        state = call.state = LookupState(question, *lookups.spans(view, chain))
-        state.add(replicas[0].name, asked, told.answer(replicas[0]))
-        return self._complete(call, budget, state, chain)
+        state = call.state = LookupState(query, *lookups.spans(meta, chain))
+        state.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
+        return self._lookup_rounds(call, budget, state, chain)
 
-    def _count_hedge(self, budgets: Budgets) -> None:
+    def _count_hedge(self, budgets: RequestBudgets) -> None:
         """A node was slow, so that the general way asks another one."""
         budgets.hedges.spend()
         self._stats.hedges += 1
 
-    def _complete(
+    def _lookup_rounds(
         self, call: LookupCall, budget: LookupBudget, state: LookupState, chain: Chain
     ) -> Hit | None:
         """Query replicas until none can extend the prefix, then retain it."""
         merge, located = state.merge, None
-        while nodes := merge.wanted(state.asked) if state.asked else merge.first():
+        while nodes := merge.untried(state.sent_at) if state.sent_at else merge.first_choices():
             if not all(self._health.of(node).breaker.healthy for node in nodes):
                 return None
-            if state.asked:
+            if state.sent_at:
                 self._stats.failovers += len(nodes)
             else:
-                self._operations.lookup_budgets.earn()
+                self._driver.lookup_budgets.earn()
             # Merged in this order, so a block is fetched from the client's zone if it is there.
-            nodes.sort(key=lambda node: state.members[node].zone != state.question.view.zone)
-            asked = time.monotonic()
-            answers = self._exchange(call, budget, [state.request(node) for node in nodes])
-            for node, answer in answers.items():
-                state.add(node, asked, answer)
-                call.state, located = state, answer.located
-            if len(answers) < len(nodes):
+            nodes.sort(key=lambda node: state.members[node].zone != state.query.meta.zone)
+            sent_at = time.monotonic()
+            responses = self._exchange(call, budget, [state.request(node) for node in nodes])
+            for node, response in responses.items():
+                state.add(node, sent_at, response)
+                call.state, located = state, response.located
+            if len(responses) < len(nodes):
                 return None
-        if requests := self._operations.lookups.deliverable(state.retain_requests()):
-            asked = time.monotonic()
-            answers = self._exchange(call, budget, requests)
-            if len(answers) < len(requests):
+        if requests := self._driver.lookups.deliverable(state.retain_requests()):
+            sent_at = time.monotonic()
+            responses = self._exchange(call, budget, requests)
+            if len(responses) < len(requests):
                 return None
-            state.add_leases(asked, answers)
-        return state.hit(chain, located if len(state.asked) == 1 else None)
+            state.add_leases(sent_at, responses)
+        return state.hit(chain, located if len(state.sent_at) == 1 else None)
 
     def _exchange(
-        self, call: LookupCall, budget: LookupBudget, requests: Sequence[tuple[Member, Question]]
-    ) -> dict[str, LookupAnswer]:
+        self, call: LookupCall, budget: LookupBudget, requests: Sequence[tuple[Member, LookupQuery]]
+    ) -> dict[str, LookupResponse]:
         """Send requests in parallel; a slow node is left to the event loop, which can hedge."""
         nodes = {member.name: self._health.of(member.name) for member, _ in requests}
         slowest_s = max(node.round_trip_s for node in nodes.values())
@@ -128,290 +122,287 @@ class Direct:
         wait_s, started = min(slow_s, budget.wait_s / 2, budget.left_s()), time.monotonic()
         if wait_s <= 0:
             return {}
-        results = exchange.lookup_all(self._plane, requests, budget.end, wait_s)
-        elapsed_s, answers = time.monotonic() - started, {}
+        results = exchange.lookup_all(self._bulk, requests, budget.deadline, wait_s)
+        elapsed_s, responses = time.monotonic() - started, {}
         for member, _ in requests:
             result = results.get(member.name)
-            if isinstance(result, Told):
-                answers[member.name] = result.answer(member)
+            if isinstance(result, RawLookupResponse):
+                responses[member.name] = result.to_response(member)
             elif isinstance(result, DeadlineError):
-                call.note().late.append(member.name)
+                call.failed_attempts().late.append(member.name)
             elif result is not None:
-                call.note().failed.append((member.name, result))
-        if len(answers) < len(requests):
+                call.failed_attempts().failed.append((member.name, result))
+        if len(responses) < len(requests):
             budget.wait_s -= min(elapsed_s, wait_s)
         elif not requests[0][1].quiet:
             for node in nodes.values():
                 node.observe(elapsed_s)
-        return answers
+        return responses
 
-    def _ask(
+    def _lookup_segment(
         self,
         call: LookupCall,
         budget: LookupBudget,
-        question: Question,
+        query: LookupQuery,
         replicas: Sequence[Member],
-        asked: float,
-    ) -> Told | None:
+        sent_at: float,
+    ) -> RawLookupResponse | None:
         """Query the nearest replica of one segment; None if the event loop has to continue."""
-        member, rivals = replicas[0], len(replicas) > 1
+        member, has_alternatives = replicas[0], len(replicas) > 1
         node = self._health.of(member.name)
         if not node.breaker.healthy:
             return None
-        budgets, end = self._operations.lookup_budgets, min(budget.end, asked + budget.wait_s / 2)
-        if rivals and budgets.retries.affords:
-            end = min(end, asked + self._operations.lookups.failover_s)
-        wait_s = end - asked
-        may_hedge = rivals and node.lookups.hedge_delay_s < wait_s and budgets.hedges.affords
+        budgets, deadline = (
+            self._driver.lookup_budgets,
+            min(budget.deadline, sent_at + budget.wait_s / 2),
+        )
+        if has_alternatives and budgets.retries.available:
+            deadline = min(deadline, sent_at + self._driver.lookups.failover_s)
+        wait_s = deadline - sent_at
+        may_hedge = (
+            has_alternatives and node.lookups.hedge_delay_s < wait_s and budgets.hedges.available
+        )
         if may_hedge:
             wait_s = node.lookups.hedge_delay_s
         try:
-            told = exchange.lookup(self._plane, member, question, end, wait_s, budgets.earn)
+            response = exchange.lookup(self._bulk, member, query, deadline, wait_s, budgets.earn)
         except DeadlineError:
-            call.note().late.append(member.name)
+            call.failed_attempts().late.append(member.name)
             budget.wait_s -= wait_s
             if may_hedge:
                 self._count_hedge(budgets)
-            elif end < budget.end:
+            elif deadline < budget.deadline:
                 budgets.retries.spend()  # or every lookup would be doubled when all nodes are slow
             return None
         except KvorumError as error:
-            call.note().failed.append((member.name, error))
+            call.failed_attempts().failed.append((member.name, error))
             return None
         now = time.monotonic()
-        if told is not None:
-            node.observe(now - asked)
-            node.lookups.add(now - asked)
-        elif now >= end:  # it accepted no connection
-            call.note().late.append(member.name)
-        return told
-
-    # ------------------------------------------------------------ fetches
+        if response is not None:
+            node.observe(now - sent_at)
+            node.lookups.add(now - sent_at)
+        elif now >= deadline:  # it accepted no connection
+            call.failed_attempts().late.append(member.name)
+        return response
 
     def fetch(self, call: FetchCall) -> FetchOutcome | None:
-        """Bring blocks; None if the general way has to go on with the call."""
+        """Fetch blocks; None to continue on the event loop."""
         located = call.hit.located
-        outcome = None if located is None else self._copied(call, located)
-        return outcome or self._brought(call)
+        outcome = None if located is None else self._copy_from_shm(call, located)
+        return outcome or self._fetch_from_node(call)
 
-    def _brought(self, call: FetchCall) -> FetchOutcome | None:
-        """Ask the node that has the blocks for them; None as `fetch`."""
-        view, blocks = self._operations.view, call.hit.blocks
-        if view is None or len(blocks) > limits.BATCH_ITEMS_MAX:
+    def _fetch_from_node(self, call: FetchCall) -> FetchOutcome | None:
+        meta, blocks = self._driver.meta, call.hit.blocks
+        if meta is None or len(blocks) > limits.BATCH_ITEMS_MAX:
             return None
-        member = self._holder(view, call.hit)
+        member = self._holder(meta, call.hit)
         if member is None:
             return None
-        node, pool = self._healthy(member), self._plane.pool(member)
+        node, pool = self._healthy(member), self._bulk.pool(member)
         if node is None or pool is None:
             return None
-        channel = self._channel(call, pool)
-        if channel is None:
+        conn = self._acquire(call, pool)
+        if conn is None:
             return None
-        budgets = self._operations.fetch_budgets
+        budgets = self._driver.fetch_budgets
         budgets.earn()
-        rivals = len(view.readers_of(blocks[0].slot)) > 1
-        may_hedge = rivals and budgets.hedges.affords
-        wait_s = node.reads.hedge_delay_s if may_hedge else self._plane.stall_s
-        fetching, start = _Fetching(self._operations, view, call, member), time.monotonic()
-        fetching.may_hedge = may_hedge
+        has_alternatives = len(meta.readers_of(blocks[0].slot)) > 1
+        may_hedge = has_alternatives and budgets.hedges.available
+        wait_s = node.reads.hedge_delay_s if may_hedge else self._bulk.stall_s
+        attempt, start = _SyncFetch(self._driver, meta, call, member), time.monotonic()
+        attempt.may_hedge = may_hedge
         try:
-            fetching.run(channel, wait_s)
+            attempt.run(conn, wait_s)
         except KvorumError as error:
-            if exchange.is_answer(self._plane, member, channel, error):
-                fetching.note(error)
+            if exchange.is_node_error(self._bulk, member, conn, error):
+                attempt.failed_attempts(error)
         except BaseException:
-            channel.close()  # the answer was not read to its end
+            conn.close()  # part of the response may be unread
             raise
         finally:
-            pool.give_back(channel)
-        if rivals:  # or nobody asks how long it takes: there is no other
-            fetching.tell(node)
-        if view.codec is CodecPolicy.AUTO and fetching.getting is not None:
-            size = fetching.getting.payload_bytes
-            self._operations.coder.fetched(size, time.monotonic() - start)
-        return self._fetched(call, node, fetching)
+            pool.release(conn)
+        if has_alternatives:  # latency only matters for hedging
+            attempt.record_latency(node)
+        if meta.codec is CodecPolicy.AUTO and attempt.bulk_get is not None:
+            size = attempt.bulk_get.payload_bytes
+            self._driver.codec.record_fetch(size, time.monotonic() - start)
+        return self._finish_fetch(call, node, attempt)
 
-    def _channel(self, call: FetchCall, pool: NodePool) -> Channel | None:
-        """Return a channel; a node that is too slow to take one is not asked first again."""
-        stall_s, start = self._plane.stall_s, time.monotonic()
-        channel = pool.acquire(call.end, stall_s)
-        if channel is None and time.monotonic() - start >= stall_s:
-            call.note().stalled.append(pool.node)
-        return channel
+    def _acquire(self, call: FetchCall, pool: ConnectionPool) -> Connection | None:
+        """Return a connection; a node that is slow to accept one is recorded as stalled."""
+        stall_s, start = self._bulk.stall_s, time.monotonic()
+        conn = pool.acquire(call.deadline, stall_s)
+        if conn is None and time.monotonic() - start >= stall_s:
+            call.failed_attempts().stalled.append(pool.node)
+        return conn
 
-    def _copied(self, call: FetchCall, located: Located) -> FetchOutcome | None:
-        """Copy blocks from where the lookup found them; None if the node has to be asked."""
-        view = self._operations.view
-        member = None if view is None else self._holder(view, call.hit)
-        if view is None or member is None or self._healthy(member) is None or call.layers:
+    def _copy_from_shm(self, call: FetchCall, located: ShmLocations) -> FetchOutcome | None:
+        """Copy from the locations that the lookup returned; None if a request is needed."""
+        meta = self._driver.meta
+        member = None if meta is None else self._holder(meta, call.hit)
+        if meta is None or member is None or self._healthy(member) is None or call.layers:
             return None
-        if not self._plane.shares(member, located.shared):
+        if not self._bulk.shares(member, located.shared):
             return None
-        sizes = self._operations.get_call(view, call).frame_sizes
+        sizes = self._driver.get_context(meta, call).frame_sizes
         size = located.copy(call.destination, sizes)
         if not size:
             return None
-        count, way = len(call.hit.blocks), Transport.SHM.value
+        count, transport = len(call.hit.blocks), Transport.SHM.value
         received, tried = frozenset(range(count)), frozenset((member.name,))
-        return FetchOutcome(count, None, {member.zone: size}, [], received, {way: size}, tried)
+        return FetchOutcome(
+            count, None, {member.zone: size}, [], received, {transport: size}, tried
+        )
 
-    def _fetched(
-        self, call: FetchCall, node: NodeHealth, fetching: _Fetching
+    def _finish_fetch(
+        self, call: FetchCall, node: NodeHealth, attempt: _SyncFetch
     ) -> FetchOutcome | None:
-        """Return what a fetch came to; None if the general way has to bring the rest."""
-        outcome, getting = fetching.outcome(), fetching.getting
-        fetching.getting = None  # a reference cycle would keep the destination alive
-        if getting is not None and getting.corrupt:
-            self._stats.count_corrupt(getting.corrupt, len(getting.spoiled))
+        """Decode and return the outcome; None if blocks are still missing."""
+        outcome, bulk_get = attempt.outcome(), attempt.bulk_get
+        attempt.bulk_get = None  # a reference cycle would keep the destination alive
+        if bulk_get is not None and bulk_get.corrupt:
+            self._stats.count_corrupt(bulk_get.corrupt, len(bulk_get.corrupt_items))
         if outcome.reason is None:
-            self._answered(node)
-            if self._operations.settling.settle(call, outcome, fetching.get_call):
+            self._record_success(node)
+            if self._driver.decoder.decode(call, outcome, attempt.get_context):
                 return outcome
-        if fetching.may_hedge and call.trouble is not None and call.trouble.late:
-            self._count_hedge(self._operations.fetch_budgets)
-        call.earlier = outcome
+        if attempt.may_hedge and call.failures is not None and call.failures.late:
+            self._count_hedge(self._driver.fetch_budgets)
+        call.partial = outcome
         return None
 
-    def _holder(self, view: View, hit: Hit) -> Member | None:
-        """Return the nearest node that said that it holds all blocks of a hit."""
+    def _holder(self, meta: ClusterMetadata, hit: Hit) -> Member | None:
+        """Return the nearest node that reported all blocks of a hit."""
         nodes = hit.blocks[0].nodes if hit.blocks else ()
         for block in hit.blocks:
             if block.nodes is not nodes and block.nodes != nodes:
                 return None
         if not nodes:
             return None
-        return view.holder(nodes)
-
-    # ------------------------------------------------------------ stores
+        return meta.holder(nodes)
 
     def store(self, call: StoreCall) -> list[StoredBlock] | None:
-        """Store blocks; None if the general way has to go on with the call."""
-        view, indices = self._operations.view, call.left()
-        source = None if view is None or not indices else self._source(view, call, indices)
-        if view is None or source is None:
+        """Store blocks; None to continue on the event loop."""
+        meta, indices = self._driver.meta, call.remaining()
+        source = None if meta is None or not indices else self._encoded_source(meta, call, indices)
+        if meta is None or source is None:
             return None
-        chain = view.chain(call.tokens, call.extras)
-        size = view.segment_blocks
+        chain = meta.chain(call.tokens, call.extras)
+        size = meta.segment_blocks
         slots = {slot_of(chain.keys[begin]) for begin in {at - at % size for at in indices}}
-        orders = {view.store_order(slot) for slot in slots}
+        orders = {meta.store_order(slot) for slot in slots}
         member, *others = {replicas[0] for replicas in orders}
         node = self._healthy(member)
         if others or node is None or node.draining_until > time.monotonic():
             return None
-        if requests := self._operations.lookups.announcements(view, chain):
-            exchange.lookup_all(self._plane, requests, call.end, QUIET_S)
+        if requests := self._driver.lookups.announcements(meta, chain):
+            exchange.lookup_all(self._bulk, requests, call.deadline, QUIET_S)
         start = time.monotonic()
-        end = shared_end(call.end, len(next(iter(orders)))) if view.strong else call.end
-        storing = storing_at(self._plane, member, self._operations.put_call(view, call), end)
+        deadline = (
+            share_deadline(call.deadline, len(next(iter(orders)))) if meta.strong else call.deadline
+        )
+        put = open_put(self._bulk, member, self._driver.put_context(meta, call), deadline)
         try:
-            results = storing.run(chain, source, indices)
+            results = put.run(chain, source, indices)
         except KvorumError as error:
             if isinstance(error, DeadlineError):
-                call.note().stalled.append(member.name)
+                call.failed_attempts().stalled.append(member.name)
             else:
-                call.note().failed.append((member.name, error))
+                call.failed_attempts().failed.append((member.name, error))
             return None
         finally:
-            self._stats.count_stored_bytes(member.zone, storing.sent)
-        if source is not call.source or view.codec is CodecPolicy.AUTO:
-            self._operations.note_sent(call, source, indices, start)
+            self._stats.count_stored_bytes(member.zone, put.sent)
+        if source is not call.source or meta.codec is CodecPolicy.AUTO:
+            self._driver.record_sent(call, source, indices, start)
         for index, result in zip(indices, results or (), strict=False):
-            stored = ended_block(index, result)
+            stored = final_result(index, result)
             if stored is not None:
-                call.done[index] = stored
-        if results is None or call.left():
+                call.results[index] = stored
+        if results is None or call.remaining():
             return None
-        self._answered(node)
-        return list(call.done.values())
+        self._record_success(node)
+        return list(call.results.values())
 
-    def _source(self, view: View, call: StoreCall, indices: Sequence[int]) -> Source | None:
-        """Return what is stored, encoded as the namespace asks; None for the general way.
-
-        That tells block by block why blocks cannot be encoded, and stores many in windows.
-        """
-        if not self._plane.enabled and not view.strong:
+    def _encoded_source(
+        self, meta: ClusterMetadata, call: StoreCall, indices: Sequence[int]
+    ) -> Source | None:
+        """Return the encoded source; None if it needs several windows or encoding fails."""
+        if not self._bulk.enabled and not meta.strong:
             return None
-        if view.codec is CodecPolicy.RAW:
+        if meta.codec is CodecPolicy.RAW:
             return call.source
-        if next(self._operations.coder.windows(indices)) != indices:
+        if next(self._driver.codec.windows(indices)) != indices:
             return None
         try:
-            return self._operations.encoded(view, call, indices)
+            return self._driver.encode(meta, call, indices)
         except KvorumError:
             return None
-
-    # ------------------------------------------------------------ nodes
 
     def _healthy(self, member: Member) -> NodeHealth | None:
         """Return what is known about a node if nothing speaks against it."""
         node = self._health.of(member.name)
         return node if node.breaker.healthy else None
 
-    def _answered(self, node: NodeHealth) -> None:
+    def _record_success(self, node: NodeHealth) -> None:
         if not node.breaker.healthy:
             node.breaker.record_success()
 
 
-class _Fetching:
-    """One fetch from one node in the caller's thread.
+class _SyncFetch:
+    """One read from one node in the caller's thread."""
 
-    Attributes:
-        getting: the transfer, once it has begun.
-        get_call: what its request is made of.
-        may_hedge: whether another node is asked if this one is slow to begin.
-    """
-
-    def __init__(self, operations: Operations, view: View, call: FetchCall, member: Member) -> None:
-        self.getting: Getting | None = None
+    def __init__(
+        self, driver: AsyncDriver, meta: ClusterMetadata, call: FetchCall, member: Member
+    ) -> None:
+        self.bulk_get: BulkGet | None = None
         self.may_hedge = False
-        self.get_call = operations.get_call(view, call)
-        self._stall_s = operations.plane.stall_s
+        self.get_context = driver.get_context(meta, call)
+        self._stall_s = driver.bulk.stall_s
         self._call = call
         self._member = member
         self._outcomes: list[MissReason | bool] = [MissReason.NODE_DOWN] * len(call.hit.blocks)
         self._arrived = 0
 
-    def run(self, channel: Channel, wait_s: float) -> None:
-        """Ask, and take the whole answer; the first bytes may take `wait_s` seconds."""
+    def run(self, conn: Connection, wait_s: float) -> None:
+        """Read the whole response, waiting up to `wait_s` for its first byte."""
         call = self._call
-        patience = Patience(call.end, self._stall_s)
-        sink = Sink(call.destination, _always, noting(call.destination, self._done))
+        timeouts = Timeouts(call.deadline, self._stall_s)
+        sink = BlockSink(call.destination, _always, with_decoding(call.destination, self._done))
         blocks = call.hit.blocks
-        request = self.get_call.bulk_request(
-            channel, patience, range(len(blocks)), blocks, sink, self._arrive
+        request = self.get_context.bulk_request(
+            conn, timeouts, range(len(blocks)), blocks, sink, self._range_done
         )
-        self.getting = Getting(channel, request, patience, wait_s)
-        self.getting.run()
+        self.bulk_get = BulkGet(conn, request, timeouts, wait_s)
+        self.bulk_get.run()
 
     def _done(self, at: int, outcome: MissReason | bool) -> None:
         self._arrived += (outcome is True) - (self._outcomes[at] is True)
         self._outcomes[at] = outcome
 
-    def _arrive(self, begin: int, end: int) -> None:
+    def _range_done(self, begin: int, end: int) -> None:
         self._arrived += end - begin
         self._outcomes[begin:end] = [True] * (end - begin)
 
-    def tell(self, node: NodeHealth) -> None:
-        """Tell how long the first bytes took."""
-        if self.getting is not None and self.getting.begun:
-            node.reads.add(self.getting.first_s)
+    def record_latency(self, node: NodeHealth) -> None:
+        """Record the time to the first byte."""
+        if self.bulk_get is not None and self.bulk_get.begun:
+            node.reads.add(self.bulk_get.first_byte_s)
 
-    def note(self, error: KvorumError) -> None:
-        """Take note of what ended it."""
-        begun = self.getting is not None and self.getting.begun
-        trouble, name = self._call.note(), self._member.name
+    def failed_attempts(self, error: KvorumError) -> None:
+        """Record the error that ended the read."""
+        begun = self.bulk_get is not None and self.bulk_get.begun
+        failures, name = self._call.failed_attempts(), self._member.name
         if not isinstance(error, DeadlineError):
-            trouble.failed.append((name, error))
+            failures.failed.append((name, error))
         elif begun:
-            trouble.stalled.append(name)
+            failures.stalled.append(name)
         else:
-            trouble.late.append(name)
+            failures.late.append(name)
 
     def outcome(self) -> FetchOutcome:
-        """Return what came, for the general way to go on from."""
-        outcomes, getting, member = self._outcomes, self.getting, self._member
-        size = 0 if getting is None else getting.payload_bytes
+        """Return what was received so far."""
+        outcomes, bulk_get, member = self._outcomes, self.bulk_get, self._member
+        size = 0 if bulk_get is None else bulk_get.payload_bytes
         kept, reason = len(outcomes), None
         if self._arrived == kept:
             received = frozenset(range(kept))
@@ -420,7 +411,7 @@ class _Fetching:
             kept = next(at for at, outcome in enumerate(outcomes) if outcome is not True)
             missed = outcomes[kept]
             reason = missed if isinstance(missed, MissReason) else MissReason.NODE_DOWN
-        by_transport = {} if getting is None else {getting.transport: size}
+        by_transport = {} if bulk_get is None else {bulk_get.transport: size}
         by_zone, tried = {member.zone: size}, frozenset((member.name,))
         return FetchOutcome(kept, reason, by_zone, [], received, by_transport, tried)
 

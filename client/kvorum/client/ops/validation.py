@@ -1,6 +1,7 @@
-"""Arguments of callers, checked before anything is sent; every error names field and limit.
+"""Validates public API arguments before anything is sent, and builds call objects from them.
 
-Preparation: makes calls of what a caller passed, once it is in order.
+Each `check_*` function returns the normalized value or raises `InvalidArgumentError` with the field
+and its limit.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.client.buffers.codec import coded_destination
+from kvorum.client.buffers.codec import decoding_destination
 from kvorum.client.buffers.destinations import open_destination
 from kvorum.client.buffers.sources import open_source
 from kvorum.client.buffers.tensors import Into, Kv
@@ -38,16 +39,11 @@ _GIB: Final = 1 << 30
 def check_endpoints(
     endpoints: str | Sequence[str], *, token: str | None, tls: Tls | None
 ) -> tuple[str, ...]:
-    """Return the endpoints as a tuple.
-
-    Raises:
-        InvalidArgumentError: there are none or too many, one is no address, or a token would
-            travel in plain text to another machine.
-    """
+    """Validate the endpoints and return them as a tuple."""
     listed = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
     if not 1 <= len(listed) <= _ENDPOINTS_MAX:
         raise InvalidArgumentError(
-            f"{len(listed)} endpoints", field="endpoints", limit=f"1 to {_ENDPOINTS_MAX}"
+            f"got {len(listed)} endpoints", field="endpoints", limit=f"1 to {_ENDPOINTS_MAX}"
         )
     for at, endpoint in enumerate(listed):
         try:
@@ -56,42 +52,29 @@ def check_endpoints(
             raise InvalidArgumentError(
                 error.message, field=f"endpoints[{at}]", limit=error.limit, hint=error.hint
             ) from None
-        check_privacy(endpoint, f"endpoints[{at}]", token=token, tls=tls)
+        check_token_transport(endpoint, f"endpoints[{at}]", token=token, tls=tls)
     return listed
 
 
-def check_privacy(address: str, field: str, *, token: str | None, tls: Tls | None) -> None:
-    """Check that credentials do not travel in plain text between machines.
-
-    Raises:
-        InvalidArgumentError: they would.
-    """
+def check_token_transport(address: str, field: str, *, token: str | None, tls: Tls | None) -> None:
+    """Reject sending a token in plain text to another machine."""
     if token is None or tls is not None:
         return
     if not Member(name="endpoint", zone="any", shard=0, address=address).is_loopback:
         raise InvalidArgumentError(
-            f"a token would travel to {address} in plain text",
+            f"refusing to send a token to {address} in plain text",
             field=field,
             limit="a loopback address, or tls",
         )
 
 
 def check_zone(zone: str | None) -> str | None:
-    """Return the zone if it is a name, or None.
-
-    Raises:
-        InvalidArgumentError: it is no name.
-    """
+    """Validate an optional zone name."""
     return None if zone is None else check_name(zone, "zone")
 
 
 def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
-    """Return the fingerprint if a client can work with it.
-
-    Raises:
-        FingerprintError: it is none.
-        InvalidArgumentError: it describes blocks that cannot be stored; see `BlockLayout.of`.
-    """
+    """Validate that the fingerprint describes storable blocks; see `BlockLayout.of`."""
     if not isinstance(fingerprint, Fingerprint):
         raise FingerprintError(
             f"fingerprint is {shown(fingerprint)}", field="fingerprint", limit="a Fingerprint"
@@ -108,36 +91,25 @@ def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
 
 
 def check_part(part: int, fingerprint: Fingerprint) -> int:
-    """Return the part if the fingerprint has it.
-
-    Raises:
-        InvalidArgumentError: it has not.
-    """
+    """Validate a part index against the fingerprint."""
     return _check_range(part, 0, fingerprint.parts - 1, "part")
 
 
 def check_writer(writer: str | None) -> str | None:
-    """Return the writer's name, or None.
-
-    Raises:
-        InvalidArgumentError: it is no name.
-    """
+    """Validate an optional writer name."""
     if writer is None or (isinstance(writer, str) and 1 <= len(writer) <= limits.NAME_CHARS_MAX):
         return writer
     raise InvalidArgumentError(f"writer is {shown(writer)}", field="writer", limit=_WRITER)
 
 
 def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
-    """Return the writer's name for a store; blocks of one part need none.
+    """Return the writer name for a store; only multi-part blocks require one.
 
-    Without a name all clients count as one writer, so that equal blocks are equal groups.
-
-    Raises:
-        InvalidArgumentError: it is missing where parts must be told apart.
+    Unnamed clients count as one writer, so that equal blocks get equal groups.
     """
     if writer is None and fingerprint.parts > 1:
         raise InvalidArgumentError(
-            f"a block has {fingerprint.parts} parts and writer is missing",
+            f"writer is required for blocks of {fingerprint.parts} parts",
             field="writer",
             limit=_WRITER,
         )
@@ -145,11 +117,7 @@ def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
 
 
 def check_seconds(value: float | None, default: float, field: str) -> float:
-    """Return `value`, or the default if it is None.
-
-    Raises:
-        InvalidArgumentError: it is not a number from 0 to 3,600.
-    """
+    """Validate a duration of 0 to 3,600 seconds; None selects `default`."""
     if value is None:
         return default
     if type(value) is float and 0.0 <= value <= _SECONDS_MAX:
@@ -163,11 +131,7 @@ def check_seconds(value: float | None, default: float, field: str) -> float:
 
 
 def check_lease(lease_s: float) -> float:
-    """Return the lease.
-
-    Raises:
-        InvalidArgumentError: it is not a number from 0 to `limits.LEASE_S_MAX`.
-    """
+    """Validate a lease of 0 to `limits.LEASE_S_MAX` seconds."""
     if type(lease_s) is float and 0.0 <= lease_s <= limits.LEASE_S_MAX:
         return lease_s
     lease_s = check_seconds(lease_s, 0.0, "lease_s")
@@ -179,18 +143,14 @@ def check_lease(lease_s: float) -> float:
 
 
 def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
-    """Return the hit if it is one of this client's namespace and fingerprint digests.
-
-    Raises:
-        InvalidArgumentError: it is not.
-    """
+    """Validate that a hit belongs to this namespace and one of these fingerprint digests."""
     if not isinstance(hit, Hit):
         raise InvalidArgumentError(f"hit is {shown(hit)}", field="hit", limit="a Hit")
     if hit.blocks and (hit.namespace != namespace or hit.fingerprint_digest not in digests):
         raise InvalidArgumentError(
-            f"the hit is of the namespace {hit.namespace} or of another fingerprint",
+            f"hit belongs to another namespace or fingerprint (namespace {hit.namespace})",
             field="hit",
-            limit=f"a hit of {namespace}, under this client's fingerprint",
+            limit=f"a hit from namespace {namespace} with this client's fingerprint",
         )
     return hit
 
@@ -198,11 +158,7 @@ def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
 def check_layers(
     layers: tuple[int, int] | None, fingerprint: Fingerprint
 ) -> tuple[int, int] | None:
-    """Return the range of layers; None for all.
-
-    Raises:
-        InvalidArgumentError: the layout has no layers, or not these.
-    """
+    """Validate a layer range; None selects all layers."""
     if layers is None:
         return None
     count = 0 if fingerprint.layout == "opaque" else BlockLayout.of(fingerprint).layers
@@ -215,18 +171,16 @@ def check_layers(
         raise InvalidArgumentError(f"layers is {shown(layers)}", field="layers", limit=limit)
     begin, end = layers
     if not all(isinstance(at, int) and not isinstance(at, bool) for at in (begin, end)):
-        raise InvalidArgumentError("layers holds no integers", field="layers", limit=limit)
+        raise InvalidArgumentError(
+            f"layers must be integers, got {shown(layers)}", field="layers", limit=limit
+        )
     if not 0 <= begin < end <= count:
         raise InvalidArgumentError(f"layers is ({begin}, {end})", field="layers", limit=limit)
     return begin, end
 
 
 def check_first_block(first_block: int, blocks: int) -> int:
-    """Return the position at which a store begins.
-
-    Raises:
-        InvalidArgumentError: it is behind the last full block.
-    """
+    """Validate the first block of a store against the number of full blocks."""
     return _check_range(first_block, 0, blocks, "first_block")
 
 
@@ -238,15 +192,8 @@ def _check_range(value: int, low: int, high: int, field: str) -> int:
     return value
 
 
-class Preparation:
-    """Checks arguments; every error is as the methods of `AsyncClient` say.
-
-    Args:
-        namespace: name of the client's namespace.
-        fingerprint: the client's fingerprint.
-        settings: deadlines that a caller left out.
-        writer: name of the client's writer; None without one.
-    """
+class CallValidator:
+    """Builds call objects from the arguments of `AsyncClient` and `Client` methods."""
 
     def __init__(
         self, namespace: str, fingerprint: Fingerprint, settings: ClientSettings, writer: str | None
@@ -265,8 +212,8 @@ class Preparation:
         consistency: Consistency | str = Consistency.LINEARIZABLE,
         extras: KeyExtras | str | bytes | None = None,
     ) -> LookupCall:
-        """Return a lookup whose arguments are in order; see `lookup`."""
-        is_patient = budget_s is None
+        """Validate a lookup."""
+        budget_is_default = budget_s is None
         if budget_s is None:
             budget_s = self._settings.lookup_budget_s
         else:
@@ -279,7 +226,7 @@ class Preparation:
             budget_s,
             lease_s,
             consistency=check_consistency(consistency),
-            is_patient=is_patient,
+            budget_is_default=budget_is_default,
             extras=check_extras(extras),
         )
 
@@ -290,17 +237,17 @@ class Preparation:
         deadline_s: float | None,
         layers: tuple[int, int] | None,
     ) -> FetchCall:
-        """Return a fetch whose arguments are in order; see `fetch`."""
+        """Validate a fetch and open its destination."""
         hit = check_hit(hit, self._namespace, *self._digests)
         sizes = [block.size_bytes for block in hit.blocks]
         limit_s = self._fetch_deadline_s(sum(sizes))
-        end = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
         layers = check_layers(layers, self._fingerprint)
         destination = open_destination(into, self._fingerprint, sizes, layers)
-        destination = coded_destination(destination, self._fingerprint, layers)
-        call = FetchCall(hit, destination, layers, end)
+        destination = decoding_destination(destination, self._fingerprint, layers)
+        call = FetchCall(hit, destination, layers, deadline)
         if self._settings.history is not None:
-            call.begun_ns = time.monotonic_ns()
+            call.started_ns = time.monotonic_ns()
         return call
 
     def store(
@@ -313,7 +260,7 @@ class Preparation:
         overwrite: bool,
         extras: KeyExtras | str | bytes | None = None,
     ) -> StoreCall:
-        """Return a store whose arguments are in order; see `store`."""
+        """Validate a store and open its source."""
         array = token_array(tokens)
         blocks = array.size // self._fingerprint.block_tokens
         first_block = check_first_block(first_block, blocks)
@@ -321,7 +268,7 @@ class Preparation:
         limit_s = self._settings.store_deadline_s
         if limit_s == DEFAULT_SETTINGS.store_deadline_s and blocks - first_block > 1:
             limit_s *= max(1, sum(source.frame_sizes(0)) * (blocks - first_block) / _GIB)
-        end = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
         writer = require_writer(self._writer, self._fingerprint)
         return StoreCall(
             array,
@@ -330,19 +277,21 @@ class Preparation:
             blocks,
             writer,
             overwrite=bool(overwrite),
-            end=end,
+            deadline=deadline,
             extras=check_extras(extras),
         )
 
     def view(
         self, hit: Hit, layers: tuple[int, int] | None, lease_s: float, *, verify: bool
     ) -> ViewCall:
-        """Return a view whose arguments are in order; see `view`."""
+        """Validate a view."""
         hit = check_hit(hit, self._namespace, *self._digests)
         layers = check_layers(layers, self._fingerprint)
         lease_s = check_lease(lease_s) or limits.LEASE_S_DEFAULT
-        end = time.monotonic() + self._fetch_deadline_s(sum([one.size_bytes for one in hit.blocks]))
-        return ViewCall(hit, layers, lease_s, verify=bool(verify), end=end)
+        deadline = time.monotonic() + self._fetch_deadline_s(
+            sum([one.size_bytes for one in hit.blocks])
+        )
+        return ViewCall(hit, layers, lease_s, verify=bool(verify), deadline=deadline)
 
     def _fetch_deadline_s(self, size_bytes: int) -> float:
         limit_s = self._settings.fetch_deadline_s

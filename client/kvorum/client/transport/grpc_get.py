@@ -1,8 +1,7 @@
-"""Assembly: takes the frames of one answer apart, and lets no wrong byte count as received.
+"""Reassembles a gRPC `Get` response stream into blocks. Does no I/O.
 
-Everything a node sends is checked against what was asked: order, offsets, sizes, the group, and
-the CRC-32C of every frame, over the bytes as they arrived. An item counts as received when its
-last frame has the checksum that its header announced. Pure.
+Order, offsets, sizes, the part group and each frame's CRC-32C are checked against the request. An
+item counts as received only after its last frame is verified.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.errors import miss_of
-from kvorum.core.checksum import crc32c
+from kvorum.client.errors import parse_miss_reason
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2
@@ -20,14 +19,8 @@ from kvorum.v1.frames import Frame
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
-    """One item that was asked for.
-
-    Attributes:
-        position: position of the block in the destination.
-        group: the group that must come.
-        frame_sizes: bytes of each frame that must come; None if the header alone knows.
-    """
+class ExpectedItem:
+    """One requested item. `frame_sizes` is None if any sizes are acceptable."""
 
     position: int
     group: int
@@ -35,89 +28,59 @@ class Expected:
 
 
 class _Item:
-    """One item as it arrives."""
-
-    def __init__(self, expected: Expected) -> None:
+    def __init__(self, expected: ExpectedItem) -> None:
         self.expected = expected
         self.received = 0
         self.size = 0
         self.codec = 0
-        # True when received, a reason when missed, False when left to another answer.
+        # True if received, a reason if missing, False if another request holds the claim.
         self.outcome: MissReason | bool | None = None
         self.sizes: Sequence[int] = ()
-        self._sums: Sequence[int] = ()
-        self._frame = 0
-        self._left = 0
-        self._crc = 0
+        self._expected_sums: Sequence[int] = ()
+        self._sums = FrameSums(())
 
     @property
     def begun(self) -> bool:
         return bool(self.sizes)
 
     def begin(self, header: cache_pb2.ItemHeader) -> None:
-        """Take the header.
-
-        Raises:
-            ChecksumError: it announces something else than was asked for.
-        """
+        """Validate the item's header against the request."""
         sizes = tuple(header.frame_sizes)
         wanted = self.expected.frame_sizes
         if header.group != self.expected.group:
-            raise ChecksumError("another group came than was asked for", field="header.group")
+            raise ChecksumError(
+                f"part group mismatch: expected {self.expected.group}, got {header.group}",
+                field="header.group",
+            )
         self.codec = header.codec
         # Encoded frames have any size; the destination bounds them.
         other = wanted is not None and not self.codec and sizes != wanted
         if not sizes or 0 in sizes or other:
-            raise ChecksumError("frames of other sizes came", field="header.frame_sizes")
+            raise ChecksumError(
+                f"invalid frame sizes {sizes}: expected {wanted}", field="header.frame_sizes"
+            )
         if len(header.frame_crc32c) != len(sizes):
-            raise ChecksumError("not every frame has a checksum", field="header.frame_crc32c")
-        self.sizes, self._sums = sizes, tuple(header.frame_crc32c)
+            raise ChecksumError(
+                f"expected {len(sizes)} checksums, got {len(header.frame_crc32c)}",
+                field="header.frame_crc32c",
+            )
+        self.sizes, self._expected_sums = sizes, tuple(header.frame_crc32c)
         self.size = sum(sizes)
-        self._left = sizes[0]
+        self._sums = FrameSums(sizes)
 
     def check(self, data: memoryview) -> None:
-        """Take the next bytes into the checksums.
-
-        Raises:
-            ChecksumError: a frame that they end has another checksum than announced.
-        """
-        at = 0
-        while at < data.nbytes:
-            piece = data[at : at + self._left]
-            self._crc = crc32c(piece, self._crc)
-            at += piece.nbytes
-            self._left -= piece.nbytes
-            if not self._left:
-                self._end_frame()
+        """Checksum the next bytes; raises `ChecksumError` if they complete a corrupt frame."""
+        self._sums.update(data)
+        self._sums.verify(self._expected_sums)
         self.received += data.nbytes
 
-    def _end_frame(self) -> None:
-        if self._crc != self._sums[self._frame]:
-            raise ChecksumError(f"frame {self._frame} has another CRC-32C", field="payload")
-        self._frame += 1
-        self._crc = 0
-        if self._frame < len(self.sizes):
-            self._left = self.sizes[self._frame]
 
-
-class Assembly:
-    """One answer under way.
-
-    Attributes:
-        payload_bytes: payload that arrived.
-        corrupt: items that were not what was announced.
-
-    Args:
-        expected: the items that were asked for, in order.
-        destination: where their bytes go.
-        claim: says whether this answer may write to a position; asked once for each item.
-        done: is told of each position with its outcome: True if it was received, False if it is
-            left to the answer that has the claim, or why it is missing.
-    """
+class GetAssembler:
+    """One response stream. `claim` and `done` are as in the bulk `GetRequest`."""
 
     def __init__(
         self,
-        expected: Sequence[Expected],
+        expected: Sequence[ExpectedItem],
         destination: Destination,
         claim: Callable[[int], bool],
         done: Callable[[int, MissReason | bool], None],
@@ -131,42 +94,39 @@ class Assembly:
         self._done = done
 
     @property
-    def over(self) -> bool:
-        """Whether nothing more can come of this answer."""
+    def finished(self) -> bool:
+        """Whether every item has an outcome."""
         return not self._open
 
-    def take(self, frame: Frame[cache_pb2.GetResponse] | None) -> None:
-        """Take one message of the answer.
+    def feed(self, frame: Frame[cache_pb2.GetResponse] | None) -> None:
+        """Process one response message.
 
         Raises:
-            ChecksumError: the message breaks the protocol; nothing behind it can be understood.
+            ChecksumError: the message violates the protocol, so the stream must be abandoned.
         """
-        if frame is None:  # what gRPC makes of a message that cannot be parsed
-            raise ChecksumError("what came is no message", field="response")
+        if frame is None:  # gRPC yields None for an unparsable message
+            raise ChecksumError("unparsable Get response", field="response")
         self.payload_bytes += frame.payload.nbytes
         if sum(chunk.length for chunk in frame.head.chunks) != frame.payload.nbytes:
-            raise ChecksumError("the chunks do not cover the payload", field="chunks.length")
+            raise ChecksumError(
+                f"chunk lengths do not add up to the payload of {frame.payload.nbytes} bytes",
+                field="chunks.length",
+            )
         at = 0
         for chunk in frame.head.chunks:
             if chunk.item >= len(self._items):
-                raise ChecksumError("an item came that was not asked for", field="chunks.item")
+                raise ChecksumError(f"unrequested item {chunk.item}", field="chunks.item")
             item = self._items[chunk.item]
             data = frame.payload[at : at + chunk.length]
             at += chunk.length
             if item.outcome is None:
                 self._take_chunk(item, chunk, data)
             elif item.outcome is True:
-                raise ChecksumError("an item came twice", field="chunks.item")
-
-    def fail_rest(self, reason: MissReason) -> None:
-        """The answer is over: what has not come will not come."""
-        for item in self._items:
-            if item.outcome is None:
-                self._end(item, reason)
+                raise ChecksumError(f"duplicate item {chunk.item}", field="chunks.item")
 
     def _take_chunk(self, item: _Item, chunk: cache_pb2.GetChunk, data: memoryview) -> None:
         try:
-            miss = miss_of(chunk.aborted or chunk.header.miss)
+            miss = parse_miss_reason(chunk.aborted or chunk.header.miss)
             if miss is not None:
                 self._end(item, miss)
                 return
@@ -179,17 +139,21 @@ class Assembly:
         position = item.expected.position
         if chunk.HasField("header"):
             if item.begun:
-                raise ChecksumError("an item has two headers", field="chunks.header")
+                raise ChecksumError(f"item {chunk.item} has two headers", field="chunks.header")
             item.begin(chunk.header)
             if not self._claim(position):
                 self._end(item, reason=False)
                 return
             self._destination.begin(position, item.size, item.codec, item.sizes)
         if not item.begun:
-            raise ChecksumError("bytes came before their header", field="chunks.header")
+            raise ChecksumError(f"item {chunk.item} has no header", field="chunks.header")
         end = item.received + data.nbytes
         if chunk.offset != item.received or end > item.size:
-            raise ChecksumError("bytes came out of order", field="chunks.offset")
+            raise ChecksumError(
+                f"unexpected bytes {chunk.offset} to {end}: received {item.received} of "
+                f"{item.size}",
+                field="chunks.offset",
+            )
         item.check(data)
         self._destination.write(position, chunk.offset, data)
         if item.received == item.size:

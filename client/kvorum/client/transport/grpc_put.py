@@ -1,4 +1,4 @@
-"""Writing: one store of blocks at one node, from the opening to the result of every item."""
+"""Stores one batch of blocks at one node through the gRPC `Put` stream."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import grpc.aio
 
-from kvorum.client.errors import write_error
-from kvorum.client.transport.rpc import CALL_S_MIN, Caller, raise_if_cancelled
+from kvorum.client.errors import grpc_write_error
+from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient, raise_if_cancelled
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError, UnavailableError
 from kvorum.placement import Member
 from kvorum.v1 import bulk, cache_pb2
@@ -25,84 +25,71 @@ from kvorum.v1.stream_status import verdict
 _ANSWER_STALLS: Final = 2
 
 
-async def put_grpc(  # noqa: PLR0913  # all but one are what a store is
-    caller: Caller,
+async def put_grpc(  # noqa: PLR0913  # `strong` is keyword-only
+    rpc: RpcClient,
     member: Member,
     opening: Frame[cache_pb2.PutRequest],
     payload: Iterable[Frame[cache_pb2.PutRequest]],
-    end: float,
+    deadline: float,
     stall_s: float,
     *,
     strong: bool = False,
 ) -> Sequence[PutResult]:
-    """Send one batch over gRPC; return the result of every item.
-
-    Args:
-        caller: calls nodes.
-        member: where to store.
-        opening: the first message.
-        payload: the other messages.
-        end: when to stop, in seconds of the monotonic clock.
-        stall_s: seconds without progress after which the node counts as hung.
-        strong: whether the blocks are of the strong tier.
+    """Send one batch and return the result of every item.
 
     Raises:
-        OutcomeUnknownError: on the strong tier, where the node did not say what became of it.
-        KvorumError: what the node answered, or what became of the call.
+        OutcomeUnknownError: a strong-tier write may have taken effect.
     """
-    sending = _Sending(end, stall_s, strong)
+    state = _PutState(deadline, stall_s, strong)
     try:
-        return await _put(caller, member, opening, payload, sending)
+        return await _put(rpc, member, opening, payload, state)
     except KvorumError as error:
-        if not sending.may_take_effect:
+        if not state.may_take_effect:
             raise
-        known = write_error(error, error.__cause__, member.name)
-        if known is error:
+        classified = grpc_write_error(error, error.__cause__, member.name)
+        if classified is error:
             raise
-        raise known from error
+        raise classified from error
 
 
 @dataclass(slots=True)
-class _Sending:
-    """How long a store may take, and how far it came.
+class _PutState:
+    """Limits and progress of a put. `may_take_effect` is set once a strong put is fully sent."""
 
-    Attributes:
-        end: when to stop, in seconds of the monotonic clock.
-        stall_s: seconds without progress after which the node counts as hung.
-        strong: whether it is of the strong tier, which takes its time to answer.
-        may_take_effect: whether the node may have got all of it, on the strong tier.
-    """
-
-    end: float
+    deadline: float
     stall_s: float
     strong: bool
     may_take_effect: bool = False
 
 
 async def _put(
-    caller: Caller,
+    rpc: RpcClient,
     member: Member,
     opening: Frame[cache_pb2.PutRequest],
     payload: Iterable[Frame[cache_pb2.PutRequest]],
-    sending: _Sending,
+    state: _PutState,
 ) -> Sequence[PutResult]:
     try:
-        response = await _send(caller, member, opening, payload, sending)
-        caller.health.answered(member.name, response.answerer)
+        response = await _send(rpc, member, opening, payload, state)
+        rpc.health.record_response(member.name, response.answerer)
         if len(response.results) != len(opening.head.open.items):
-            raise InternalError(f"{member.name} answered another number of items", field="results")
+            raise InternalError(
+                f"put response from {member.name}: expected {len(opening.head.open.items)} "
+                f"results, got {len(response.results)}",
+                field="results",
+            )
     except grpc.aio.AioRpcError as error:
-        raise caller.failed(member.name, from_rpc_error(error, member.name)) from error
+        raise rpc.record_failure(member.name, from_rpc_error(error, member.name)) from error
     except asyncio.CancelledError as error:
         raise_if_cancelled()
         closed = UnavailableError(f"the channel to {member.name} was closed")
-        raise caller.failed(member.name, closed) from error
+        raise rpc.record_failure(member.name, closed) from error
     except TimeoutError as error:
-        late = DeadlineError(f"{member.name} made no progress for {sending.stall_s:g} s")
-        caller.health.stalled(member.name)
-        raise caller.failed(member.name, late) from error
+        timed_out = DeadlineError(f"{member.name} made no progress for {state.stall_s:g} s")
+        rpc.health.record_stall(member.name)
+        raise rpc.record_failure(member.name, timed_out) from error
     except KvorumError as error:
-        caller.failed(member.name, error)
+        rpc.record_failure(member.name, error)
         raise
     return [_result(result) for result in response.results]
 
@@ -117,28 +104,28 @@ def _result(result: cache_pb2.PutResult) -> PutResult:
 
 
 async def _send(
-    caller: Caller,
+    rpc: RpcClient,
     member: Member,
     opening: Frame[cache_pb2.PutRequest],
     payload: Iterable[Frame[cache_pb2.PutRequest]],
-    sending: _Sending,
+    state: _PutState,
 ) -> cache_pb2.PutResponse:
     frames = itertools.chain((opening,), payload)
-    call = caller.link(member).put()(
-        timeout=max(sending.end - time.monotonic(), CALL_S_MIN), metadata=caller.metadata
+    call = rpc.link(member).put()(
+        timeout=max(state.deadline - time.monotonic(), CALL_S_MIN), metadata=rpc.metadata
     )
     try:
         with verdict(call):
             try:
-                await _write_all(call, frames, sending.stall_s)
-            finally:  # a node that got the last message may act on it, whatever became of the call
-                sending.may_take_effect = sending.strong and next(frames, None) is None
-            left_s = max(sending.end - time.monotonic(), CALL_S_MIN)
-            wait_s = left_s if sending.strong else sending.stall_s * _ANSWER_STALLS
+                await _write_all(call, frames, state.stall_s)
+            finally:  # once the last message is sent, the node may commit even if the call fails
+                state.may_take_effect = state.strong and next(frames, None) is None
+            left_s = max(state.deadline - time.monotonic(), CALL_S_MIN)
+            wait_s = left_s if state.strong else state.stall_s * _ANSWER_STALLS
             async with asyncio.timeout(wait_s):
                 response: cache_pb2.PutResponse | None = await call
-        if response is None:  # what gRPC makes of a message that cannot be parsed
-            raise InternalError(f"{member.name} sent what is no message", field="response")
+        if response is None:  # gRPC yields None for an unparsable message
+            raise InternalError(f"unparsable response from {member.name}", field="response")
         return response
     finally:
         call.cancel()
@@ -149,9 +136,9 @@ async def _write_all(
     frames: Iterable[Frame[cache_pb2.PutRequest]],
     stall_s: float,
 ) -> None:
-    """Send every message, or as many as the node takes: it may answer before the last."""
-    # If the call is over, only its result says why: gRPC calls a write, or an end of writing, that
-    # failed because the node had answered already an internal error. See `verdict`, too.
+    """Send the messages until they end or the node responds early."""
+    # gRPC reports a write after an early response as an internal error. The call's result has the
+    # real cause.
     with contextlib.suppress(
         asyncio.InvalidStateError, grpc.aio.AioRpcError, grpc.aio.InternalError
     ):

@@ -1,4 +1,4 @@
-"""Lookup requests, and the part of a prompt that each node receives."""
+"""Lookup and store requests and responses, independent of the transport that carries them."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Self
 
 from kvorum.client.buffers.sources import Source, checksums
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NodeLease
-from kvorum.client.transport.bulk.checksums import copy_summed, frame_sums
-from kvorum.client.transport.bulk.shm import Located, Stage
+from kvorum.client.transport.bulk.checksums import copy_with_checksums, packed_checksums
+from kvorum.client.transport.bulk.shm import ShmLocations, StagingArea
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.keys import Chain, slot_of
@@ -23,24 +23,21 @@ from kvorum.v1.bulk import PutItem
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
-_NEW: Final = tuple.__new__
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
-class Question(NamedTuple):
+class LookupQuery(NamedTuple):
     """One lookup request.
 
     Attributes:
-        view: cluster map and namespace.
         keys: block keys in prompt order, in whole segments except the last.
-        lease_ms: lease for the blocks that are present, in milliseconds.
-        consistency: how fresh the response must be, on the strong tier.
         mode: side effects on the node.
         successors: the first key after each segment, for `RETAIN` and `ANNOUNCE`.
         quiet: whether the client needs no response.
-        is_partial: whether segments are left out, so that places in shared memory are of no use.
+        is_partial: whether segments are omitted, which makes shared-memory locations useless.
     """
 
-    view: View
+    meta: ClusterMetadata
     keys: tuple[bytes, ...]
     lease_ms: int
     consistency: Consistency = Consistency.LINEARIZABLE
@@ -52,18 +49,18 @@ class Question(NamedTuple):
     @classmethod
     def of(
         cls,
-        view: View,
+        meta: ClusterMetadata,
         chain: Chain,
         lease_s: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
     ) -> Self:
         """Return the lookup of a prompt, up to `LOOKUP_BLOCKS_MAX` blocks."""
-        keys, size, lease_ms = chain.keys, view.segment_blocks, round(lease_s * 1000)
+        keys, size, lease_ms = chain.keys, meta.segment_blocks, round(lease_s * 1000)
         if len(keys) <= size:
-            return cls(view, keys, lease_ms, consistency)
-        mode = LookupMode.USE if view.strong else LookupMode.PEEK
+            return cls(meta, keys, lease_ms, consistency)
+        mode = LookupMode.USE if meta.strong else LookupMode.PEEK
         keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
-        return cls(view, keys, lease_ms, consistency, mode)
+        return cls(meta, keys, lease_ms, consistency, mode)
 
     def for_node(self, node: str, spans: Sequence[Span]) -> Self:
         """Return the request for one node: only the segments that it is a replica of."""
@@ -82,10 +79,10 @@ class Question(NamedTuple):
 
     def message(self) -> cache_pb2.LookupRequest:
         """Return the gRPC message."""
-        view = self.view
+        meta = self.meta
         return cache_pb2.LookupRequest(
-            context=request_context(view.map_digest),
-            namespace=namespace_ref(view.namespace, view.fingerprint_digest),
+            context=request_context(meta.map_digest),
+            namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
             keys=self.keys,
             lease_ms=self.lease_ms,
             describe=self.mode <= LookupMode.PEEK,
@@ -95,8 +92,8 @@ class Question(NamedTuple):
         )
 
 
-class Seen(NamedTuple):
-    """What one node says about one block; `miss` is None if it holds the block."""
+class BlockInfo(NamedTuple):
+    """One node's report on one block; `miss` is None if it holds the block."""
 
     miss: MissReason | None
     group: int = 0
@@ -105,23 +102,20 @@ class Seen(NamedTuple):
     zones: tuple[str, ...] = ()
 
 
-class LookupAnswer(NamedTuple):
-    """What one node says about a prompt.
+class LookupResponse(NamedTuple):
+    """One node's response to a lookup.
 
     Attributes:
-        blocks: one entry for each key of the request, None where the node is not responsible.
-        lease: its promise for the blocks that are present; None without one.
-        transport: how the answer came; see `kvorum.client.settings.Transport`.
-        staleness_s: seconds that it may be old.
-        located: where all blocks lie, if the node shares its memory and has them all.
-        present: after `RETAIN`, the number of blocks that were retained.
+        blocks: one entry per key; None where the node's shard does not own the block.
+        located: set if the node shares its memory and holds all blocks.
+        present: after `RETAIN`, the number of blocks retained.
     """
 
-    blocks: Sequence[Seen | None]
+    blocks: Sequence[BlockInfo | None]
     lease: NodeLease | None
     transport: str
     staleness_s: float = 0.0
-    located: Located | None = None
+    located: ShmLocations | None = None
     present: int = 0
 
 
@@ -134,39 +128,31 @@ class Span:
     replicas: tuple[str, ...]
 
 
-class PutCall(NamedTuple):
-    """What all calls of one store have in common.
+class PutContext(NamedTuple):
+    """Parameters shared by all requests of one store. The source starts at `first_block`."""
 
-    Attributes:
-        view: what is known of the cluster.
-        part: which part of each block is stored.
-        writer: name of the group of workers whose parts belong together.
-        overwrite: whether blocks that are there are replaced.
-        first_block: position in the chain of the source's first block.
-    """
-
-    view: View
+    meta: ClusterMetadata
     part: int
     writer: str
     overwrite: bool
     first_block: int
 
-    async def opening(
+    async def open_message(
         self, chain: Chain, source: Source, indices: Sequence[int]
     ) -> Frame[cache_pb2.PutRequest]:
-        """Return the message that opens a store of these blocks, with their checksums."""
+        """Return the first gRPC message of a put, with the blocks' checksums."""
         items = []
         for index in indices:
             items.append(self._item(chain, source, index))
-            await asyncio.sleep(0)  # lookups beside this store have milliseconds, not more
+            await asyncio.sleep(0)  # checksumming must not delay concurrent lookups
         condition = (
             cache_pb2.PUT_CONDITION_OVERWRITE
             if self.overwrite
             else cache_pb2.PUT_CONDITION_IF_ABSENT
         )
         opening = cache_pb2.PutOpen(
-            context=request_context(self.view.map_digest),
-            namespace=namespace_ref(self.view.namespace, self.view.fingerprint_digest),
+            context=request_context(self.meta.map_digest),
+            namespace=namespace_ref(self.meta.namespace, self.meta.fingerprint_digest),
             items=items,
             condition=condition,
             writer=self.writer,
@@ -181,24 +167,24 @@ class PutCall(NamedTuple):
             parent=chain.parent(index),
             index=index,
             part=self.part,
-            parts=self.view.fingerprint.parts,
+            parts=self.meta.fingerprint.parts,
             frame_sizes=sizes,
             frame_crc32c=checksums(source.runs(position), sizes),
             codec=source.codec,
         )
 
-    def offer(
+    def batch(
         self,
         chain: Chain,
         source: Source,
         indices: Sequence[int],
         handle: int,
         sent: Callable[[int], None],
-    ) -> Offer:
-        """Return what a store of these blocks offers to a node over the bulk plane."""
+    ) -> PutBatch:
+        """Return the blocks as a bulk batch."""
         items, runs = [], []
-        part, parts, first = self.part, self.view.fingerprint.parts, self.first_block
-        size, codec, segment, slot = self.view.segment_blocks, source.codec, -1, 0
+        part, parts, first = self.part, self.meta.fingerprint.parts, self.first_block
+        size, codec, segment, slot = self.meta.segment_blocks, source.codec, -1, 0
         for index in indices:
             if index // size != segment:
                 segment, slot = index // size, slot_of(chain.keys[index - index % size])
@@ -213,27 +199,20 @@ class PutCall(NamedTuple):
             )  # fmt: skip
             runs.append(pieces)
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
-        return Offer(items, runs, self.writer, condition, handle, sent)
+        return PutBatch(items, runs, self.writer, condition, handle, sent)
 
     def payload(
         self, source: Source, indices: Sequence[int]
     ) -> Iterator[Frame[cache_pb2.PutRequest]]:
-        """Return the messages that carry the blocks."""
+        """Return the gRPC messages that carry the blocks' bytes."""
         return pack(source.runs(index - self.first_block) for index in indices)
 
 
 @dataclass(slots=True)
-class Offer:
-    """What is offered to one node.
+class PutBatch:
+    """The items of one bulk PUT or COMMIT, with the caller's buffers for each in `runs`.
 
-    Attributes:
-        items: what is stored, with the `size` of each; `offset` and checksums are filled in when
-            the offer goes.
-        runs: the bytes of each item, in the caller's memory.
-        writer: name of the group of workers whose parts belong together.
-        condition: when to store.
-        handle: the namespace on the channel.
-        sent: is told how many bytes went, as they go.
+    Offsets and checksums are filled in on sending. `sent` receives the number of bytes sent.
     """
 
     items: Sequence[PutItem]
@@ -245,29 +224,29 @@ class Offer:
 
     @property
     def size(self) -> int:
-        """Bytes of all items."""
+        """Total payload bytes."""
         return sum([item.size for item in self.items])
 
-    def summed(self) -> list[PutItem]:
-        """Return the items with the checksums of their bytes."""
+    def with_checksums(self) -> list[PutItem]:
+        """Return the items with their checksums filled in."""
         return [
-            _completed(item, frame_sums(runs, item.frame_sizes), 0)
+            with_checksums_at(item, packed_checksums(runs, item.frame_sizes), 0)
             for item, runs in zip(self.items, self.runs, strict=True)
         ]
 
-    def staged(self, stage: Stage, begin: int) -> list[PutItem]:
-        """Copy the items' bytes to a staging area; return the items with their checksums."""
+    def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
+        """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
         items, at = [], begin
         for item, runs in zip(self.items, self.runs, strict=True):
             end = at + item.size
-            sums = copy_summed(stage.octets[at:end], runs, item.frame_sizes)
-            items.append(_completed(item, sums, at))
+            sums = copy_with_checksums(stage.array[at:end], runs, item.frame_sizes)
+            items.append(with_checksums_at(item, sums, at))
             at = end
         return items
 
 
-def _completed(item: PutItem, sums: bytes, offset: int) -> PutItem:
-    """Return an item with its checksums and its offset."""
+def with_checksums_at(item: PutItem, sums: bytes, offset: int) -> PutItem:
+    """Return a copy of `item` with these checksums and this offset."""
     key, parent, index, slot, part, parts, sizes, _, if_group, codec, _, size = item
     return _NEW(
         PutItem, (key, parent, index, slot, part, parts, sizes, sums, if_group, codec, offset, size)

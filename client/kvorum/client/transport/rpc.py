@@ -1,7 +1,4 @@
-"""Caller: one call to one node; errors come out typed, and the node's health is kept.
-
-Pool: the channels to every node. Calls without payload never wait behind payload.
-"""
+"""gRPC channels to the nodes, and unary calls that raise typed errors and track node health."""
 
 from __future__ import annotations
 
@@ -16,8 +13,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client.cluster.health import Health
-from kvorum.client.forks import Forks, check_grpc_usable, small_poller_stack
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
 from kvorum.client.security import Tls
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
@@ -38,46 +35,32 @@ _MESSAGE_BYTES: Final = limits.MESSAGE_BYTES_MAX + (64 << 10)
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", _MESSAGE_BYTES),
     ("grpc.max_send_message_length", _MESSAGE_BYTES),
-    # A connection for each channel: otherwise gRPC would put them all on one.
+    # One connection per channel; gRPC would otherwise share one.
     ("grpc.use_local_subchannel_pool", 1),
-    # A node that was restarted is found within a second. The least is also what one attempt to
-    # connect may take, so that a black hole does not hold the next attempt up.
+    # Reconnect to a restarted node within a second. The minimum also limits one connection attempt,
+    # so a black hole does not delay the next.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    # A connection that died without a word is found dead, also while a call waits on it.
+    # Detect silently dropped connections, including during a call.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
-    # Retries and routes are the client's: a proxy or a service config must not change them.
+    # The client does its own retries and routing; proxies and service configs must not interfere.
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.service_config_disable_resolution", 1),
 )
 
 _SETTLED: Final = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.SHUTDOWN)
-_LOOK_S: Final = 0.002
-"""Seconds between two looks at a channel that is not connected yet."""
+_CONNECT_POLL_S: Final = 0.002
 CALL_S_MIN: Final = 0.001
 
 
-class Link:
-    """The channels to one node, with their stubs.
+class NodeStubs:
+    """The channels and stubs of one node.
 
-    Attributes:
-        address: host:port of the node.
-        bulk: the way to the bulk plane.
-        cache: blocks, without payload.
-        cluster: topology and state.
-        filters: the filters of blocks, which are as large as payload.
-        namespaces: namespaces.
-        named: named values.
-        shards: how slots are spread.
-
-    Args:
-        address: host:port of the node.
-        tls: certificates; None for plain text.
-        payload_channels: channels that carry payload.
+    Small calls have a channel of their own, so that they never queue behind payload.
     """
 
     def __init__(self, address: str, tls: Tls | None, payload_channels: int) -> None:
@@ -104,26 +87,25 @@ class Link:
         return next(self._puts)
 
     def warm(self) -> None:
-        """Begin to connect, without waiting."""
+        """Start connecting without waiting."""
         for channel in self._channels:
             channel.get_state(try_to_connect=True)
 
     async def connect(self, timeout_s: float, *, fail_fast: bool = False) -> None:
-        """Wait until every channel is connected or closed, or until the time is over.
+        """Wait up to `timeout_s` until every channel is connected or closed.
 
-        It looks again and again: gRPC cannot take a watch back, and would end it after the event
-        loop, with a traceback in whichever loop comes next. With `fail_fast`, a failed connection
-        attempt also ends the wait.
+        With `fail_fast`, a failed connection attempt also ends the wait. This polls, because a gRPC
+        state watch cannot be cancelled and would outlive the event loop.
         """
         settled = (*_SETTLED, grpc.ChannelConnectivity.TRANSIENT_FAILURE) if fail_fast else _SETTLED
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for channel in self._channels:
-                    while channel.get_state(try_to_connect=True) not in settled:  # noqa: ASYNC110  # see above
-                        await asyncio.sleep(_LOOK_S)
+                    while channel.get_state(try_to_connect=True) not in settled:  # noqa: ASYNC110  # see the docstring
+                        await asyncio.sleep(_CONNECT_POLL_S)
 
     async def close(self) -> None:
-        """Cancel the calls on every channel and close it."""
+        """Close the channels, cancelling their calls."""
         for channel in self._channels:
             await channel.close(grace=None)
 
@@ -139,46 +121,30 @@ def _closed() -> UnavailableError:
     return UnavailableError("the client was closed during the call")
 
 
-class Pool:
-    """The links to all nodes, made when first used.
-
-    Attributes:
-        tls: certificates; None for plain text.
-
-    Args:
-        tls: certificates; None for plain text.
-        channels_per_node: payload channels of each link.
-    """
+class ChannelPool:
+    """The gRPC channels to all nodes, opened on first use."""
 
     def __init__(self, tls: Tls | None, channels_per_node: int) -> None:
         check_grpc_usable()
         self.tls = tls
         self._channels_per_node = channels_per_node
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, NodeStubs] = {}
         self._closed = False
 
-    def link(self, address: str) -> Link:
-        """Return the link to the node at an address.
-
-        Raises:
-            UnavailableError: the pool is closed.
-        """
+    def link(self, address: str) -> NodeStubs:
+        """Return the stubs for an address; raises `UnavailableError` once the pool is closed."""
         if self._closed:
             raise _closed()
         check_grpc_usable()
         link = self._links.get(address)
         if link is None:
-            link = self._links[address] = Link(address, self.tls, self._channels_per_node)
+            link = self._links[address] = NodeStubs(address, self.tls, self._channels_per_node)
         return link
 
     async def connect(
         self, addresses: Iterable[str], timeout_s: float, *, fail_fast: bool = False
     ) -> None:
-        """Connect to nodes, and wait for those that can be reached in time.
-
-        Raises:
-            UnavailableError: the pool is closed, or was meanwhile.
-        """
+        """Connect to nodes, waiting up to `timeout_s` for the reachable ones."""
         links = [self.link(address) for address in addresses]
         async with asyncio.TaskGroup() as group:
             for link in links:
@@ -187,20 +153,20 @@ class Pool:
             raise _closed()
 
     async def drop(self, address: str) -> None:
-        """Close the link to an address; the next use makes a new one, on new connections."""
+        """Close the channels to an address; the next use opens new connections."""
         link = self._links.pop(address, None)
         if link is not None:
             await link.close()
 
     async def keep_only(self, addresses: Iterable[str]) -> None:
-        """Close the links to all other addresses."""
+        """Close the channels to all other addresses."""
         for address in self._links.keys() - set(addresses):
             await self.drop(address)
 
     async def close(self) -> None:
-        """Close every link."""
+        """Close all channels."""
         self._closed = True
-        if Forks.grpc_is_broken:  # the connections are the parent's
+        if ForkState.grpc_is_broken:  # the connections belong to the parent process
             return
         links, self._links = list(self._links.values()), {}
         async with asyncio.TaskGroup() as group:
@@ -208,31 +174,24 @@ class Pool:
                 group.create_task(link.close())
 
 
-class _Answer(Protocol):
+class _NodeResponse(Protocol):
     @property
     def answerer(self) -> common_pb2.Answerer:
-        """Who answers."""
+        """The responding node."""
 
 
-AnswerT = TypeVar("AnswerT", bound=_Answer)
+NodeResponseT = TypeVar("NodeResponseT", bound=_NodeResponse)
 ResponseT = TypeVar("ResponseT")
 RequestT = TypeVar("RequestT", bound=Message)
 
 
-class Caller:
-    """Calls nodes.
-
-    Attributes:
-        health: what was learned about each node.
-        pool: the channels.
-        metadata: credentials of every call.
-        on_error: is told of every error, to learn when what the client knows is out of date.
-    """
+class RpcClient:
+    """Makes gRPC calls. `on_error` sees every failure, so that stale metadata gets refreshed."""
 
     def __init__(
         self,
-        pool: Pool,
-        health: Health,
+        pool: ChannelPool,
+        health: HealthTracker,
         metadata: Sequence[tuple[str, str]],
         on_error: Callable[[KvorumError], None],
     ) -> None:
@@ -241,31 +200,29 @@ class Caller:
         self.metadata = tuple(metadata)
         self.on_error = on_error
 
-    def link(self, member: Member) -> Link:
-        """Return the channels to a node."""
+    def link(self, member: Member) -> NodeStubs:
+        """Return the stubs of a node."""
         return self.pool.link(member.address)
 
     async def unary(
         self,
         member: Member,
-        method: grpc.aio.UnaryUnaryMultiCallable[RequestT, AnswerT],
+        method: grpc.aio.UnaryUnaryMultiCallable[RequestT, NodeResponseT],
         request: RequestT,
         timeout_s: float,
-    ) -> AnswerT:
-        """Call a method of a node.
-
-        Raises:
-            KvorumError: what the node answered, or what became of the call.
-        """
+    ) -> NodeResponseT:
+        """Make a unary call and record its outcome in the node's health."""
         try:
-            answer = await self._call(member.name, method, request, timeout_s, wait_for_ready=False)
-            self.health.answered(member.name, answer.answerer)
+            response = await self._call(
+                member.name, method, request, timeout_s, wait_for_ready=False
+            )
+            self.health.record_response(member.name, response.answerer)
         except KvorumError as error:
-            self.failed(member.name, error)
+            self.record_failure(member.name, error)
             raise
-        return answer
+        return response
 
-    async def anonymous(
+    async def unary_untracked(
         self,
         node: str,
         method: grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT],
@@ -274,11 +231,7 @@ class Caller:
         *,
         wait_for_ready: bool = False,
     ) -> ResponseT:
-        """Call a method of a node without a look at its health.
-
-        Raises:
-            KvorumError: what the node answered, or what became of the call.
-        """
+        """Make a unary call without affecting the node's health."""
         return await self._call(node, method, request, timeout_s, wait_for_ready=wait_for_ready)
 
     async def _call(
@@ -291,7 +244,7 @@ class Caller:
         wait_for_ready: bool,
     ) -> ResponseT:
         try:
-            answer: ResponseT | None = await method(
+            response: ResponseT | None = await method(
                 request,
                 timeout=max(timeout_s, CALL_S_MIN),
                 metadata=self.metadata,
@@ -302,14 +255,14 @@ class Caller:
         except asyncio.CancelledError as error:
             raise_if_cancelled()
             raise UnavailableError(f"the channel to {node} was closed") from error
-        if answer is None:  # what gRPC makes of a message that cannot be parsed
-            raise ChecksumError(f"{node} sent what is no message", field="response")
-        return answer
+        if response is None:  # gRPC yields None for an unparsable message
+            raise ChecksumError(f"unparsable response from {node}", field="response")
+        return response
 
-    def failed(self, node: str, error: KvorumError) -> KvorumError:
-        """Count a failed call; return the error."""
+    def record_failure(self, node: str, error: KvorumError) -> KvorumError:
+        """Record a failed call and return the error."""
         clear_tracebacks(error)
-        self.health.failed(node, error, time.monotonic())
+        self.health.record_failure(node, error, time.monotonic())
         self.on_error(error)
         return error
 
@@ -326,13 +279,9 @@ def clear_tracebacks(error: BaseException | None) -> None:
 
 
 def raise_if_cancelled() -> None:
-    """Go on being cancelled, if that is what happened.
+    """Re-raise `CancelledError` only if the current task was really cancelled.
 
-    gRPC also raises `CancelledError` where a channel was closed under a call. That is a failed
-    call like any other: taken for a cancellation it would end a caller that nobody cancelled.
-
-    Raises:
-        CancelledError: somebody cancelled the task that runs.
+    gRPC also raises it when a channel closes during a call, which is an ordinary failure.
     """
     task = asyncio.current_task()
     if task is None or task.cancelling():
@@ -340,12 +289,12 @@ def raise_if_cancelled() -> None:
 
 
 def request_context(map_digest: bytes) -> common_pb2.RequestContext:
-    """Return what every request says about its caller."""
+    """Return the context that every request carries."""
     return common_pb2.RequestContext(
         protocol_version=limits.PROTOCOL_VERSION, map_digest=map_digest
     )
 
 
 def namespace_ref(name: str, fingerprint_digest: bytes) -> common_pb2.NamespaceRef:
-    """Return a namespace as requests name it."""
+    """Return the namespace reference of a request."""
     return common_pb2.NamespaceRef(name=name, fingerprint_digest=fingerprint_digest)

@@ -13,7 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvorum.client.buffers.codec import CodedDestination, Coder, coded_destination, noting
+from kvorum.client.buffers.codec import (
+    BlockCodec,
+    DecodingDestination,
+    decoding_destination,
+    with_decoding,
+)
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.stats import ClientStats
@@ -33,8 +38,8 @@ KV = (np.random.default_rng(5).standard_normal((2, 2, 2, 64 * BLOCKS, 16)).astyp
 PART = KV.nbytes // BLOCKS
 
 
-def coder(fingerprint: Fingerprint = FINGERPRINT) -> Coder:
-    return Coder(fingerprint, None, 2, ClientStats())
+def coder(fingerprint: Fingerprint = FINGERPRINT) -> BlockCodec:
+    return BlockCodec(fingerprint, None, 2, ClientStats())
 
 
 def encoded(codec: CodecPolicy = CodecPolicy.LOSSLESS) -> Source:
@@ -44,7 +49,7 @@ def encoded(codec: CodecPolicy = CodecPolicy.LOSSLESS) -> Source:
 
 def destination(into: Any = None, fingerprint: Fingerprint = FINGERPRINT) -> Destination:
     inner = open_destination(into, fingerprint, [PART] * BLOCKS, None)
-    return coded_destination(inner, fingerprint, None)
+    return decoding_destination(inner, fingerprint, None)
 
 
 def receive(source: Source, target: Destination, position: int) -> None:
@@ -125,8 +130,8 @@ def test_opaque_blocks_are_never_encoded() -> None:
     opaque = dataclasses.replace(FINGERPRINT, layout="opaque")
     source = open_source([b"x" * 5_000], opaque, 1)
     assert coder(opaque).encode(source, CodecPolicy.LOSSLESS, range(1)) is source
-    target = coded_destination(open_destination(None, opaque, [5_000], None), opaque, None)
-    assert not isinstance(target, CodedDestination)
+    target = decoding_destination(open_destination(None, opaque, [5_000], None), opaque, None)
+    assert not isinstance(target, DecodingDestination)
     with pytest.raises(ChecksumError):
         target.begin(0, 100, 1, (100,))
 
@@ -143,10 +148,10 @@ def test_raw_namespaces_cost_nothing_and_lossy_ones_need_their_name() -> None:
 
 def test_blocks_are_decoded_as_they_come_and_nothing_is_written_after_the_end() -> None:
     source, target, one = encoded(), destination(into := bytearray(KV.nbytes)), coder()
-    one.attend(target)
-    assert isinstance(target, CodedDestination)
+    one.attach(target)
+    assert isinstance(target, DecodingDestination)
     told: list[int] = []
-    note = noting(target, lambda position, _: told.append(position))
+    note = with_decoding(target, lambda position, _: told.append(position))
     for position in (0, 1):
         receive(source, target, position)
         note(position, True)
@@ -163,13 +168,13 @@ def test_blocks_are_decoded_as_they_come_and_nothing_is_written_after_the_end() 
 
 def test_a_block_that_comes_anew_is_decoded_anew() -> None:
     source, target, one = encoded(), destination(), coder()
-    one.attend(target)
-    assert isinstance(target, CodedDestination)
+    one.attach(target)
+    assert isinstance(target, DecodingDestination)
     sizes = source.frame_sizes(0)
     target.begin(0, sum(sizes), source.codec, sizes)
     target.write(0, 0, memoryview(bytes(sum(sizes))))
-    target.arrived(0)
+    target.start_decoding(0)
     assert one.decode(target, 1) == [0]
     receive(source, target, 0)
-    target.arrived(0)
+    target.start_decoding(0)
     assert one.decode(target, 1) == []

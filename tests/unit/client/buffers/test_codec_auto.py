@@ -19,9 +19,9 @@ def store(auto: AutoCodec, now_s: float, link: float, codec: float, ratio: float
     sent = float(BLOCK)
     if choice is not Choice.RAW:
         sent = BLOCK / ratio
-        auto.encoded(BLOCK, BLOCK, int(sent), BLOCK / codec)
-        auto.decoded(BLOCK, BLOCK, BLOCK / (3 * codec))
-    auto.sent(BLOCK, int(sent), sent / link)
+        auto.record_encoded(BLOCK, BLOCK, int(sent), BLOCK / codec)
+        auto.record_decoded(BLOCK, BLOCK, BLOCK / (3 * codec))
+    auto.record_sent(BLOCK, int(sent), sent / link)
     return choice
 
 
@@ -81,19 +81,19 @@ def test_sizes_are_judged_apart_and_their_number_is_bounded() -> None:
 @pytest.mark.parametrize(("size", "seconds"), [(100, 1e-9), (MIB, 0.0), (MIB, -1.0)])
 def test_samples_that_say_nothing_are_left_out(size: int, seconds: float) -> None:
     auto = AutoCodec()
-    auto.sent(BLOCK, size, seconds)
+    auto.record_sent(BLOCK, size, seconds)
     assert auto.choose(BLOCK, 1.0) is Choice.RAW
     assert auto.choose(BLOCK, 2.0) is Choice.RAW
 
 
 def test_fetches_teach_the_link_before_and_beside_stores() -> None:
     auto = AutoCodec()
-    auto.fetched(BLOCK, BLOCK, BLOCK / (50 * MIB))
+    auto.record_fetch(BLOCK, BLOCK, BLOCK / (50 * MIB))
     assert auto.choose(BLOCK, 0.0) is Choice.PROBE
-    auto.encoded(BLOCK, BLOCK, int(BLOCK / 1.5), BLOCK / (400 * MIB))
+    auto.record_encoded(BLOCK, BLOCK, int(BLOCK / 1.5), BLOCK / (400 * MIB))
     assert auto.choose(BLOCK, 1.0) is Choice.LOSSLESS
-    auto.sent(BLOCK, BLOCK, BLOCK / (9_000 * MIB))
+    auto.record_sent(BLOCK, BLOCK, BLOCK / (9_000 * MIB))
     assert auto.choose(BLOCK, 2.0) is Choice.LOSSLESS  # stores are fast, fetches are not
     for _ in range(40):
-        auto.fetched(BLOCK, BLOCK, BLOCK / (9_000 * MIB))
+        auto.record_fetch(BLOCK, BLOCK, BLOCK / (9_000 * MIB))
     assert auto.choose(BLOCK, 3.0) is Choice.RAW

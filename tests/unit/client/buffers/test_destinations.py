@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.client.buffers.destinations import Destination, LooseDestination, open_destination
+from kvorum.client.buffers.destinations import Destination, PerBlockDestination, open_destination
 from kvorum.client.buffers.tensors import STORAGE_DTYPE
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
@@ -146,7 +146,7 @@ def test_flat_buffers_of_every_kind_take_blocks_in_order(make: Any) -> None:
 
 
 def test_loose_blocks_have_the_size_that_they_turn_out_to_have() -> None:
-    destination = LooseDestination(50)
+    destination = PerBlockDestination(50)
     write(destination, 0, b"a" * 50, 9)
     write(destination, 1, b"b", 9)
     destination.finish(2)

@@ -16,8 +16,8 @@ import pytest
 
 from kvorum.client import ClientSettings
 from kvorum.client.cluster import bloom as subject
-from kvorum.client.cluster.bloom import Filters
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.bloom import BloomFilterCache
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.stats import ClientStats
 from kvorum.core import limits
 from kvorum.core.bloom import Bloom
@@ -53,7 +53,7 @@ class Nodes:
     def link(self, _: Member) -> Any:
         return SimpleNamespace(filters=SimpleNamespace(Filter=None))
 
-    async def anonymous(
+    async def unary_untracked(
         self, node: str, _method: object, request: bulk_pb2.FilterRequest, _timeout_s: float
     ) -> bulk_pb2.FilterResponse:
         self.asked.append((node, request.version))
@@ -81,8 +81,8 @@ class Nodes:
             answer.bits = b""
 
 
-def view_of(salt: bytes = bytes(32)) -> View:
-    return View(
+def view_of(salt: bytes = bytes(32)) -> ClusterMetadata:
+    return ClusterMetadata(
         map=build_map("ab", 1),
         map_digest=bytes(32),
         zone="a",
@@ -114,14 +114,14 @@ def nodes() -> Nodes:
     return made
 
 
-def filters_of(nodes: Nodes, age_s: float = AGE_S) -> Filters:
-    caller: Any = nodes
-    return Filters(caller, ClientSettings(filter_age_s=age_s), ClientStats())
+def filters_of(nodes: Nodes, age_s: float = AGE_S) -> BloomFilterCache:
+    rpc: Any = nodes
+    return BloomFilterCache(rpc, ClientSettings(filter_age_s=age_s), ClientStats())
 
 
-async def ready(nodes: Nodes, clock: Clock) -> Filters:
+async def ready(nodes: Nodes, clock: Clock) -> BloomFilterCache:
     filters = filters_of(nodes)
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
     assert clock.now
     return filters
@@ -129,9 +129,9 @@ async def ready(nodes: Nodes, clock: Clock) -> Filters:
 
 async def test_only_what_is_in_no_filter_is_ruled_out(nodes: Nodes, clock: Clock) -> None:
     filters = await ready(nodes, clock)
-    assert filters.rules_out(VIEW, ABSENT)
-    assert not filters.rules_out(VIEW, PRESENT)
-    assert not filters.rules_out(view_of(b"\1" * 32), ABSENT)
+    assert filters.is_absent(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, PRESENT)
+    assert not filters.is_absent(view_of(b"\1" * 32), ABSENT)
 
 
 async def test_a_copy_in_the_own_zone_counts_while_the_slot_is_hot(
@@ -147,30 +147,30 @@ async def test_a_copy_in_the_own_zone_counts_while_the_slot_is_hot(
     nodes.offer(bytes(64))
     nodes.answers[near.name] = copy
     filters = filters_of(nodes)
-    assert not filters.rules_out(hot, PRESENT), "no filter is here"
+    assert not filters.is_absent(hot, PRESENT), "no filter is here"
     await filters._refresh_all(hot)
-    assert not filters.rules_out(hot, PRESENT)
-    assert filters.rules_out(cool, PRESENT)
+    assert not filters.is_absent(hot, PRESENT)
+    assert filters.is_absent(cool, PRESENT)
     assert clock.now
 
 
 async def test_filters_from_before_slots_moved_do_not_count(nodes: Nodes, clock: Clock) -> None:
     """Goal: what a slot's new owner was brought is found, though its filter is older than that."""
     filters = await ready(nodes, clock)
-    assert filters.rules_out(VIEW, ABSENT)
+    assert filters.is_absent(VIEW, ABSENT)
     moved = replace(VIEW, map=replace(VIEW.map, epoch=VIEW.map.epoch + 1))
-    assert not filters.rules_out(moved, ABSENT)
+    assert not filters.is_absent(moved, ABSENT)
     clock.now += AGE_S - 0.1
     await filters._refresh_all(moved)
-    assert not filters.rules_out(moved, ABSENT)
+    assert not filters.is_absent(moved, ABSENT)
     clock.now += 0.2
-    assert filters.rules_out(moved, ABSENT)
+    assert filters.is_absent(moved, ABSENT)
 
 
 async def test_without_the_setting_nothing_is_ruled_out_or_asked(nodes: Nodes) -> None:
     filters = filters_of(nodes, 0.0)
     assert not filters.enabled
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
     assert not nodes.asked
 
@@ -178,15 +178,15 @@ async def test_without_the_setting_nothing_is_ruled_out_or_asked(nodes: Nodes) -
 async def test_one_replica_without_a_filter_is_a_doubt(nodes: Nodes, clock: Clock) -> None:
     del nodes.answers["n-b-0"]
     filters = await ready(nodes, clock)
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
 
 
 async def test_a_filter_counts_until_it_is_too_old(nodes: Nodes, clock: Clock) -> None:
     filters = await ready(nodes, clock)
     clock.now += AGE_S - 1.001
-    assert filters.rules_out(VIEW, ABSENT)
+    assert filters.is_absent(VIEW, ABSENT)
     clock.now += 0.002
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
 
 
 async def test_a_confirmed_filter_is_no_older_than_its_node_says(
@@ -197,7 +197,7 @@ async def test_a_confirmed_filter_is_no_older_than_its_node_says(
     nodes.confirm()
     await filters._refresh_all(VIEW)
     assert nodes.asked[-1] == ("n-b-0", 1)
-    assert filters.rules_out(VIEW, ABSENT)
+    assert filters.is_absent(VIEW, ABSENT)
 
 
 @pytest.mark.parametrize("change", [{"life": 2}, {"built": 6}])
@@ -208,7 +208,7 @@ async def test_a_number_of_another_life_confirms_nothing(
     nodes.offer(KEY, **change)
     nodes.confirm()
     await filters._refresh_all(VIEW)
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
     assert nodes.asked[-1] == ("n-b-0", 0)
 
@@ -217,19 +217,19 @@ async def test_what_is_no_filter_is_not_taken(nodes: Nodes, clock: Clock) -> Non
     nodes.answers["n-a-0"].hashes = 0
     nodes.answers["n-b-0"].answerer.node = "n-a-0"
     filters = await ready(nodes, clock)
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
     assert filters._stats.filter_failures == 2
 
 
 async def test_own_stores_are_seen_until_filters_have_them(nodes: Nodes, clock: Clock) -> None:
     filters = await ready(nodes, clock)
-    filters.stored(VIEW, ABSENT)
-    assert not filters.rules_out(VIEW, ABSENT)
+    filters.record_store(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, ABSENT)
     clock.now += AGE_S + 0.001
     nodes.offer(KEY, version=2)
     await filters._refresh_all(VIEW)
-    filters.stored(VIEW, PRESENT)
-    assert filters.rules_out(VIEW, ABSENT)
+    filters.record_store(VIEW, PRESENT)
+    assert filters.is_absent(VIEW, ABSENT)
 
 
 async def test_more_own_stores_than_it_remembers_are_a_doubt(
@@ -238,9 +238,9 @@ async def test_more_own_stores_than_it_remembers_are_a_doubt(
     monkeypatch.setattr(limits, "FILTER_OWN_BLOCKS_MAX", 2)
     filters = await ready(nodes, clock)
     for number in range(3):
-        filters.stored(VIEW, ABSENT + 100 + number)
-    assert not filters.rules_out(VIEW, ABSENT)
-    assert len(filters._own) == 2
+        filters.record_store(VIEW, ABSENT + 100 + number)
+    assert not filters.is_absent(VIEW, ABSENT)
+    assert len(filters._recent_stores) == 2
 
 
 async def test_filters_take_no_more_memory_than_their_bound(
@@ -249,8 +249,8 @@ async def test_filters_take_no_more_memory_than_their_bound(
     size = len(nodes.answers["n-a-0"].bits)
     monkeypatch.setattr(limits, "FILTERS_BYTES_MAX", size + 1)
     filters = await ready(nodes, clock)
-    assert list(filters._held) == ["n-a-0"]
-    assert not filters.rules_out(VIEW, ABSENT)
+    assert list(filters._filters) == ["n-a-0"]
+    assert not filters.is_absent(VIEW, ABSENT)
 
 
 def test_fewer_than_one_absent_key_in_a_thousand_is_in_a_full_filter() -> None:
@@ -265,8 +265,8 @@ async def test_the_filter_is_checked_for_the_key_with_extras(nodes, clock):
     extras = KeyExtras("salt")
     nodes.offer(VIEW.chain(PRESENT, extras).keys[0])
     filters = await ready(nodes, clock)
-    assert not filters.rules_out(VIEW, PRESENT, extras)
-    assert filters.rules_out(VIEW, ABSENT, extras)
-    filters.stored(VIEW, ABSENT, extras)
-    assert not filters.rules_out(VIEW, ABSENT, extras)
-    assert filters.rules_out(VIEW, ABSENT)
+    assert not filters.is_absent(VIEW, PRESENT, extras)
+    assert filters.is_absent(VIEW, ABSENT, extras)
+    filters.record_store(VIEW, ABSENT, extras)
+    assert not filters.is_absent(VIEW, ABSENT, extras)
+    assert filters.is_absent(VIEW, ABSENT)

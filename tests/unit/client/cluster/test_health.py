@@ -7,15 +7,15 @@ import math
 import pytest
 
 from kvorum.client import ClientSettings
-from kvorum.client.cluster.health import Health
+from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.stats import ClientStats
 from kvorum.core.circuit_breaker import CircuitBreaker
 
 
 @pytest.fixture
-def health(monkeypatch: pytest.MonkeyPatch) -> Health:
+def health(monkeypatch: pytest.MonkeyPatch) -> HealthTracker:
     """Return the health of two nodes; each look at one makes another node known."""
-    made = Health(ClientSettings(), ClientStats())
+    made = HealthTracker(ClientSettings(), ClientStats())
     made.of("a")
     made.of("b")
 
@@ -28,12 +28,12 @@ def health(monkeypatch: pytest.MonkeyPatch) -> Health:
 
 
 def test_a_node_that_comes_meanwhile_does_not_end_the_search_for_the_next_probe(
-    health: Health,
+    health: HealthTracker,
 ) -> None:
     assert health.probe_at() == math.inf
 
 
 def test_a_node_that_comes_meanwhile_does_not_end_the_search_for_probes_due(
-    health: Health,
+    health: HealthTracker,
 ) -> None:
     assert health.probes_due(0.0) == []

@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 
 from kvorum.client.cluster.metadata import (
-    View,
+    ClusterMetadata,
     check_namespace,
     choose_map,
     fingerprint_message,
     parse_map,
-    replicas_kept,
+    replica_count,
     to_topology,
 )
 from kvorum.client.topology import NodeState
@@ -47,9 +47,9 @@ def topology() -> cluster_pb2.GetTopologyResponse:
     )
 
 
-def view(zone: str | None, replicas: int = 2) -> View:
+def meta(zone: str | None, replicas: int = 2) -> ClusterMetadata:
     fingerprint = build(block_tokens=1024)
-    return View(
+    return ClusterMetadata(
         map=build_map(),
         map_digest=bytes(32),
         zone=zone,
@@ -93,7 +93,7 @@ def test_the_map_on_which_most_nodes_agree_counts() -> None:
 
 
 def test_segments_cover_the_blocks_and_start_where_slots_change() -> None:
-    seen = view("b")
+    seen = meta("b")
     keys = chain(seen.fingerprint, SALT, range(7 * 1024 + 5))
     segments = seen.segments(keys)
     assert [(s.begin, s.end) for s in segments] == [(0, 2), (2, 4), (4, 6), (6, 7)]
@@ -103,13 +103,13 @@ def test_segments_cover_the_blocks_and_start_where_slots_change() -> None:
 
 
 def test_a_chain_of_no_block_has_no_segment() -> None:
-    seen = view("b")
+    seen = meta("b")
     assert seen.segments(chain(seen.fingerprint, SALT, [1, 2, 3])) == ()
 
 
 @pytest.mark.parametrize("zone", ["a", "b", "c", None])
 def test_replicas_are_the_slots_own_with_the_nearest_first(zone: str | None) -> None:
-    seen = view(zone)
+    seen = meta(zone)
     for slot in range(0, 16_384, 97):
         replicas = seen.replicas_of(slot)
         assert set(replicas) == set(seen.map.replicas(slot, 2))
@@ -124,7 +124,7 @@ def test_what_a_lost_zone_leaves_is_spread_over_the_others(
 ) -> None:
     firsts: Counter[str] = Counter()
     for zone in zones:
-        seen = replace(view(zone), replicas=kept)
+        seen = replace(meta(zone), replicas=kept)
         for slot in range(16_384):
             firsts[next(m.zone for m in seen.replicas_of(slot) if m.zone != "b")] += 1
     assert abs(firsts["a"] - firsts["c"]) < 0.01 * firsts.total()
@@ -132,7 +132,7 @@ def test_what_a_lost_zone_leaves_is_spread_over_the_others(
 
 @pytest.mark.parametrize("kept", [1, 2, 3])
 def test_a_hot_slot_is_read_in_the_own_zone_first_and_stored_as_ever(kept: int) -> None:
-    calm = replace(view("b"), replicas=kept)
+    calm = replace(meta("b"), replicas=kept)
     seen = replace(calm, hot=frozenset({3, 4, 5}))
     for slot in range(9):
         readers, replicas = seen.readers_of(slot), seen.replicas_of(slot)
@@ -149,10 +149,10 @@ def test_a_hot_slot_is_read_in_the_own_zone_first_and_stored_as_ever(kept: int) 
 
 
 def test_parts_of_all_ranks_are_stored_in_one_order_whatever_their_zones() -> None:
-    ranks = [replace(view(zone), fingerprint=build(tp_size=2)) for zone in "abc"]
+    ranks = [replace(meta(zone), fingerprint=build(tp_size=2)) for zone in "abc"]
     for slot in range(0, 16_384, 97):
         assert len({rank.store_order(slot) for rank in ranks}) == 1
-    assert view("b").store_order(5) == view("b").replicas_of(5)
+    assert meta("b").store_order(5) == meta("b").replicas_of(5)
 
 
 def test_every_fingerprint_field_must_be_equal() -> None:
@@ -183,7 +183,7 @@ def test_a_namespace_without_its_salt_is_refused() -> None:
     ("asked", "zones", "kept"), [(0, "abc", 2), (0, "a", 1), (3, "ab", 2), (1, "abc", 1)]
 )
 def test_replicas_are_never_more_than_zones(asked: int, zones: str, kept: int) -> None:
-    assert replicas_kept(namespace_pb2.NamespacePolicy(replicas=asked), zones) == kept
+    assert replica_count(namespace_pb2.NamespacePolicy(replicas=asked), zones) == kept
 
 
 class Changing(np.ndarray):
@@ -196,7 +196,7 @@ class Changing(np.ndarray):
 
 
 def test_ids_that_change_while_they_are_hashed_do_not_get_into_the_chains_of_others() -> None:
-    known, ids = view("a"), np.arange(1024, dtype=np.uint32)
+    known, ids = meta("a"), np.arange(1024, dtype=np.uint32)
     known.chain(ids.copy().view(Changing))
     fingerprint = build(block_tokens=1024)
     assert known.chain(ids).keys == chain(fingerprint, SALT, ids).keys

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings, MissReason
-from kvorum.client.cluster.discovery import Finder
-from kvorum.client.cluster.metadata import View
-from kvorum.client.cluster.refresher import is_elsewhere
+from kvorum.client.cluster.discovery import Bootstrap
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.cluster.refresher import needs_refresh
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
 from kvorum.core.errors import InternalError, NotOwnerError
@@ -25,10 +25,10 @@ from tests.unit.client.samples import build, build_map
 async def test_a_defect_is_raised_where_that_is_allowed_and_logged_in_any_case(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def broken(finder: Finder, known: View | None) -> View:  # noqa: ARG001  # as `find`
+    async def broken(finder: Bootstrap, known: ClusterMetadata | None) -> ClusterMetadata:  # noqa: ARG001  # as `find`
         raise ZeroDivisionError("a defect")
 
-    monkeypatch.setattr(Finder, "find", broken)
+    monkeypatch.setattr(Bootstrap, "find", broken)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE) as client:
         assert not await client.lookup(draw_tokens(16, 1))
         with pytest.raises(InternalError, match="background"):  # at once, so within the test's time
@@ -40,11 +40,11 @@ async def test_a_defect_is_raised_where_that_is_allowed_and_logged_in_any_case(
 def test_what_the_strong_tier_does_not_find_because_its_slot_moved_is_looked_for(
     strong: bool,  # a parameter
 ) -> None:
-    view = replace(view_at(1), strong=strong)
-    assert is_elsewhere(view, MissReason.STALE_EPOCH) == strong
-    assert is_elsewhere(view, MissReason.NODE_DOWN, [NotOwnerError("moved")])
-    assert not is_elsewhere(view, MissReason.NEVER_STORED)
-    assert not is_elsewhere(view, None, [NotOwnerError("another replica had it")])
+    meta = replace(view_at(1), strong=strong)
+    assert needs_refresh(meta, MissReason.STALE_EPOCH) == strong
+    assert needs_refresh(meta, MissReason.NODE_DOWN, [NotOwnerError("moved")])
+    assert not needs_refresh(meta, MissReason.NEVER_STORED)
+    assert not needs_refresh(meta, None, [NotOwnerError("another replica had it")])
 
 
 class Found:
@@ -53,14 +53,14 @@ class Found:
     def __init__(self) -> None:
         self.times = 0
 
-    async def __call__(self, _known: View | None) -> View:
+    async def __call__(self, _known: ClusterMetadata | None) -> ClusterMetadata:
         self.times += 1
         return view_at(1)
 
 
-def view_at(epoch: int) -> View:
+def view_at(epoch: int) -> ClusterMetadata:
     fingerprint = build()
-    return View(
+    return ClusterMetadata(
         map=replace(build_map(), epoch=epoch),
         map_digest=bytes(32),
         zone=None,
@@ -89,44 +89,44 @@ async def test_a_node_that_lags_does_not_bring_an_older_map_back(
 ) -> None:
     """Goal: epochs only grow, whoever is asked. Method: one node tells, the others know nothing."""
     found = Found()
-    monkeypatch.setattr(Finder, "find", found)
+    monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
-        keeper = client.operations._keeper
-        await keeper.connect(10.0)
+        refresher = client.operations._refresher
+        await refresher.connect(10.0)
         for epoch, known in ((3, 3), (2, 3), (4, 4)):
-            await keeper._hear(answer(epoch))
-            assert (await keeper.refreshed(10.0)).map.epoch == known
+            await refresher._on_topology(answer(epoch))
+            assert (await refresher.refresh(10.0)).map.epoch == known
         assert found.times >= 4
 
 
 async def test_keys_of_prompts_are_known_on_whatever_else_is_heard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Finder, "find", Found())
+    monkeypatch.setattr(Bootstrap, "find", Found())
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
-        keeper = client.operations._keeper
-        await keeper.connect(10.0)
-        assert keeper.view is not None
-        known = keeper.view.chain(np.arange(1024, dtype=np.uint32))
-        keeper._heat((1, 2))
-        await keeper._hear(answer(4))
-        view = await keeper.refreshed(10.0)
-        assert view.map.epoch == 4
-        assert view.chain(np.arange(1024, dtype=np.uint32)) is known
+        refresher = client.operations._refresher
+        await refresher.connect(10.0)
+        assert refresher.meta is not None
+        known = refresher.meta.chain(np.arange(1024, dtype=np.uint32))
+        refresher._on_hot_slots((1, 2))
+        await refresher._on_topology(answer(4))
+        meta = await refresher.refresh(10.0)
+        assert meta.map.epoch == 4
+        assert meta.chain(np.arange(1024, dtype=np.uint32)) is known
 
 
 async def test_a_block_of_a_slot_that_moved_makes_it_ask(monkeypatch: pytest.MonkeyPatch) -> None:
     """Method: the miss is told in another thread, as synchronous clients do."""
     found = Found()
-    monkeypatch.setattr(Finder, "find", found)
+    monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
-        keeper = client.operations._keeper
-        await keeper.connect(10.0)
+        refresher = client.operations._refresher
+        await refresher.connect(10.0)
         times = found.times
-        await asyncio.to_thread(keeper.missed, MissReason.NEVER_STORED)
+        await asyncio.to_thread(refresher.on_miss, MissReason.NEVER_STORED)
         await asyncio.sleep(0)
-        assert not keeper._wanted.is_set()
-        await asyncio.to_thread(keeper.missed, MissReason.STALE_EPOCH)
+        assert not refresher._refresh_requested.is_set()
+        await asyncio.to_thread(refresher.on_miss, MissReason.STALE_EPOCH)
         async with asyncio.timeout(10.0):
             while found.times == times:
                 await asyncio.sleep(0.01)
@@ -134,15 +134,15 @@ async def test_a_block_of_a_slot_that_moved_makes_it_ask(monkeypatch: pytest.Mon
 
 async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: what one shard refuses is asked of the next, by a fresh map each time."""
-    monkeypatch.setattr(Finder, "find", Found())
+    monkeypatch.setattr(Bootstrap, "find", Found())
     hasty = ClientSettings(backoff_min_s=0.01, backoff_max_s=0.02)
     async with AsyncClient(
         "127.0.0.1:9", namespace="n", fingerprint=build(), settings=hasty
     ) as client:
-        keeper = client.operations._keeper
-        view, tries = await keeper.connect(10.0), 0
+        refresher = client.operations._refresher
+        meta, tries = await refresher.connect(10.0), 0
 
-        async def attempt(_: View) -> str:
+        async def attempt(_: ClusterMetadata) -> str:
             nonlocal tries
             tries += 1
             if tries != 3:
@@ -150,30 +150,35 @@ async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.Monk
             return "done"
 
         end = time.monotonic() + 30.0
-        assert await keeper.placed(view, end, attempt) == "done"
+        assert await refresher.with_redirects(meta, end, attempt) == "done"
         assert tries == 3
         tries = 10
         with pytest.raises(NotOwnerError):
-            await keeper.placed(view, end, attempt)
+            await refresher.with_redirects(meta, end, attempt)
         assert tries < 20
         with pytest.raises(NotOwnerError):
-            await keeper.placed(view, time.monotonic(), attempt)
+            await refresher.with_redirects(meta, time.monotonic(), attempt)
 
 
 async def test_a_map_that_was_told_is_not_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: a write that waited for a switch does not wait for the next refresh as well."""
     found = Found()
-    monkeypatch.setattr(Finder, "find", found)
+    monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
-        keeper = client.operations._keeper
+        refresher = client.operations._refresher
 
-        async def attempt(view: View) -> int:
-            if view.map.epoch == 1:
-                await keeper._hear(answer(2))
+        async def attempt(meta: ClusterMetadata) -> int:
+            if meta.map.epoch == 1:
+                await refresher._on_topology(answer(2))
                 raise NotOwnerError("another shard owns the slot")
             return found.times
 
-        assert await keeper.placed(await keeper.connect(10.0), time.monotonic() + 30, attempt) == 1
+        assert (
+            await refresher.with_redirects(
+                await refresher.connect(10.0), time.monotonic() + 30, attempt
+            )
+            == 1
+        )
 
 
 async def test_a_strong_store_outlasts_an_owner_that_hears_last(
@@ -181,7 +186,7 @@ async def test_a_strong_store_outlasts_an_owner_that_hears_last(
 ) -> None:
     refusals = [NotOwnerError("another shard owns the slot")] * 3
 
-    async def find(*_: object) -> View:
+    async def find(*_: object) -> ClusterMetadata:
         return replace(view_at(1), strong=True)
 
     async def put(*_: object) -> list[StoredBlock]:
@@ -189,7 +194,7 @@ async def test_a_strong_store_outlasts_an_owner_that_hears_last(
             return [StoredBlock(0, StoreOutcome.REFUSED, refusals.pop())]
         return [StoredBlock(0, StoreOutcome.STORED, None)]
 
-    monkeypatch.setattr(Finder, "find", find)
+    monkeypatch.setattr(Bootstrap, "find", find)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE) as client:
         monkeypatch.setattr(client.operations, "_put", put)
         assert await client.store(draw_tokens(OPAQUE.block_tokens, 1), [b"block"])

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from kvorum.client import ClientSettings
-from kvorum.client.cluster.health import Health
-from kvorum.client.cluster.refresher import Prober
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.cluster.refresher import HealthProber
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.v1 import cluster_pb2, common_pb2
@@ -25,7 +25,7 @@ from tests.unit.client.samples import build_map
 SETTINGS = ClientSettings(breaker_failures=1, breaker_timeouts=1, breaker_open_s=0.05)
 
 
-class Counted(Health):
+class Counted(HealthTracker):
     """Counts how often somebody looks for nodes to probe."""
 
     looks = 0
@@ -49,7 +49,7 @@ class Calls:
 
     async def drop(self, _: str) -> None: ...
 
-    async def anonymous(
+    async def unary_untracked(
         self, node: str, *_: object, **__: object
     ) -> cluster_pb2.GetTopologyResponse:
         self.asked.append(node)
@@ -62,11 +62,11 @@ class Calls:
 @pytest.fixture
 async def calls() -> AsyncIterator[Calls]:
     made = Calls()
-    caller: Any = made
+    rpc: Any = made
 
     async def run() -> None:
         async with asyncio.TaskGroup() as group:
-            await Prober(caller, 1.0, lambda _: None).run(group, lambda: build_map("ab", 1))
+            await HealthProber(rpc, 1.0, lambda _: None).run(group, lambda: build_map("ab", 1))
 
     task = asyncio.create_task(run())
     await asyncio.sleep(0.05)
@@ -90,7 +90,7 @@ async def test_without_doubt_nobody_looks(calls: Calls) -> None:
 
 
 async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
-    await asyncio.to_thread(calls.health.late, "n-a-0")
+    await asyncio.to_thread(calls.health.record_timeout, "n-a-0")
     await until(lambda: calls.asked)
     await until(lambda: calls.health.of("n-a-0").breaker.healthy)
     assert calls.asked == ["n-a-0"]
@@ -98,7 +98,7 @@ async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
 
 async def test_a_node_that_is_down_is_probed_until_it_answers(calls: Calls) -> None:
     calls.error = UnavailableError("down")
-    calls.health.failed("n-b-0", calls.error, time.monotonic())
+    calls.health.record_failure("n-b-0", calls.error, time.monotonic())
     await until(lambda: len(calls.asked) >= 2)
     assert not calls.health.allows("n-b-0")
     calls.error = None
@@ -106,7 +106,7 @@ async def test_a_node_that_is_down_is_probed_until_it_answers(calls: Calls) -> N
 
 
 async def test_a_node_that_is_no_member_is_no_reason_to_spin(calls: Calls) -> None:
-    calls.health.late("stranger")
+    calls.health.record_timeout("stranger")
     await asyncio.sleep(0.3)
     assert calls.health.looks < 10
     assert not calls.asked

@@ -15,8 +15,8 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster import refresher
-from kvorum.client.cluster.health import Health
-from kvorum.client.cluster.refresher import Watching
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.cluster.refresher import TopologyWatcher
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.placement import Member
@@ -33,7 +33,7 @@ NEWS = [
 SILENT: list[Any] = []
 
 
-class Stream:
+class SocketStream:
     """Says what it has to say, then ends, or is silent for ever."""
 
     def __init__(self, words: Iterable[Any], *, ends: bool) -> None:
@@ -55,14 +55,14 @@ class Stream:
 class Nodes:
     """The ways to nodes whose streams are these, one after the other."""
 
-    def __init__(self, *streams: Stream) -> None:
+    def __init__(self, *streams: SocketStream) -> None:
         self.streams = streams
-        self.health = Health(ClientSettings(), ClientStats())
+        self.health = HealthTracker(ClientSettings(), ClientStats())
         self.metadata = ()
         self.asked: list[tuple[str, int]] = []
 
     def link(self, member: Member) -> Any:
-        def watch(request: cluster_pb2.WatchTopologyRequest, **_: object) -> Stream:
+        def watch(request: cluster_pb2.WatchTopologyRequest, **_: object) -> SocketStream:
             self.asked.append((member.zone, request.after_epoch))
             return self.streams[len(self.asked) - 1]
 
@@ -71,16 +71,16 @@ class Nodes:
 
 @contextlib.asynccontextmanager
 async def watched(
-    nodes: Nodes, heat: Callable[[Collection[int]], None] = lambda _: None
+    nodes: Nodes, on_hot_slots: Callable[[Collection[int]], None] = lambda _: None
 ) -> AsyncIterator[asyncio.Queue[int]]:
     heard: asyncio.Queue[int] = asyncio.Queue()
 
-    async def hear(answer: cluster_pb2.GetTopologyResponse) -> None:
+    async def on_topology(answer: cluster_pb2.GetTopologyResponse) -> None:
         heard.put_nowait(answer.epoch)
 
-    view: Any = SimpleNamespace(map=build_map("abc", 1), map_digest=bytes(32), zone="b")
-    caller: Any = nodes
-    task = asyncio.ensure_future(Watching(caller, hear, heat).run(lambda: view))
+    meta: Any = SimpleNamespace(map=build_map("abc", 1), map_digest=bytes(32), zone="b")
+    rpc: Any = nodes
+    task = asyncio.ensure_future(TopologyWatcher(rpc, on_topology, on_hot_slots).run(lambda: meta))
     try:
         async with asyncio.timeout(10):
             yield heard
@@ -89,7 +89,7 @@ async def watched(
 
 
 async def test_it_watches_a_node_of_its_zone_and_hears_every_map() -> None:
-    nodes = Nodes(Stream(NEWS, ends=False))
+    nodes = Nodes(SocketStream(NEWS, ends=False))
     async with watched(nodes) as heard:
         assert [await heard.get(), await heard.get()] == [2, 3]
     assert nodes.asked == [("b", 1)]
@@ -101,8 +101,10 @@ async def test_a_node_that_says_no_more_is_left_for_another(
 ) -> None:
     monkeypatch.setattr(refresher, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(refresher, "SILENCE_S_MAX", 0.01)
-    mute = Stream(SILENT, ends=ends)
-    nodes = Nodes(mute, Stream(NEWS[1:], ends=False), *[Stream(SILENT, ends=False)] * 1_000)
+    mute = SocketStream(SILENT, ends=ends)
+    nodes = Nodes(
+        mute, SocketStream(NEWS[1:], ends=False), *[SocketStream(SILENT, ends=False)] * 1_000
+    )
     async with watched(nodes) as heard:
         assert await heard.get() == 2
     assert mute.cancelled
@@ -111,6 +113,6 @@ async def test_a_node_that_says_no_more_is_left_for_another(
 async def test_hot_slots_count_as_long_as_a_node_tells_of_them() -> None:
     told: asyncio.Queue[list[int]] = asyncio.Queue()
     words = [cluster_pb2.WatchTopologyResponse(hot_slots=slots) for slots in ([7, 9], [9])]
-    nodes = Nodes(Stream(words, ends=True), *[Stream(SILENT, ends=False)] * 1_000)
+    nodes = Nodes(SocketStream(words, ends=True), *[SocketStream(SILENT, ends=False)] * 1_000)
     async with watched(nodes, lambda slots: told.put_nowait(list(slots))):
         assert [await told.get() for _ in range(3)] == [[7, 9], [9], []]

@@ -37,12 +37,12 @@ def test_operations_of_several_files_come_together(tmp_path: Path) -> None:
         ({"op": "increment"}, "Invalid enum value"),
         ({"outcome": "maybe"}, "Invalid enum value"),
         ({"invoke_ns": "5"}, "Expected `int`"),
-        ({"invoke_ns": 10}, "ended before it began"),
-        ({"complete_ns": None}, "complete_ns is missing"),
+        ({"invoke_ns": 10}, "complete_ns is before invoke_ns"),
+        ({"complete_ns": None}, "complete_ns is required"),
         ({"digest": None}, "has no digest"),
         ({"op": "put_if_version"}, "if_version is missing"),
-        ({"op": "get", "version": 0}, "has the version 0"),
-        ({"tier": "both"}, "neither strong nor eventual"),
+        ({"op": "get", "version": 0}, "has version 0"),
+        ({"tier": "both"}, "must be strong or eventual"),
     ],
 )
 def test_a_line_that_is_no_operation_is_refused(
@@ -65,5 +65,5 @@ def test_lines_and_their_number_are_bounded(
     with pytest.raises(TooLargeError, match=r"line 1 .* is too long"):
         read_histories([written(tmp_path / "h", {**LINE, "key": "k" * 70_000})])
     monkeypatch.setattr(reader, "OPERATIONS_MAX", 1)
-    with pytest.raises(TooLargeError, match="too long"):
+    with pytest.raises(TooLargeError, match="too many lines"):
         read_histories([written(tmp_path / "h", LINE, LINE)])

@@ -77,7 +77,7 @@ def test_a_history_that_is_full_says_so(tmp_path: Path, caplog: pytest.LogCaptur
     recorder = Recorder(path, "me", bytes_max=1_000)
     for number in range(100):
         recorder.end(recorder.begin(Kind.PUT, "k", digest=f"{number}"), Outcome.OK)
-    assert recorder.error == "the history is as long as it may be"
+    assert recorder.error == "the history reached its size limit"
     history = read_histories([path])
     assert history.truncated == ["me"]
     assert 0 < len(history.by_key["k"]) < 10

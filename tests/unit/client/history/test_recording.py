@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from kvorum.client.history.operation import Kind, Operation, Outcome
 from kvorum.client.history.reader import read_histories
-from kvorum.client.history.recording import Recording
+from kvorum.client.history.recording import BlockRecorder
 from kvorum.client.results import Hit, LocatedBlock, StoredBlock, StoreOutcome, StoreResult
 from kvorum.core.errors import OutcomeUnknownError, UnavailableError
 from tests.unit.client.samples import build
@@ -20,18 +20,18 @@ DATA = memoryview(b"bytes")
 
 
 def recorded(path: Path, *, strong: bool, results: list[StoredBlock]) -> list[Operation]:
-    recording = Recording(str(path), FINGERPRINT, 0)
+    recording = BlockRecorder(str(path), FINGERPRINT, 0)
     chain = SimpleNamespace(keys=KEYS)
-    view = cast("Any", SimpleNamespace(strong=strong, chain=lambda *_: chain))
+    meta = cast("Any", SimpleNamespace(strong=strong, chain=lambda *_: chain))
     call = cast(
         "Any",
         SimpleNamespace(
-            begun={}, overwrite=False, extras=None, tokens=None, first_block=0,
-            left=lambda: range(len(results)), source=SimpleNamespace(runs=lambda _: [DATA]),
+            history_ops={}, overwrite=False, extras=None, tokens=None, first_block=0,
+            remaining=lambda: range(len(results)), source=SimpleNamespace(runs=lambda _: [DATA]),
         ),
     )  # fmt: skip
-    recording.storing(view, call)
-    recording.stored(call, StoreResult(tuple(results)))
+    recording.begin_store(meta, call)
+    recording.record_store(call, StoreResult(tuple(results)))
     recording.close()
     found = read_histories([path]).by_key
     return [found[f"{key.hex()}/0"][0] for key in KEYS[: len(results)]]
@@ -65,11 +65,11 @@ def test_on_the_eventual_tier_only_what_was_stored_is_certain(tmp_path: Path) ->
 
 def test_reads_of_a_replica_are_not_on_record(tmp_path: Path) -> None:
     hit = Hit(16, (LocatedBlock(0, KEYS[0], 1, 9, 5, 1, ("n",)),), consistency="linearizable")
-    recording = Recording(str(tmp_path / "h"), FINGERPRINT, 0)
+    recording = BlockRecorder(str(tmp_path / "h"), FINGERPRINT, 0)
     fetched = cast("Any", SimpleNamespace(blocks=[DATA]))
     for found in (hit, replace(hit, consistency="replica")):
-        call = cast("Any", SimpleNamespace(hit=found, layers=None, begun_ns=1))
-        recording.fetched(call, fetched)
+        call = cast("Any", SimpleNamespace(hit=found, layers=None, started_ns=1))
+        recording.record_fetch(call, fetched)
     recording.close()
     (line,) = read_histories([tmp_path / "h"]).by_key[f"{KEYS[0].hex()}/0"]
     assert (line.op, line.tier, line.version) == (Kind.GET, "strong", 9)

@@ -10,7 +10,7 @@ import pytest
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
 from kvorum.client.history.reader import read_histories
 from kvorum.client.history.recorder import Recorder, value_digest
-from kvorum.client.history.recording import ValueRecording
+from kvorum.client.history.recording import NamedValueRecorder
 from kvorum.client.results import NamedValue, NamedWrite
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.v1 import named_pb2
@@ -21,9 +21,9 @@ IF_VERSION = named_pb2.NAMED_CONDITION_IF_VERSION
 DIGEST = value_digest([memoryview(b"value")])
 
 
-def recorded(path: Path, work: Callable[[ValueRecording], object]) -> list[Operation]:
+def recorded(path: Path, work: Callable[[NamedValueRecorder], object]) -> list[Operation]:
     with Recorder(path, "me") as recorder:
-        work(ValueRecording(recorder, "ns"))
+        work(NamedValueRecorder(recorder, "ns"))
     found = read_histories([path]).by_key
     assert set(found) <= {"ns/name"}
     return list(found.get("ns/name", ()))
@@ -34,10 +34,12 @@ def put(
     became: NamedWrite | BaseException,
     if_version: int = 0,
     *,
-    mortal: bool = False,
-) -> Callable[[ValueRecording], object]:
-    def work(recording: ValueRecording) -> None:
-        with recording.putting("name", b"value", condition, if_version, mortal=mortal) as written:
+    expires: bool = False,
+) -> Callable[[NamedValueRecorder], object]:
+    def work(recording: NamedValueRecorder) -> None:
+        with recording.record_put(
+            "name", b"value", condition, if_version, expires=expires
+        ) as written:
             if isinstance(became, BaseException):
                 raise became
             assert written(became) is became
@@ -78,10 +80,10 @@ def test_a_write_is_on_record_with_its_condition_and_version(
 def test_only_a_refusal_is_known_to_have_done_nothing(
     tmp_path: Path, error: BaseException, outcome: Outcome
 ) -> None:
-    def work(recording: ValueRecording) -> None:
+    def work(recording: NamedValueRecorder) -> None:
         with pytest.raises(type(error)):
             put(PLAIN, error)(recording)
-        with pytest.raises(type(error)), recording.deleting("name", 0):
+        with pytest.raises(type(error)), recording.record_delete("name", 0):
             raise error
 
     lines = recorded(tmp_path / "h", work)
@@ -92,18 +94,18 @@ def test_only_a_refusal_is_known_to_have_done_nothing(
 
 
 def test_a_key_whose_values_end_by_themselves_promises_less(tmp_path: Path) -> None:
-    (one,) = recorded(tmp_path / "h", put(PLAIN, NamedWrite(True, 1), mortal=True))
+    (one,) = recorded(tmp_path / "h", put(PLAIN, NamedWrite(True, 1), expires=True))
     assert one.tier == EVENTUAL
 
 
 def test_reads_and_deletions_are_on_record(tmp_path: Path) -> None:
-    def work(recording: ValueRecording) -> None:
-        begun = recording.reading()
+    def work(recording: NamedValueRecorder) -> None:
+        begun = recording.now_ns()
         recording.read("name", None, begun)
         recording.read("name", NamedValue("name", b"value", 3), begun)
-        with recording.deleting("name", 3) as written:
+        with recording.record_delete("name", 3) as written:
             written(NamedWrite(True, 0))
-        with recording.deleting("name", 0) as written:
+        with recording.record_delete("name", 0) as written:
             written(NamedWrite(False, 0))
 
     lines = recorded(tmp_path / "h", work)
@@ -116,8 +118,8 @@ def test_reads_and_deletions_are_on_record(tmp_path: Path) -> None:
 
 
 def test_nothing_is_on_record_without_a_history() -> None:
-    recording = ValueRecording(None, "ns")
-    assert recording.reading() == 0
+    recording = NamedValueRecorder(None, "ns")
+    assert recording.now_ns() == 0
     value = NamedValue("name", b"value", 1)
     assert recording.read("name", value, 0) is value
     put(PLAIN, NamedWrite(True, 1))(recording)

@@ -10,9 +10,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum.client.cluster.metadata import View
-from kvorum.client.ops.blocks import BlockName, Keeping
-from kvorum.client.transport.rpc import Caller
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.ops.blocks import BlockId, BlockOps
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (
     IncarnationError,
     KvorumError,
@@ -23,11 +23,11 @@ from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.status import DETAILS_KEY
 
-BLOCK = BlockName(0, bytes(64), 5)
+BLOCK = BlockId(0, bytes(64), 5)
 MEMBERS = tuple(Member(f"n-{zone}", zone, 0, "127.0.0.1:1") for zone in "ab")
 
 
-class Health:
+class HealthTracker:
     """Lets nodes be asked or not, and says what an answer comes to."""
 
     def __init__(self, refused: frozenset[str], strange: frozenset[str]) -> None:
@@ -37,11 +37,11 @@ class Health:
     def allows(self, name: str) -> bool:
         return name not in self._refused
 
-    def answered(self, name: str, _answerer: object) -> None:
+    def record_response(self, name: str, _answerer: object) -> None:
         if name in self._strange:
             raise IncarnationError("an earlier life")
 
-    def failed(self, *_: object) -> None: ...
+    def record_failure(self, *_: object) -> None: ...
 
 
 class Nodes:
@@ -54,12 +54,12 @@ class Nodes:
         self._errors = errors
         self._strange = strange
 
-    def keeping(self, refused: frozenset[str] = frozenset()) -> Keeping:
-        health = cast("Any", Health(refused, self._strange))
+    def keeping(self, refused: frozenset[str] = frozenset()) -> BlockOps:
+        health = cast("Any", HealthTracker(refused, self._strange))
         pool = cast("Any", SimpleNamespace(link=lambda _: None))
-        caller = Caller(pool, health, (), lambda _: None)
-        caller.link = self._link  # type: ignore[method-assign]
-        return Keeping(caller)
+        rpc = RpcClient(pool, health, (), lambda _: None)
+        rpc.link = self._link  # type: ignore[method-assign]
+        return BlockOps(rpc)
 
     def _link(self, member: Member) -> Any:
         async def delete(_request: object, **_: object) -> cache_pb2.DeleteResponse:
@@ -76,15 +76,15 @@ def rpc_error(code: grpc.StatusCode, details: str, *, typed: bool = False) -> gr
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=details)
 
 
-async def delete(keeping: Keeping) -> int:
-    view = cast(
-        "View",
+async def delete(keeping: BlockOps) -> int:
+    meta = cast(
+        "ClusterMetadata",
         SimpleNamespace(
             strong=True, map_digest=bytes(32), namespace="n", fingerprint_digest=bytes(64),
             replicas_of=lambda _: MEMBERS,
         ),
     )  # fmt: skip
-    return await keeping.delete(view, [BLOCK], time.monotonic() + 5.0)
+    return await keeping.delete(meta, [BLOCK], time.monotonic() + 5.0)
 
 
 async def test_a_node_that_was_not_reached_is_no_harm_and_the_next_one_is_asked() -> None:

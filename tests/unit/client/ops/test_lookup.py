@@ -12,14 +12,14 @@ from typing import Any, cast
 
 import numpy as np
 
-from kvorum.client.cluster.health import Health
-from kvorum.client.cluster.metadata import View
-from kvorum.client.ops.lookup import Lookup, LookupBudget
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.ops.lookup import LookupBudget, LookupRunner
 from kvorum.client.ops.planner import open_budgets
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
-from kvorum.client.transport.bulk.pool import Lines
-from kvorum.client.transport.messages import Question
+from kvorum.client.transport.bulk.pool import Transports
+from kvorum.client.transport.messages import LookupQuery
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain
 from kvorum.core.miss_reason import MissReason
@@ -30,8 +30,8 @@ FINGERPRINT = build(block_tokens=16)
 KEYS = chain(FINGERPRINT, bytes(32), np.arange(32, dtype=np.uint32))
 
 
-def view(zone: str | None, replicas: int) -> View:
-    return View(
+def meta(zone: str | None, replicas: int) -> ClusterMetadata:
+    return ClusterMetadata(
         map=build_map(),
         map_digest=bytes(32),
         zone=zone,
@@ -43,32 +43,32 @@ def view(zone: str | None, replicas: int) -> View:
     )
 
 
-def lookup_without(away: Iterable[Member]) -> Lookup:
+def lookup_without(away: Iterable[Member]) -> LookupRunner:
     """Return lookups of a client that knows that some nodes are gone."""
     settings, stats = ClientSettings(), ClientStats()
-    health = Health(settings, stats)
+    health = HealthTracker(settings, stats)
     for member in away:
         while health.allows(member.name):
-            health.failed(member.name, UnavailableError("gone"), time.monotonic())
-    lines = Lines(cast("Any", SimpleNamespace(health=health)), cast("Any", None))
-    return Lookup(lines, open_budgets(settings)[0], 0.1, stats)
+            health.record_failure(member.name, UnavailableError("gone"), time.monotonic())
+    transports = Transports(cast("Any", SimpleNamespace(health=health)), cast("Any", None))
+    return LookupRunner(transports, open_budgets(settings)[0], 0.1, stats)
 
 
 def test_those_who_stand_in_are_asked_though_the_own_zone_has_copies_of_a_hot_slot() -> None:
     """Method: the only node that should hold the slot is gone, in a zone of its own."""
     slot = KEYS.slot(0)
-    (home,) = view(None, 1).replicas_of(slot)
+    (home,) = meta(None, 1).replicas_of(slot)
     zone = next(zone for zone in "abc" if zone != home.zone)
-    seen = replace(view(zone, 1), hot=frozenset({slot}))
+    seen = replace(meta(zone, 1), hot=frozenset({slot}))
     (calm,), _ = lookup_without(()).spans(seen, KEYS)
-    assert calm.replicas == (seen.stand_ins(slot)[0].name, home.name)
+    assert calm.replicas == (seen.fallback_nodes(slot)[0].name, home.name)
     (span,), members = lookup_without([home]).spans(seen, KEYS)
     assert sorted(span.replicas) == sorted(members)
     assert {member.zone for member in members.values()} == {*"abc"}
 
 
 async def test_one_lookup_after_the_other_lets_others_run_where_no_node_may_be_asked() -> None:
-    seen = view(None, 2)
+    seen = meta(None, 2)
     lookup = lookup_without(seen.map.members)
     runs = 0
 
@@ -81,7 +81,7 @@ async def test_one_lookup_after_the_other_lets_others_run_where_no_node_may_be_a
     beside = asyncio.create_task(other())
     for _ in range(20):
         hit = await lookup.run(
-            Question.of(seen, KEYS, 0.0), KEYS, LookupBudget(time.monotonic() + 5.0)
+            LookupQuery.of(seen, KEYS, 0.0), KEYS, LookupBudget(time.monotonic() + 5.0)
         )
         assert (hit.tokens, hit.reason) == (0, MissReason.NODE_DOWN)
     beside.cancel()

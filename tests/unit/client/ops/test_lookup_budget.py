@@ -26,7 +26,7 @@ def simulate(scenario, **settings):
 
 
 def replicas_of(client, tokens):
-    return client.operations.view.replicas_of(chain(crowd.FINGERPRINT, SALT, tokens).slot(0))
+    return client.operations.meta.replicas_of(chain(crowd.FINGERPRINT, SALT, tokens).slot(0))
 
 
 def stall(seconds):
@@ -98,14 +98,14 @@ def test_a_hung_cluster_is_not_waited_for_once_the_breakers_are_open():
 
 def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
     async def scenario(cluster, client):
-        tokens, view = np.arange(32_768), client.operations.view
+        tokens, meta = np.arange(32_768), client.operations.meta
         keys = chain(crowd.FINGERPRINT, SALT, tokens)
-        home = view.replicas_of(keys.slot(0))[0]
+        home = meta.replicas_of(keys.slot(0))[0]
         for node in cluster.nodes.values():
             node.blocks.update(dict.fromkeys(keys.keys, Stored(bytes(100), (100,), 1)))
             if node.member != home:
                 node.life = crowd.Life.STOPPED
-        expected = next(one.begin for one in view.segments(keys) if home not in one.replicas)
+        expected = next(one.begin for one in meta.segments(keys) if home not in one.replicas)
         hit = await client.lookup(tokens)
         assert (len(hit.blocks), hit.reason) == (expected, MissReason.TIMEOUT)
 

@@ -12,8 +12,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum.client.cluster.metadata import View
-from kvorum.client.ops.named import Naming
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import DeadlineError
@@ -38,15 +38,15 @@ def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
         )
 
     link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=refuse))
-    caller = SimpleNamespace(link=lambda _: link, metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
-    view = SimpleNamespace(
+    meta = SimpleNamespace(
         map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True
     )
 
     async def delete() -> None:
-        naming = Naming(cast("Any", caller))
-        await naming.delete(cast("View", view), "name", 0, time.monotonic() + 10.0)
+        naming = NamedValueOps(cast("Any", rpc))
+        await naming.delete(cast("ClusterMetadata", meta), "name", 0, time.monotonic() + 10.0)
 
     with pytest.raises(DeadlineError, match="Connection refused"):
         virtual.run(delete())
@@ -83,8 +83,8 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
 ) -> None:
     answers = iter([first, b"right"])
     link = SimpleNamespace(named=SimpleNamespace(GetNamed=lambda *_, **__: Answers(next(answers))))
-    caller = SimpleNamespace(link=lambda _: link, metadata=())
-    view = SimpleNamespace(
+    rpc = SimpleNamespace(link=lambda _: link, metadata=())
+    meta = SimpleNamespace(
         map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1)),
         map_digest=bytes(32),
         namespace="n",
@@ -94,8 +94,10 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
     )
 
     async def read() -> bytes:
-        naming, end = Naming(cast("Any", caller)), time.monotonic() + 10.0
-        found = await naming.get(cast("View", view), "name", Consistency.LINEARIZABLE, end)
+        naming, end = NamedValueOps(cast("Any", rpc)), time.monotonic() + 10.0
+        found = await naming.get(
+            cast("ClusterMetadata", meta), "name", Consistency.LINEARIZABLE, end
+        )
         return b"" if found is None else found.value
 
     assert virtual.run(read()) == b"right"
@@ -123,13 +125,15 @@ def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> Non
             """The caller has enough."""
 
     link = SimpleNamespace(named=SimpleNamespace(WatchNamed=Call))
-    caller = SimpleNamespace(link=lambda _: link, metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
-    view = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
+    meta = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
 
     async def first_change() -> str:
         async with asyncio.timeout(10.0):
-            async for change in Naming(cast("Any", caller)).watch(cast("View", view), ""):
+            async for change in NamedValueOps(cast("Any", rpc)).watch(
+                cast("ClusterMetadata", meta), ""
+            ):
                 return change.name
         return ""
 

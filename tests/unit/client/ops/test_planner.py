@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client import ClientSettings
-from kvorum.client.ops.planner import Budget
+from kvorum.client.ops.planner import RequestBudget
 from kvorum.core.errors import (
     DrainingError,
     InternalError,
@@ -38,7 +38,7 @@ OVERLOAD = 300
 def test_what_is_spent_is_at_most_the_share_and_the_burst(
     wishes: list[bool], share: float, burst: int
 ) -> None:
-    budget = Budget(share, burst)
+    budget = RequestBudget(share, burst)
     spent = 0
     for first, wants in enumerate(wishes, start=1):
         budget.earn()
@@ -47,7 +47,7 @@ def test_what_is_spent_is_at_most_the_share_and_the_burst(
 
 
 def test_the_budget_comes_back() -> None:
-    budget = Budget(0.25, 1)
+    budget = RequestBudget(0.25, 1)
     assert budget.spend()
     assert not budget.spend()
     for _ in range(4):
@@ -69,7 +69,7 @@ def test_the_budget_comes_back() -> None:
 def test_only_what_adds_to_a_load_is_paid_for(
     error: KvorumError, rich: bool, poor: bool
 ) -> None:  # parameters of the test
-    budget = Budget(0.05, 1)
+    budget = RequestBudget(0.05, 1)
     assert budget.allows(error) is rich
     budget.spend()
     assert budget.allows(error) is poor

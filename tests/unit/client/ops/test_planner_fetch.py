@@ -36,9 +36,9 @@ def test_blocks_are_grouped_by_their_nearest_replica() -> None:
     made = plan("ab", "ba", "ab")
     assert ask(made) == {"a": [0, 2], "b": [1]}
     assert ask(made) == {}, "they are under way"
-    assert not made.settled()
+    assert not made.finished()
     finish(made, [0, 1, 2], outcome=True)
-    assert made.settled()
+    assert made.finished()
     assert made.prefix() == (3, None)
 
 
@@ -50,7 +50,7 @@ def test_a_miss_is_asked_of_the_next_replica() -> None:
     assert ask(made) == {"b": [1]}
     finish(made, [1], MissReason.CHECKSUM)
     assert ask(made) == {}
-    assert made.settled()
+    assert made.finished()
     assert made.prefix() == (1, MissReason.CHECKSUM)
 
 
@@ -59,7 +59,7 @@ def test_nothing_is_asked_for_behind_a_hopeless_block() -> None:
     ask(made)
     finish(made, [0, 1], MissReason.EVICTED)
     assert ask(made) == {}
-    assert made.settled()
+    assert made.finished()
     assert made.prefix() == (0, MissReason.EVICTED)
 
 
@@ -67,9 +67,9 @@ def test_blocks_before_a_hopeless_one_are_waited_for() -> None:
     made = plan("a", "a", "a")
     ask(made)
     finish(made, [1], MissReason.EVICTED)
-    assert not made.settled()
+    assert not made.finished()
     finish(made, [0], outcome=True)
-    assert made.settled()
+    assert made.finished()
     assert made.prefix() == (1, MissReason.EVICTED)
 
 
@@ -79,15 +79,15 @@ def test_nothing_is_due_behind_a_hopeless_block() -> None:
     ask(made)
     finish(made, [1, 2], MissReason.EVICTED)
     assert ask(made) == {}
-    assert not made.settled()
-    assert made.due() == NEVER
+    assert not made.finished()
+    assert made.next_retry_at() == NEVER
 
 
 def test_nodes_that_are_down_are_passed_over() -> None:
     made = plan("ab", "a", down="a")
     assert ask(made) == {"b": [0]}
     finish(made, [0], outcome=True)
-    assert made.settled()
+    assert made.finished()
     assert made.prefix() == (1, MissReason.NODE_DOWN)
 
 
@@ -134,10 +134,10 @@ def test_a_busy_node_is_asked_again_after_a_while() -> None:
     finish(made, [0], MissReason.TIMEOUT)
     made.postpone("a", [0], until=5.0)
     assert ask(made, now=1.0) == {}
-    assert made.due() == 5.0
-    assert not made.settled()
+    assert made.next_retry_at() == 5.0
+    assert not made.finished()
     assert ask(made, now=5.0) == {"a": [0]}
-    assert made.due() == NEVER
+    assert made.next_retry_at() == NEVER
 
 
 def test_a_busy_node_does_not_hold_the_next_replica_up() -> None:
@@ -162,7 +162,7 @@ def test_a_node_that_fell_silent_is_asked_again_after_the_others() -> None:
     made = FetchPlan(["ab"], 2, lambda node: node not in down)
     ask(made)
     finish(made, [0], MissReason.TIMEOUT)
-    made.fell_silent("a", [0], until=0.0)
+    made.mark_silent("a", [0], until=0.0)
     down.add("a")
     assert ask(made) == {"b": [0]}
     assert made.hedge([0]) == {}, "nobody leaves another node for it"
@@ -170,9 +170,9 @@ def test_a_node_that_fell_silent_is_asked_again_after_the_others() -> None:
     for now in range(1, 9):
         assert ask(made, now) == {"a": [0]}
         finish(made, [0], MissReason.TIMEOUT)
-        made.fell_silent("a", [0], until=now + 1)
+        made.mark_silent("a", [0], until=now + 1)
         assert ask(made, now) == {}
-        assert not made.settled()
+        assert not made.finished()
 
 
 def test_who_left_a_block_to_another_answer_can_still_bring_it() -> None:
@@ -182,7 +182,7 @@ def test_who_left_a_block_to_another_answer_can_still_bring_it() -> None:
     first, second = object(), object()
     assert made.claim(0, first)
     made.done(0, second, outcome=False)
-    made.yielded("b", 0)
+    made.mark_yielded("b", 0)
     assert made.hedge([0]) == {"b": [0]}
     made.done(0, first, MissReason.TIMEOUT)
     assert ask(made) == {"b": [0]}
@@ -197,12 +197,12 @@ def test_attempts_are_bounded(attempts: int) -> None:
         finish(made, [0], MissReason.TIMEOUT)
         made.postpone(next(iter(batch)), [0], until=0.0)
     assert asked == attempts
-    assert made.settled()
+    assert made.finished()
 
 
 def test_what_an_earlier_run_brought_is_not_asked_for_again() -> None:
     made = plan("a", "a", "a")
-    made.skip({0, 2})
+    made.mark_received({0, 2})
     assert ask(made) == {"a": [1]}
     finish(made, [1], outcome=True)
     assert made.prefix() == (3, None)
@@ -219,22 +219,22 @@ def test_it_always_ends_and_delivers_what_somebody_has(data: st.DataObject) -> N
     made = FetchPlan(orders, 3, lambda node: node not in down)
     for _ in range(3 * count + 1):
         asked = ask(made)
-        if made.settled():
+        if made.finished():
             break
         for node, positions in asked.items():
             for position in positions:
                 found = position in holds[node]
                 made.done(position, None, True if found else MissReason.EVICTED)
-    assert made.settled()
+    assert made.finished()
     had = [any(at in holds[node] for node in "abc" if node not in down) for at in range(count)]
     assert made.prefix()[0] == (had.index(False) if False in had else count)
 
 
 def test_a_node_whose_block_was_spoiled_is_not_asked_for_it_again() -> None:
     made = FetchPlan([["a", "b"], ["a", "b"], ["a"]], 4, lambda _: True)
-    made.skip([1])
-    made.spoiled(0, {"a"})
-    made.spoiled(2, {"a"})
+    made.mark_received([1])
+    made.mark_corrupt(0, {"a"})
+    made.mark_corrupt(2, {"a"})
     assert made.assign(0.0) == {"b": [0]}
     made.started("b", [0])
     owner = object()

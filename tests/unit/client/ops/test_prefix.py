@@ -7,16 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.ops.prefix import PrefixMerge
-from kvorum.client.transport.messages import Seen, Span
+from kvorum.client.transport.messages import BlockInfo, Span
 from kvorum.core.miss_reason import MissReason
 
-HERE = Seen(None, group=1, size_bytes=10, parts=1)
-GONE = Seen(MissReason.NEVER_STORED)
+HERE = BlockInfo(None, group=1, size_bytes=10, parts=1)
+GONE = BlockInfo(MissReason.NEVER_STORED)
 
 
-def seen(text: str) -> list[Seen | None]:
+def info(text: str) -> list[BlockInfo | None]:
     """Return an answer: `1` present, `2` present as another group, `.` missing, `-` not asked."""
-    other = Seen(None, group=2, size_bytes=10, parts=1)
+    other = BlockInfo(None, group=2, size_bytes=10, parts=1)
     return [{"1": HERE, "2": other, ".": GONE, "-": None}[letter] for letter in text]
 
 
@@ -31,22 +31,22 @@ def merge(*spans: tuple[int, str]) -> PrefixMerge:
 
 def test_one_node_that_has_all_is_enough() -> None:
     state = merge((3, "ab"), (2, "ab"))
-    assert state.first() == ["a"]
-    state.answer("a", seen("11111"))
+    assert state.first_choices() == ["a"]
+    state.add("a", info("11111"))
     assert state.complete
     assert state.reason() is None
-    assert state.wanted({"a"}) == []
+    assert state.untried({"a"}) == []
     assert [found.nodes for found in state.found] == [("a",)] * 5
 
 
 def test_a_gap_in_one_zone_is_filled_by_another() -> None:
     state = merge((4, "abc"))
-    state.answer("a", seen("11.1"))
+    state.add("a", info("11.1"))
     assert len(state.found) == 2
-    assert state.short()
-    assert state.wanted({"a"}) == ["b", "c"]
-    assert state.hopes({"b"}) == ["b"]
-    state.answer("b", seen("..1."))
+    assert state.needs_failover()
+    assert state.untried({"a"}) == ["b", "c"]
+    assert state.awaited({"b"}) == ["b"]
+    state.add("b", info("..1."))
     assert len(state.found) == 4
     assert state.found[2].nodes == ("b",)
     assert state.found[3].nodes == ("a",)
@@ -54,56 +54,56 @@ def test_a_gap_in_one_zone_is_filled_by_another() -> None:
 
 def test_nobody_is_asked_about_what_cannot_lengthen_the_prefix() -> None:
     state = merge((2, "ab"), (2, "cd"))
-    state.answer("a", seen(".1--"))
-    state.answer("b", seen("..--"))
-    state.answer("c", seen("--.."))
-    assert state.wanted({"a", "b", "c"}) == []
-    assert state.hopes({"d"}) == []
+    state.add("a", info(".1--"))
+    state.add("b", info("..--"))
+    state.add("c", info("--.."))
+    assert state.untried({"a", "b", "c"}) == []
+    assert state.awaited({"d"}) == []
 
 
 def test_an_answer_about_a_later_segment_waits_for_the_earlier_one() -> None:
     state = merge((2, "ab"), (2, "cd"))
-    assert state.first() == ["a", "c"]
-    state.answer("c", seen("--11"))
+    assert state.first_choices() == ["a", "c"]
+    state.add("c", info("--11"))
     assert len(state.found) == 0
-    assert not state.short(), "the first segment's nodes have not spoken"
-    state.answer("a", seen("11--"))
+    assert not state.needs_failover(), "the first segment's nodes have not spoken"
+    state.add("a", info("11--"))
     assert len(state.found) == 4
 
 
 def test_the_nearest_holder_decides_the_group_and_others_of_that_group_are_kept() -> None:
     state = merge((2, "abc"))
-    state.answer("c", seen("12"))
-    state.answer("b", seen("21"))
-    state.answer("a", seen("2."))
-    assert state.found[0].seen.group == 1, "the first answer counts: nothing found is taken back"
+    state.add("c", info("12"))
+    state.add("b", info("21"))
+    state.add("a", info("2."))
+    assert state.found[0].info.group == 1, "the first answer counts: nothing found is taken back"
     again = merge((2, "abc"))
-    again.answer("a", seen(".."))
+    again.add("a", info(".."))
     again.fail("b", MissReason.NODE_DOWN)
-    again.answer("c", seen("12"))
+    again.add("c", info("12"))
     assert [found.nodes for found in again.found] == [("c",), ("c",)]
 
 
 def test_a_node_that_holds_another_group_is_not_among_the_holders() -> None:
     state = merge((1, "ab"), (1, "abc"))
-    state.answer("b", seen(".1"))
-    state.answer("c", seen("-2"))
-    state.answer("a", seen("1."))
+    state.add("b", info(".1"))
+    state.add("c", info("-2"))
+    state.add("a", info("1."))
     assert [found.nodes for found in state.found] == [("a",), ("b",)]
 
 
 def test_nodes_that_failed_are_not_asked_again() -> None:
     state = merge((1, "abc"))
     state.fail("a", MissReason.NODE_DOWN)
-    assert state.first() == ["b"]
-    assert state.wanted(set()) == ["b", "c"]
+    assert state.first_choices() == ["b"]
+    assert state.untried(set()) == ["b", "c"]
 
 
 def test_a_node_answers_for_its_own_spans_only() -> None:
     state = merge((2, "a"), (2, "b"), (2, "a"))
-    state.answer_own("a", seen("111."))
+    state.add_partial("a", info("111."))
     assert len(state.found) == 2
-    state.answer_own("b", seen("11"))
+    state.add_partial("b", info("11"))
     assert "".join(found.nodes[0] for found in state.found) == "aabba"
 
 
@@ -120,7 +120,7 @@ def test_the_most_telling_reason_of_the_replicas_holds(
 ) -> None:
     state = merge((1, "ab"))
     for node, reason in zip("ab", reasons, strict=True):
-        state.answer(node, [Seen(reason)])
+        state.add(node, [BlockInfo(reason)])
     assert state.reason() is expected
 
 
@@ -136,7 +136,7 @@ def test_a_replica_that_was_late_may_have_known_better(
     failure: MissReason, expected: MissReason
 ) -> None:
     state = merge((1, "ab"))
-    state.answer("a", [GONE])
+    state.add("a", [GONE])
     state.fail("b", failure)
     assert state.reason() is expected
 
@@ -158,7 +158,7 @@ def test_the_prefix_is_as_long_as_the_union_of_what_is_known(data: st.DataObject
     }
     state = merge(*((size, nodes) for size in sizes))
     for node in data.draw(st.permutations(nodes)):
-        state.answer(node, [HERE if held else GONE for held in holds[node]])
+        state.add(node, [HERE if held else GONE for held in holds[node]])
     union = [any(holds[node][at] for node in nodes) for at in range(count)]
     expected = union.index(False) if False in union else count
     assert len(state.found) == expected
@@ -169,8 +169,8 @@ def test_the_prefix_is_as_long_as_the_union_of_what_is_known(data: st.DataObject
 
 def test_a_replica_that_has_given_its_slot_away_is_the_reason() -> None:
     state = merge((2, "ab"), (1, "cd"))
-    state.answer("c", seen("--."))  # was asked for its own blocks only
-    state.answer("a", seen("1--"))
+    state.add("c", info("--."))  # was asked for its own blocks only
+    state.add("a", info("1--"))
     assert state.reason() is MissReason.STALE_EPOCH
-    state.answer("b", seen("11-"))
+    state.add("b", info("11-"))
     assert state.reason() is MissReason.NEVER_STORED

@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.client.ops.planner import Budget
-from kvorum.client.ops.store import Store, _Block, _Group, _Job, ended_block
+from kvorum.client.ops.planner import RequestBudget
+from kvorum.client.ops.store import StoreRunner, _Block, _Group, _Job, final_result
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
@@ -20,21 +20,21 @@ from kvorum.placement import Member
 from kvorum.v1.bulk import REFUSED, PutResult
 
 _VIEW = SimpleNamespace(strong=False, fingerprint=SimpleNamespace(parts=1))
-EVENTUAL = cast("Any", SimpleNamespace(view=_VIEW))
+EVENTUAL = cast("Any", SimpleNamespace(meta=_VIEW))
 """A call in a namespace of the eventual tier, whose blocks have one part."""
 
 
-class Offers(Store):
+class Offers(StoreRunner):
     """A store that notes whom it asks; each answer is taken from `answers`."""
 
     def __init__(self, answers: list[bool], down: str = "") -> None:
         nodes = SimpleNamespace(draining_until=0.0)
         health = SimpleNamespace(
-            allows=lambda name: name not in down, doubted=lambda _: False, of=lambda _: nodes
+            allows=lambda name: name not in down, is_suspect=lambda _: False, of=lambda _: nodes
         )
-        lines = cast("Any", SimpleNamespace(caller=SimpleNamespace(health=health)))
+        transports = cast("Any", SimpleNamespace(rpc=SimpleNamespace(health=health)))
         settings = ClientSettings(attempts_max=len(answers) + 1)
-        super().__init__(lines, Budget(0.0, 16), settings, ClientStats())
+        super().__init__(transports, RequestBudget(0.0, 16), settings, ClientStats())
         self.answers = answers
         self.steps: list[str] = []
 
@@ -69,7 +69,7 @@ async def test_only_a_refusal_by_all_is_waited_out(
     job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
     await store._store_group(group, job, asyncio.Semaphore(1))
     assert store.steps == steps
-    assert not group.open()
+    assert not group.pending()
 
 
 async def test_a_replica_that_is_down_does_not_keep_a_busy_one_from_being_asked_again() -> None:
@@ -84,9 +84,9 @@ async def test_a_replica_that_is_down_does_not_keep_a_busy_one_from_being_asked_
 def test_only_an_unknown_outcome_ends_a_block_that_was_refused() -> None:
     """It may have been stored: offered again, it could take the place of what came meanwhile."""
     unknown = OutcomeUnknownError("no answer came")
-    ended = ended_block(3, PutResult(REFUSED, unknown))
+    ended = final_result(3, PutResult(REFUSED, unknown))
     assert ended == StoredBlock(3, StoreOutcome.REFUSED, unknown)
-    assert ended_block(3, PutResult(REFUSED, OverloadedError("busy"))) is None
-    stored = ended_block(3, PutResult(1, None, 2, 9, ("a", "b"), 3))
+    assert final_result(3, PutResult(REFUSED, OverloadedError("busy"))) is None
+    stored = final_result(3, PutResult(1, None, 2, 9, ("a", "b"), 3))
     assert stored is not None
     assert (stored.outcome, stored.version) == (StoreOutcome.STORED, 9)

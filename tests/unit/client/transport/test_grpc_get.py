@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.client.buffers.destinations import LooseDestination
-from kvorum.client.transport.grpc_get import Assembly, Expected
+from kvorum.client.buffers.destinations import PerBlockDestination
+from kvorum.client.transport.grpc_get import ExpectedItem, GetAssembler
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError
 from kvorum.core.miss_reason import MissReason
@@ -32,9 +32,9 @@ class Reader:
     outcomes: dict[int, MissReason | bool] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.destination = LooseDestination(1 << 20)
-        expected = [Expected(at, GROUP + at, sizes) for at, sizes in enumerate(self.sizes)]
-        self.assembly = Assembly(expected, self.destination, self._claim, self._done)
+        self.destination = PerBlockDestination(1 << 20)
+        expected = [ExpectedItem(at, GROUP + at, sizes) for at, sizes in enumerate(self.sizes)]
+        self.assembler = GetAssembler(expected, self.destination, self._claim, self._done)
 
     def _claim(self, position: int) -> bool:
         return self.owned is None or position in self.owned
@@ -76,10 +76,11 @@ def feed(reader: Reader, messages: Sequence[Message | None]) -> None:
     """Feed messages as a call does: what breaks the protocol ends it."""
     try:
         for message in messages:
-            reader.assembly.take(message)
+            reader.assembler.feed(message)
     except ChecksumError:
         pass
-    reader.assembly.fail_rest(MissReason.CHECKSUM)
+    for position in range(len(reader.sizes)):
+        reader.outcomes.setdefault(position, MissReason.CHECKSUM)
 
 
 SIZES = st.lists(
@@ -91,9 +92,9 @@ SIZES = st.lists(
 def test_an_honest_answer_is_received_whole(sizes: list[tuple[int, ...]], step: int) -> None:
     reader = Reader(sizes)
     for message in answer(sizes, step):
-        assert not reader.assembly.over
-        reader.assembly.take(message)
-    assert reader.assembly.over
+        assert not reader.assembler.finished
+        reader.assembler.feed(message)
+    assert reader.assembler.finished
     assert reader.received() == {at: payload(s, at) for at, s in enumerate(sizes)}
 
 
@@ -162,7 +163,7 @@ def test_a_header_must_be_that_of_what_was_asked(
     reader = Reader([(3, 5)])
     feed(reader, one(change))
     assert reader.outcomes == {0: MissReason.CHECKSUM}
-    assert reader.assembly.corrupt == 1
+    assert reader.assembler.corrupt == 1
 
 
 def test_the_bytes_of_another_item_do_not_pass() -> None:
@@ -181,16 +182,16 @@ def test_an_item_that_comes_twice_ends_the_answer_and_stays_what_it_was() -> Non
     liar = payload((4,), 99)
     second = cache_pb2.GetChunk(item=0, offset=0, length=4, header=header((4,), liar))
     reader = Reader(sizes)
-    reader.assembly.take(messages[0])
+    reader.assembler.feed(messages[0])
     with pytest.raises(ChecksumError):
-        reader.assembly.take(Frame(cache_pb2.GetResponse(chunks=[second]), memoryview(liar)))
+        reader.assembler.feed(Frame(cache_pb2.GetResponse(chunks=[second]), memoryview(liar)))
     assert reader.received() == {0: payload((4,), 0)}
 
 
 def test_an_item_that_was_not_asked_for_ends_the_answer() -> None:
     reader = Reader([(4,)])
-    with pytest.raises(ChecksumError, match="not asked for"):
-        reader.assembly.take(answer([(4,), (4,)], 100)[1])
+    with pytest.raises(ChecksumError, match="unrequested item"):
+        reader.assembler.feed(answer([(4,), (4,)], 100)[1])
 
 
 def test_a_miss_has_its_reason_and_does_not_touch_the_others() -> None:
@@ -201,7 +202,7 @@ def test_a_miss_has_its_reason_and_does_not_touch_the_others() -> None:
     reader = Reader(sizes)
     feed(reader, [Frame(cache_pb2.GetResponse(chunks=[miss])), honest[1]])
     assert reader.outcomes == {0: MissReason.EVICTED, 1: True}
-    assert reader.assembly.corrupt == 0
+    assert reader.assembler.corrupt == 0
 
 
 def test_an_item_that_breaks_off_is_void() -> None:
@@ -232,16 +233,16 @@ def test_what_another_answer_writes_is_left_alone() -> None:
 def test_opaque_blocks_may_have_any_frames_but_none_that_is_empty() -> None:
     data = payload((4,), 0)
     reader = Reader([(4,)])
-    reader.assembly = Assembly(
-        [Expected(0, GROUP, None)], reader.destination, reader._claim, reader._done
+    reader.assembler = GetAssembler(
+        [ExpectedItem(0, GROUP, None)], reader.destination, reader._claim, reader._done
     )
     chunk = cache_pb2.GetChunk(item=0, length=4, header=header((1, 3), data))
     feed(reader, [Frame(cache_pb2.GetResponse(chunks=[chunk]), memoryview(data))])
     assert reader.received() == {0: data}
 
     empty = Reader([(4,)])
-    empty.assembly = Assembly(
-        [Expected(0, GROUP, None)], empty.destination, empty._claim, empty._done
+    empty.assembler = GetAssembler(
+        [ExpectedItem(0, GROUP, None)], empty.destination, empty._claim, empty._done
     )
     chunk = cache_pb2.GetChunk(item=0, length=4, header=header((0, 4), data))
     feed(empty, [Frame(cache_pb2.GetResponse(chunks=[chunk]), memoryview(data))])
@@ -251,5 +252,5 @@ def test_opaque_blocks_may_have_any_frames_but_none_that_is_empty() -> None:
 def test_payload_that_no_chunk_covers_ends_the_answer() -> None:
     message = answer([(4,)], 100)[0]
     longer = Frame(message.head, memoryview(bytes(message.payload) + b"x"))
-    with pytest.raises(ChecksumError, match="cover"):
-        Reader([(4,)]).assembly.take(longer)
+    with pytest.raises(ChecksumError, match="do not add up"):
+        Reader([(4,)]).assembler.feed(longer)

@@ -64,12 +64,12 @@ async def test_a_store_is_as_if_it_had_not_been_only_if_the_node_lacks_some_of_i
     error: Exception, breaks_at: int, expected: type[Exception], *, strong: bool
 ) -> None:
     call = Call(breaks_at, error)
-    caller: Any = SimpleNamespace(
+    rpc: Any = SimpleNamespace(
         link=lambda _: SimpleNamespace(put=lambda: lambda **_: call),
         metadata=(),
-        failed=lambda _, error: error,
+        record_failure=lambda _, error: error,
     )
     node = Member("n", "a", 0, "n:1")
     end = asyncio.get_running_loop().time() + 20.0
     with pytest.raises(expected):
-        await put_grpc(caller, node, OPENING, cast("Any", PAYLOAD), end, 5.0, strong=strong)
+        await put_grpc(rpc, node, OPENING, cast("Any", PAYLOAD), end, 5.0, strong=strong)

@@ -171,7 +171,7 @@ class StrongClient:
             self._tally.failed[f"lookup: {hit.reason.name if hit.reason else None}"] += 1
             await asyncio.sleep(0.05)
             return False
-        view = self._client.use().view
+        view = self._client.use().meta
         if view is None:
             raise InternalError("a lookup completed without cluster metadata")
         key = view.chain(np.asarray(tokens, dtype=np.uint32)).keys[0]

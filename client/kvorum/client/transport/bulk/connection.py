@@ -1,9 +1,4 @@
-"""Channel: one connection to a node's bulk plane; one request at a time, one thread at a time.
-
-Requests: what is sent on one connection, numbered, and the answers, each checked to be one.
-
-Framing: frames off one connection, each checked before anything in it counts.
-"""
+"""One authenticated bulk connection: framing, request ids and response validation."""
 
 from __future__ import annotations
 
@@ -16,9 +11,9 @@ from typing import Final, NoReturn, TypeVar
 
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
-from kvorum.client.transport.bulk.shm import SharedMemory, Stage
-from kvorum.client.transport.bulk.stream import Patience, Stream
-from kvorum.client.transport.messages import Question
+from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
+from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
+from kvorum.client.transport.messages import LookupQuery
 from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
@@ -65,198 +60,226 @@ from kvorum.v1.bulk import (
 
 T = TypeVar("T")
 
-ROOM_BYTES: Final = 16 << 10
+BUFFER_BYTES: Final = 16 << 10
 _DESCRIPTORS_MAX: Final = 8
 _LOG: Final = logging.getLogger(__name__)
 
-OWED_MAX: Final = 4
+LATE_RESPONSES_MAX: Final = 4
 _ERROR: Final = int(Opcode.ERROR)
 _RELEASE: Final = int(Opcode.RELEASE)
 _FLUSH_S: Final = 0.1
 _LATE_S: Final = 0.01
-"""Seconds that the rest of a late answer may take once its first bytes are there."""
+"""Time allowed for the rest of a late response once its first bytes have arrived."""
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 _UNIX: Final = Transport.UNIX.value
 _LOOKUP: Final = int(Opcode.LOOKUP)
 _LOCATED: Final = DESCRIBE | LOCATE
-_WORDS_S: Final = 0.01
+_ERROR_WAIT_S: Final = 0.01
 
-UNREAD_MAX: Final = 256
-"""Lookups without a read after which places are not asked for: that saves the node 2 us of each."""
+UNUSED_LOCATIONS_MAX: Final = 256
+"""Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
 
 
-class Framing:
-    """The reading side of a connection.
+class Connection:
+    """A bulk connection to one node, used by one thread at a time.
+
+    An error that the node sent leaves it usable. Any other error closes it: `UnavailableError`
+    for a broken socket, `DeadlineError` for a stall, and `ChecksumError` or another
+    `InvalidArgumentError` for a protocol violation.
 
     Attributes:
-        node: name of the node at the other end.
-        stream: the connection.
-        room: where frames are received without their payload, for as long as no other is.
-        came: bytes that the last call brought there, for who asks for a usual answer.
-
-    Args:
-        stream: the connection.
-        with_descriptors: whether file descriptors may come.
+        buffer: holds the header and body of the latest frame.
+        received: bytes that the last fast-path read put into `buffer`.
+        request_id: id of the last request.
+        pending_releases: leases to release with the next request or `flush`.
+        node_error: the last error that left the connection usable.
+        welcome: the node's limits, from the AUTH response.
+        handles: handles of open namespaces, by name and fingerprint digest.
     """
 
-    def __init__(self, stream: Stream, *, with_descriptors: bool) -> None:
+    welcome: Welcome
+
+    def __init__(self, stream: SocketStream, endpoint: Endpoint, map_digest: bytes) -> None:
         self.node = stream.peer
         self.stream = stream
-        self._with_descriptors = with_descriptors
-        self.room = memoryview(bytearray(ROOM_BYTES))
-        self.came = 0
-        self._head = self.room[:HEADER_BYTES]
-        self._ahead = self.room[:0]
+        self.endpoint = endpoint
+        self.buffer = memoryview(bytearray(BUFFER_BYTES))
+        self.received = self.incarnation = self.request_id = 0
+        self.pending_releases: deque[ViewLease] = deque()
+        self.node_error: KvorumError | None = None
+        self.supports_trailers = self.supports_modes = False
+        self.shared: SharedMemory | None = None
+        self.stage: StagingArea | None = None
+        self.handles: dict[tuple[str, bytes], int] = {}
+        self._is_unix, self._transport_name = endpoint.is_unix, endpoint.transport.value
+        self._map_digest = map_digest
+        self._epoch = int.from_bytes(map_digest[:8], "little")
+        self._head = self.buffer[:HEADER_BYTES]
+        self._buffered = self.buffer[:0]
+        self._late_ids: set[int] = set()
+
+    @classmethod
+    def connect(  # noqa: PLR0913  # connection parameters
+        cls,
+        endpoint: Endpoint,
+        node: str,
+        token: bytes,
+        map_digest: bytes,
+        timeouts: Timeouts,
+        mapped: SharedMemory | None = None,
+        *,
+        poll_s: float = 0.0,
+    ) -> Connection:
+        """Connect and authenticate. `mapped` is reused if it is still the node's shared memory.
+
+        Raises:
+            IncarnationError: a node other than `node` responded.
+        """
+        stream = SocketStream(connect(endpoint, timeouts.wait_s(), node), node, poll_s)
+        conn = cls(stream, endpoint, map_digest)
+        try:
+            conn._authenticate(token, timeouts, mapped)
+        except BaseException:
+            conn.close()
+            raise
+        return conn
+
+    @property
+    def transport_name(self) -> str:
+        """The transport in use, as `ClientStats` names it."""
+        if self.shared is None and self._is_unix:
+            return _UNIX
+        return self._transport_name
+
+    def discard(self) -> None:
+        """Close and unmap shared memory, which an error's traceback could otherwise keep alive."""
+        self.close()
+        self.shared = self.stage = None
 
     @property
     def open(self) -> bool:
-        """Whether the channel can be used."""
+        """Whether the connection is usable."""
         return self.stream.open
 
     def close(self) -> None:
-        """Close the connection; nobody may be using it."""
+        """Close the connection. No other thread may be using it."""
         self.stream.close()
 
-    def receive_descriptors(self, patience: Patience) -> tuple[Header, bytes, list[int]]:
-        """Return a frame without its payload, and the descriptors that came with it."""
-        if not self._with_descriptors:
-            return (*self.receive_frame(patience), [])
-        room = self._head
-        descriptors = self.stream.receive_with_descriptors(room, patience, _DESCRIPTORS_MAX)
+    def abort(self) -> None:
+        """Make the request that another thread is running fail immediately."""
+        self.stream.abort()
+
+    # Framing
+
+    def receive_with_descriptors(self, timeouts: Timeouts) -> tuple[Header, bytes, list[int]]:
+        """Receive a frame without its payload, and the file descriptors attached to it."""
+        if not self._is_unix:
+            return (*self.receive_frame(timeouts), [])
+        buffer = self._head
+        descriptors = self.stream.receive_with_descriptors(buffer, timeouts, _DESCRIPTORS_MAX)
         try:
-            header = self.parsed_head(room)
+            header = self.parse_head(buffer)
             if descriptors and not header.flags & FDS:
-                self.refuse(ChecksumError("descriptors came unannounced", field="header.flags"))
-            return header, self.receive_body(header, patience), descriptors
+                self.fail(
+                    ChecksumError(
+                        f"{self.node} sent descriptors without the FDS flag", field="header.flags"
+                    )
+                )
+            return header, self.receive_body(header, timeouts), descriptors
         except BaseException:
-            close_all(descriptors)
+            _close_all(descriptors)
             raise
 
     @property
-    def ahead(self) -> int:
-        """Bytes that came with a frame and lie behind it."""
-        return len(self._ahead)
+    def buffered(self) -> int:
+        """Number of bytes received beyond the end of the last frame."""
+        return len(self._buffered)
 
-    def put_back(self) -> None:
-        """What came to `room` last was not taken: the next frame begins with it."""
-        self._ahead = self.room[: self.came]
+    def unread(self) -> None:
+        """Push the last read into `buffer` back, so that the next frame starts with it."""
+        self._buffered = self.buffer[: self.received]
 
-    def receive_frame(self, patience: Patience, guess: int = 0) -> tuple[Header, bytes]:
-        """Return header and body of the next frame; its payload, if any, is still to come.
+    def receive_frame(self, timeouts: Timeouts, body_hint: int = 0) -> tuple[Header, bytes]:
+        """Receive the header and body of the next frame, but not its payload.
 
-        Args:
-            patience: how long it may take.
-            guess: bytes that the body probably has: header and body then come by one call. What is
-                read too much is `ahead`, and `fill` and the next frame begin with it.
+        With `body_hint`, the expected body size, both take one system call. Excess bytes stay
+        buffered for `fill` or the next frame.
         """
-        if guess or self._ahead:
-            return self._receive_guessed(patience, guess)
-        room = self._head
-        self.stream.receive(room, patience)
-        header = self.parsed_head(room)
-        return header, self.receive_body(header, patience)
+        if body_hint or self._buffered:
+            return self._receive_buffered(timeouts, body_hint)
+        buffer = self._head
+        self.stream.receive(buffer, timeouts)
+        header = self.parse_head(buffer)
+        return header, self.receive_body(header, timeouts)
 
-    def _receive_guessed(self, patience: Patience, guess: int) -> tuple[Header, bytes]:
-        room, got = self.room, len(self._ahead)
+    def _receive_buffered(self, timeouts: Timeouts, body_hint: int) -> tuple[Header, bytes]:
+        buffer, got = self.buffer, len(self._buffered)
         if got:
-            room[:got] = bytes(self._ahead)
-            self._ahead = room[:0]
-        want = max(got, min(HEADER_BYTES + guess, ROOM_BYTES))
+            buffer[:got] = bytes(self._buffered)
+            self._buffered = buffer[:0]
+        want = max(got, min(HEADER_BYTES + body_hint, BUFFER_BYTES))
         while got < HEADER_BYTES:
-            got += self.stream.receive_any(room[got:want], patience)
-        header = self.parsed_head(self._head)
+            got += self.stream.receive_any(buffer[got:want], timeouts)
+        header = self.parse_head(self._head)
         end = HEADER_BYTES + header.body_bytes
-        if end > ROOM_BYTES:
+        if end > BUFFER_BYTES:
             large = memoryview(bytearray(end))
-            large[:got], room = room[:got], large
+            large[:got], buffer = buffer[:got], large
         if got < end:
-            self.stream.receive(room[got:end], patience)
+            self.stream.receive(buffer[got:end], timeouts)
             got = end
-        body = bytes(room[HEADER_BYTES:end])
-        self.parsed(check_body, header, body)
-        self._ahead = room[end:got]
+        body = bytes(buffer[HEADER_BYTES:end])
+        self.parse_body(check_body, header, body)
+        self._buffered = buffer[end:got]
         return header, body
 
-    def fill(self, pieces: Sequence[memoryview], patience: Patience) -> None:
-        """Fill pieces of memory, one after the other, with what follows a frame."""
-        while self._ahead and pieces:
+    def fill(self, pieces: Sequence[memoryview], timeouts: Timeouts) -> None:
+        """Receive payload into `pieces`, starting with any buffered bytes."""
+        while self._buffered and pieces:
             first = pieces[0]
-            count = min(len(first), len(self._ahead))
-            first[:count] = self._ahead[:count]
-            self._ahead = self._ahead[count:]
+            count = min(len(first), len(self._buffered))
+            first[:count] = self._buffered[:count]
+            self._buffered = self._buffered[count:]
             pieces = [first[count:], *pieces[1:]] if count < len(first) else pieces[1:]
         if pieces:
-            self.stream.scatter(pieces, patience)
+            self.stream.scatter(pieces, timeouts)
 
-    def receive_body(self, header: Header, patience: Patience) -> bytes:
-        """Return the body that follows a header."""
+    def receive_body(self, header: Header, timeouts: Timeouts) -> bytes:
+        """Receive and verify the body that follows `header`."""
         size = header.body_bytes
-        room = self.room[:size] if size <= ROOM_BYTES else memoryview(bytearray(size))
+        buffer = self.buffer[:size] if size <= BUFFER_BYTES else memoryview(bytearray(size))
         if size:
-            self.stream.receive(room, patience)
-        body = bytes(room)
-        self.parsed(check_body, header, body)
+            self.stream.receive(buffer, timeouts)
+        body = bytes(buffer)
+        self.parse_body(check_body, header, body)
         return body
 
-    def parsed(self, parse: Callable[[Header, bytes], T], header: Header, body: bytes) -> T:
-        """Take a body apart; one that is malformed makes the channel useless."""
+    def parse_body(self, parse: Callable[[Header, bytes], T], header: Header, body: bytes) -> T:
+        """Parse a body; a malformed one closes the connection."""
         try:
             return parse(header, body)
         except KvorumError as error:
-            self.refuse(error)
+            self.fail(error)
 
-    def parsed_head(self, room: memoryview) -> Header:
-        """Return a header, as `parsed`."""
+    def parse_head(self, buffer: memoryview) -> Header:
+        """Parse a header; a malformed one closes the connection."""
         try:
-            return parse_header(room)
+            return parse_header(buffer)
         except KvorumError as error:
-            self.refuse(error)
+            self.fail(error)
 
-    def refuse(self, error: KvorumError) -> NoReturn:
-        """Close the channel, on which nothing can be understood any more.
-
-        Raises:
-            KvorumError: `error`.
-        """
+    def fail(self, error: KvorumError) -> NoReturn:
+        """Close the connection and raise `error`."""
         self.close()
         raise error
 
+    # Requests and responses
 
-def close_all(descriptors: Sequence[int]) -> None:
-    """Close file descriptors."""
-    for descriptor in descriptors:
-        os.close(descriptor)
-
-
-class Requests(Framing):
-    """The requests of a connection, one at a time.
-
-    Attributes:
-        incarnation: birth number of the node.
-        number: of the last request.
-        over: views that are over; the node is told with the next request, or by `flush`.
-        refusal: the last error that was an answer, after which the channel is as good as before.
-
-    Args:
-        stream: the connection.
-        with_descriptors: whether file descriptors may come.
-        epoch: first 8 bytes, little-endian, of the digest of the caller's cluster map.
-    """
-
-    def __init__(self, stream: Stream, *, with_descriptors: bool, epoch: int) -> None:
-        super().__init__(stream, with_descriptors=with_descriptors)
-        self.incarnation = 0
-        self.number = 0
-        self.over: deque[ViewLease] = deque()
-        self.refusal: KvorumError | None = None
-        self._epoch = epoch
-        self._owed: set[int] = set()
-
-    def send(  # noqa: PLR0913  # the fields of a request
+    def send(  # noqa: PLR0913  # header fields
         self,
         opcode: Opcode,
         body: bytes,
-        patience: Patience,
+        timeouts: Timeouts,
         *,
         handle: int = 0,
         count: int = 0,
@@ -264,290 +287,213 @@ class Requests(Framing):
         payload: Sequence[memoryview] = (),
         payload_bytes: int = 0,
     ) -> int:
-        """Send a request; return its number."""
-        frame = self.frame(opcode, flags, handle, count, body, patience.end, payload_bytes)
+        """Send a request and return its id."""
+        frame = self.frame(opcode, flags, handle, count, body, timeouts.deadline, payload_bytes)
         if payload:
-            self.stream.send((frame, *payload), patience)
+            self.stream.send((frame, *payload), timeouts)
         else:
             self.stream.send_short(frame)
-        return self.number
+        return self.request_id
 
-    def frame(  # noqa: PLR0913, PLR0917  # the fields of a request, of which one goes with every call
+    def frame(  # noqa: PLR0913, PLR0917  # header fields; positional for speed
         self,
         opcode: int,
         flags: int,
         handle: int,
         count: int,
         body: bytes,
-        end: float,
+        deadline: float,
         payload_bytes: int = 0,
     ) -> bytes:
-        """Return header and body of the next request, behind what else the node is to be told."""
-        endings = self._endings() if self.over else b""
-        self.number += 1
-        left_ms = int((end - time.monotonic()) * 1000) + 1
+        """Encode the header and body of the next request, preceded by any pending releases."""
+        releases = self._release_frames() if self.pending_releases else b""
+        self.request_id += 1
+        left_ms = int((deadline - time.monotonic()) * 1000) + 1
         if not 0 < left_ms <= _DEADLINE_MS_MAX:
             left_ms = 1 if left_ms < 1 else _DEADLINE_MS_MAX
         frame = pack_plain(
-            opcode, flags, self.number, self._epoch, 0, handle, count, left_ms, payload_bytes, body
+            opcode,
+            flags,
+            self.request_id,
+            self._epoch,
+            0,
+            handle,
+            count,
+            left_ms,
+            payload_bytes,
+            body,
         )
-        return endings + frame if endings else frame
+        return releases + frame if releases else frame
 
     def receive(
-        self, request: int, opcode: Opcode, patience: Patience, guess: int = 0
+        self, request: int, opcode: Opcode, timeouts: Timeouts, body_hint: int = 0
     ) -> tuple[Header, bytes]:
-        """Return header and body of the next frame that answers a request, not its payload.
+        """Receive and validate the next response frame of `request`, without its payload."""
+        return self.check(*self.next_frame(timeouts, body_hint), request, opcode)
 
-        For `guess` see `receive_frame`.
-        """
-        return self.check(*self.next_frame(patience, guess), request, opcode)
-
-    def next_frame(self, patience: Patience, guess: int = 0) -> tuple[Header, bytes]:
-        """Return header and body of the next frame that somebody waits for."""
+    def next_frame(self, timeouts: Timeouts, body_hint: int = 0) -> tuple[Header, bytes]:
+        """Receive the next frame, skipping late responses."""
         while True:
-            header, body = self.receive_frame(patience, guess)
-            if header.request_id not in self._owed:
+            header, body = self.receive_frame(timeouts, body_hint)
+            if header.request_id not in self._late_ids:
                 return header, body
-            self._owed.discard(header.request_id)
+            self._late_ids.discard(header.request_id)
 
-    def ask(
+    def call(
         self,
         opcode: Opcode,
         body: bytes,
-        patience: Patience,
+        timeouts: Timeouts,
         *,
         handle: int = 0,
         count: int = 0,
     ) -> tuple[Header, bytes]:
-        """Send a request without payload, and return its only answer, which has none either."""
-        request = self.send(opcode, body, patience, handle=handle, count=count)
-        header, answer = self.receive(request, opcode, patience)
-        self.check_small(header)
-        return header, answer
+        """Send a request and return its single response frame. Neither has a payload."""
+        request = self.send(opcode, body, timeouts, handle=handle, count=count)
+        header, response = self.receive(request, opcode, timeouts)
+        self.check_single_frame(header)
+        return header, response
 
     def flush(self) -> None:
-        """Tell the node which views are over; a channel that cannot be told is closed."""
-        frames = self._endings()
+        """Send the pending lease releases; on failure, close the connection."""
+        frames = self._release_frames()
         if frames and self.open:
             try:
-                self.stream.send((frames,), Patience(time.monotonic() + _FLUSH_S, _FLUSH_S))
+                self.stream.send((frames,), Timeouts(time.monotonic() + _FLUSH_S, _FLUSH_S))
             except KvorumError as error:
-                _LOG.info("views end with their connection: node=%s: %s", self.node, error)
+                _LOG.info(
+                    "lease release failed, closing the connection: node=%s: %s", self.node, error
+                )
                 self.close()
 
-    def _endings(self) -> bytes:
-        """Return the frames that tell the node which views are over."""
+    def _release_frames(self) -> bytes:
+        """Drain `pending_releases` into RELEASE frames."""
         leases: list[ViewLease] = []
-        while self.over:  # any thread may add to it meanwhile
-            leases.append(self.over.popleft())
-        most = limits.BATCH_ITEMS_MAX
-        if 0 < len(leases) <= most:
+        while self.pending_releases:  # other threads may append concurrently
+            leases.append(self.pending_releases.popleft())
+        batch_max = limits.BATCH_ITEMS_MAX
+        if 0 < len(leases) <= batch_max:
             return self._release(leases)
-        begins = range(0, len(leases), most)
-        return b"".join([self._release(leases[begin : begin + most]) for begin in begins])
+        begins = range(0, len(leases), batch_max)
+        return b"".join([self._release(leases[begin : begin + batch_max]) for begin in begins])
 
     def _release(self, leases: Sequence[ViewLease]) -> bytes:
-        self.number += 1
+        self.request_id += 1
         body, count = pack_release(leases), len(leases)
-        return pack_plain(_RELEASE, 0, self.number, self._epoch, 0, 0, count, 0, 0, body)
+        return pack_plain(_RELEASE, 0, self.request_id, self._epoch, 0, 0, count, 0, 0, body)
 
-    def ask_parts(  # noqa: PLR0913, PLR0917  # the fields of a request, and how long it may take
+    def request_parts(  # noqa: PLR0913, PLR0917  # header fields; positional for speed
         self,
         opcode: int,
         handle: int,
         count: int,
         frames: int,
         body: bytes,
-        end: float,
+        deadline: float,
         wait_s: float,
     ) -> Same | None:
-        """Send a GET or VIEW, and take the first bytes of the answer.
+        """Send a GET or VIEW of `count` items and wait up to `wait_s` for the response to start.
 
-        Returns the answer's frame, not its payload, if it is the only one, with all items, which
-        are alike; `put_back` undoes that. Any other is left to be received.
-
-        Args:
-            opcode: GET or VIEW.
-            handle: the namespace.
-            count: items.
-            frames: layer frames that each probably has.
-            body: the request's.
-            end: when its time is over, in seconds of the monotonic clock.
-            wait_s: seconds that the first bytes may take.
+        Fast path: if one frame describes all items and they are uniform, return it without its
+        payload; `unread` undoes that. Otherwise return None and leave the response unread. `frames`
+        is the expected number of layer frames per item.
         """
-        frame = self.frame(opcode, 0, handle, count, body, end)
-        # No more than the node puts into one frame, so that no payload comes with it.
+        frame = self.frame(opcode, 0, handle, count, body, deadline)
+        # Read at most one response frame, so that no payload lands in the buffer.
         items = min(count, limits.BULK_REPLY_ITEMS_MAX)
-        into = self.room[: answer_bytes(items, frames)]
-        got = self.came = self.stream.ask(frame, into, wait_s)
+        into = self.buffer[: answer_bytes(items, frames)]
+        got = self.received = self.stream.request(frame, into, wait_s)
         if not got:
-            self.refuse(DeadlineError(f"{self.node} did not begin to answer in time"))
-        same = usual_parts(into, got, opcode, self.number, self.incarnation, count)
+            self.fail(DeadlineError(f"no response from {self.node} within {wait_s:g} s"))
+        same = usual_parts(into, got, opcode, self.request_id, self.incarnation, count)
         if same is None:
-            self.put_back()
+            self.unread()
         return same
 
     def check(self, header: Header, body: bytes, request: int, opcode: int) -> tuple[Header, bytes]:
-        """Return header and body of a frame if they answer a request."""
+        """Validate a frame as a response to `request`; raise the error that it carries, if any."""
         if header.request_id != request or not header.flags & REPLY:
-            self.refuse(ChecksumError(f"{self.node} answered another request", field="header"))
+            self.fail(
+                ChecksumError(
+                    f"unexpected frame from {self.node}: expected a reply to request {request}, "
+                    f"got request {header.request_id} with flags {header.flags:#x}",
+                    field="header",
+                )
+            )
         if header.incarnation != self.incarnation:
-            self.refuse(IncarnationError(f"{self.node} was born again on one connection"))
+            self.fail(
+                IncarnationError(
+                    f"incarnation of {self.node} changed on one connection: expected "
+                    f"{self.incarnation}, got {header.incarnation}"
+                )
+            )
         if header.opcode == _ERROR:
             if header.payload_bytes:
-                self.refuse(ChecksumError("an error has a payload", field="header.payload_bytes"))
-            error = self.parsed(lambda _, data: parse_error(data), header, body)
+                self.fail(
+                    ChecksumError(
+                        f"error frame from {self.node} has a payload", field="header.payload_bytes"
+                    )
+                )
+            error = self.parse_body(lambda _, data: parse_error(data), header, body)
             if header.flags & FATAL:
-                self.refuse(error)
-            self.refusal = error
+                self.fail(error)
+            self.node_error = error
             raise error
         if header.opcode != opcode:
-            self.refuse(ChecksumError(f"{self.node} answered {header.opcode}", field="header"))
+            self.fail(
+                ChecksumError(
+                    f"opcode mismatch from {self.node}: expected {opcode}, got {header.opcode}",
+                    field="header",
+                )
+            )
         return header, body
 
-    def check_small(self, header: Header) -> None:
-        """Check that a frame is a whole answer, and has no payload."""
+    def check_single_frame(self, header: Header) -> None:
+        """Check that a frame is the last of its response and has no payload."""
         if header.payload_bytes or not header.flags & LAST:
-            self.refuse(ChecksumError(f"{self.node} sent more than an answer", field="header"))
+            self.fail(
+                ChecksumError(
+                    f"expected one frame without payload from {self.node}", field="header"
+                )
+            )
 
-    def owe(self) -> None:
-        """The answer to the last request is late: pass over it when it comes."""
-        self._owed.add(self.number)
-        if len(self._owed) > OWED_MAX:
+    def mark_late(self) -> None:
+        """Discard the response to the last request when it arrives."""
+        self._late_ids.add(self.request_id)
+        if len(self._late_ids) > LATE_RESPONSES_MAX:
             self.stream.close()
 
-    def catch_up(self) -> bool:
-        """Pass over the late answers that have come; return whether nothing else has."""
-        patience = Patience(time.monotonic() + _LATE_S, _LATE_S)
+    def drain_late_responses(self) -> bool:
+        """Discard late responses that have arrived; return whether the connection is idle."""
+        timeouts = Timeouts(time.monotonic() + _LATE_S, _LATE_S)
         try:
-            while self._owed and self.open and self.stream.wait(0):
-                header, _ = self.receive_frame(patience)
-                if header.request_id not in self._owed:
+            while self._late_ids and self.open and self.stream.wait(0):
+                header, _ = self.receive_frame(timeouts)
+                if header.request_id not in self._late_ids:
                     return False
-                self._owed.remove(header.request_id)
+                self._late_ids.remove(header.request_id)
         except KvorumError:
             return False
         return self.stream.idle()
 
+    # Operations
 
-class Channel(Requests):
-    """A connection that has shown its session.
-
-    Every method raises `UnavailableError` if the connection broke, `DeadlineError` if the node made
-    no progress or the time was over, `ChecksumError` or another `InvalidArgumentError` if what came
-    is not the protocol, and what the node itself answered. After all but the last the channel is
-    not `open` any more and must not be used again.
-
-    Attributes:
-        node: name of the node.
-        endpoint: where it is connected to.
-        welcome: what the connection may do; set once the session was shown.
-        takes_trailers: whether checksums may follow the bytes of a store.
-        has_modes: whether the node supports lookup modes.
-        shared: the node's shared memory, if it came with the connection.
-        stage: the connection's staging area, once opened.
-        handles: numbers of the namespaces that it has opened, by name and fingerprint.
-
-    Args:
-        stream: the connection.
-        endpoint: where it is connected to.
-        map_digest: digest of the caller's cluster map.
-    """
-
-    welcome: Welcome
-
-    def __init__(self, stream: Stream, endpoint: Endpoint, map_digest: bytes) -> None:
-        epoch = int.from_bytes(map_digest[:8], "little")
-        super().__init__(stream, with_descriptors=endpoint.is_unix, epoch=epoch)
-        self.endpoint = endpoint
-        self._is_unix, self._way = endpoint.is_unix, endpoint.transport.value
-        self.takes_trailers = self.has_modes = False
-        self.shared: SharedMemory | None = None
-        self.stage: Stage | None = None
-        self._map_digest = map_digest
-        self.handles: dict[tuple[str, bytes], int] = {}
-
-    @classmethod
-    def connect(  # noqa: PLR0913  # what there is to know of a connection
-        cls,
-        endpoint: Endpoint,
-        node: str,
-        token: bytes,
-        map_digest: bytes,
-        patience: Patience,
-        known: SharedMemory | None = None,
-        *,
-        poll_s: float = 0.0,
-    ) -> Channel:
-        """Return a channel that is connected and authenticated.
-
-        Args:
-            endpoint: where to connect to.
-            node: name of the node that must answer.
-            token: the session.
-            map_digest: digest of the caller's cluster map.
-            patience: how long it may take.
-            known: shared memory of this node that is mapped already, if it is still the node's.
-            poll_s: see `Stream`.
-
-        Raises:
-            KvorumError: see the class; `IncarnationError` if another node answers.
-        """
-        stream = Stream(connect(endpoint, patience.wait_s(), node), node, poll_s)
-        channel = cls(stream, endpoint, map_digest)
-        try:
-            channel._authenticate(token, patience, known)
-        except BaseException:
-            channel.close()
-            raise
-        return channel
-
-    @property
-    def transport(self) -> Transport:
-        """How bytes travel on it."""
-        if self.shared is None and self.endpoint.is_unix:
-            return Transport.UNIX
-        return self.endpoint.transport
-
-    @property
-    def way(self) -> str:
-        """Name of the transport, as it is counted."""
-        if self.shared is None and self._is_unix:
-            return _UNIX
-        return self._way
-
-    def discard(self) -> None:
-        """Close it, and let go of the node's memory: an error's traceback may keep it for long."""
-        self.close()
-        self.shared = self.stage = None
-
-    def give_up(self) -> None:
-        """End the request that another thread has under way; it fails there at once."""
-        self.stream.give_up()
-
-    # ------------------------------------------------------------ requests
-
-    def handle(self, namespace: str, fingerprint_digest: bytes, patience: Patience) -> int:
-        """Return the number of a namespace on this connection; opens it the first time."""
+    def handle(self, namespace: str, fingerprint_digest: bytes, timeouts: Timeouts) -> int:
+        """Return the handle of a namespace on this connection, opening it on first use."""
         handle = self.handles.get((namespace, fingerprint_digest))
         if handle is None:
-            header, _ = self.ask(Opcode.OPEN, pack_open(fingerprint_digest, namespace), patience)
+            header, _ = self.call(Opcode.OPEN, pack_open(fingerprint_digest, namespace), timeouts)
             handle = self.handles[namespace, fingerprint_digest] = header.handle
         return handle
 
-    def ask_lookup(self, handle: int, keys: Sequence[bytes], lease_ms: int, end: float) -> None:
-        """Ask which blocks are present; `found` must follow.
-
-        Args:
-            handle: the namespace.
-            keys: keys of the blocks.
-            lease_ms: milliseconds for which to lease them.
-            end: when the caller's time is over, in seconds of the monotonic clock.
-        """
+    def send_plain_lookup(
+        self, handle: int, keys: Sequence[bytes], lease_ms: int, deadline: float
+    ) -> None:
+        """Send a lookup without a mode; `receive_lookup` must follow."""
         flags, body = self._describe_flags(), pack_lookup(keys, lease_ms)
-        self.stream.send_short(self.frame(_LOOKUP, flags, handle, len(keys), body, end))
+        self.stream.send_short(self.frame(_LOOKUP, flags, handle, len(keys), body, deadline))
 
-    def send_lookup(self, handle: int, question: Question, end: float) -> int | None:
+    def send_lookup(self, handle: int, query: LookupQuery, deadline: float) -> int | None:
         """Send a lookup of any mode.
 
         A node without modes serves it as a plain lookup, and gets no quiet request.
@@ -555,27 +501,27 @@ class Channel(Requests):
         Returns:
             The number of blocks that the response describes; None if no response follows.
         """
-        keys, mode = question.keys, question.mode
-        if not mode or not self.has_modes:
-            if question.quiet:
+        keys, mode = query.keys, query.mode
+        if not mode or not self.supports_modes:
+            if query.quiet:
                 return None
-            self.ask_lookup(handle, keys, question.lease_ms, end)
+            self.send_plain_lookup(handle, keys, query.lease_ms, deadline)
             return len(keys)
         is_peek = mode is LookupMode.PEEK
         if is_peek:
-            flags = DESCRIBE if question.is_partial else self._describe_flags()
+            flags = DESCRIBE if query.is_partial else self._describe_flags()
         else:
-            flags = QUIET if question.quiet else 0
-        body = pack_lookup(keys + question.successors, question.lease_ms)
+            flags = QUIET if query.quiet else 0
+        body = pack_lookup(keys + query.successors, query.lease_ms)
         self.send(
             Opcode.LOOKUP,
             body,
-            Patience(end, limits.CALL_S_MAX),
+            Timeouts(deadline, limits.CALL_S_MAX),
             handle=handle,
             count=len(keys),
             flags=flags | mode << MODE_SHIFT,
         )
-        if question.quiet:
+        if query.quiet:
             return None
         return len(keys) if is_peek else 0
 
@@ -583,102 +529,118 @@ class Channel(Requests):
         shared = self.shared
         if shared is None:
             return DESCRIBE
-        shared.unread += 1
-        return _LOCATED if shared.unread <= UNREAD_MAX else DESCRIBE
+        shared.lookups_since_read += 1
+        return _LOCATED if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX else DESCRIBE
 
-    def found(self, count: int, patience: Patience, wait_s: float) -> Found | None:
-        """Return which of so many blocks are present; None if no answer came within `wait_s`.
+    def receive_lookup(self, count: int, timeouts: Timeouts, wait_s: float) -> Found | None:
+        """Receive the lookup response for `count` blocks; None if it takes longer than `wait_s`.
 
-        A late answer is passed over when it comes: the channel stays good.
+        The connection stays usable after a timeout: the late response is discarded.
         """
-        got = self.came = self.stream.answer(self.room, wait_s)
+        got = self.received = self.stream.receive_response(self.buffer, wait_s)
         if not got:
-            self.owe()
+            self.mark_late()
             return None
-        found = usual_found(self.room, got, self.number, self.incarnation, count)
+        found = usual_found(self.buffer, got, self.request_id, self.incarnation, count)
         if found is not None:
             return found
-        self.put_back()
-        header, answer = self.receive(self.number, Opcode.LOOKUP, patience)
-        self.check_small(header)
-        if self.ahead:
-            self.refuse(ChecksumError(f"{self.node} sent more than it was asked for"))
-        found = self.parsed(parse_found, header, answer)
+        self.unread()
+        header, response = self.receive(self.request_id, Opcode.LOOKUP, timeouts)
+        self.check_single_frame(header)
+        if self.buffered:
+            self.fail(ChecksumError(f"{self.node} sent extra bytes after the response"))
+        found = self.parse_body(parse_found, header, response)
         if len(found.states) != count:
-            self.refuse(ChecksumError(f"{self.node} described {len(found.states)} blocks"))
+            self.fail(
+                ChecksumError(
+                    f"lookup response from {self.node}: expected {count} blocks, got "
+                    f"{len(found.states)}"
+                )
+            )
         return found
 
-    def late(self, wait_s: float) -> DeadlineError:
-        """Return the error of a lookup whose answer is late: the channel is as good as before."""
-        self.refusal = error = DeadlineError(f"{self.node} did not answer within {wait_s:g} s")
+    def timeout_error(self, wait_s: float) -> DeadlineError:
+        """Return the error for a late lookup response, marked as leaving the connection usable."""
+        self.node_error = error = DeadlineError(f"no response from {self.node} within {wait_s:g} s")
         return error
 
-    def open_stage(self, size: int, patience: Patience) -> Stage | None:
-        """Return this connection's staging area, of about `size` bytes; None if there is none."""
+    def open_stage(self, size: int, timeouts: Timeouts) -> StagingArea | None:
+        """Return the staging area, opening up to `size` bytes on first use; None if unsupported."""
         if self.stage is not None or not self.welcome.stage_bytes_max:
             return self.stage
         size = min(size, self.welcome.stage_bytes_max)
-        request = self.send(Opcode.STAGE, pack_stage(size), patience)
-        header, body, descriptors = self.receive_descriptors(patience)
+        request = self.send(Opcode.STAGE, pack_stage(size), timeouts)
+        header, body, descriptors = self.receive_with_descriptors(timeouts)
         try:
             self.check(header, body, request, Opcode.STAGE)
             if len(descriptors) != 1:
-                self.refuse(InternalError(f"{self.node} sent no staging area", field="stage"))
-            self.stage = Stage(
-                descriptors[0], self.parsed(lambda _, data: parse_stage(data), header, body)
+                self.fail(
+                    InternalError(
+                        f"expected 1 staging descriptor from {self.node}, got {len(descriptors)}",
+                        field="stage",
+                    )
+                )
+            self.stage = StagingArea(
+                descriptors[0], self.parse_body(lambda _, data: parse_stage(data), header, body)
             )
         finally:
-            close_all(descriptors)
+            _close_all(descriptors)
         return self.stage
 
-    def explain(self) -> None:
-        """The last request could not be sent to its end: close, and raise what the node said.
-
-        Raises:
-            KvorumError: why the node did not take it, if it said so before it stopped reading.
-        """
-        error = self._last_words()
+    def raise_node_error(self) -> None:
+        """After a failed send, close the connection and raise the node's error if it sent one."""
+        error = self._read_node_error()
         self.close()
         if error is not None:
             raise error
 
-    def _last_words(self) -> KvorumError | None:
+    def _read_node_error(self) -> KvorumError | None:
         try:
             if not self.stream.wait(0):
                 return None
-            header, body = self.receive_frame(Patience(time.monotonic() + _WORDS_S, _WORDS_S))
-            said = header.opcode == Opcode.ERROR and header.request_id == self.number
-            return parse_error(body) if said else None
+            header, body = self.receive_frame(
+                Timeouts(time.monotonic() + _ERROR_WAIT_S, _ERROR_WAIT_S)
+            )
+            is_error = header.opcode == Opcode.ERROR and header.request_id == self.request_id
+            return parse_error(body) if is_error else None
         except KvorumError:
-            return None  # the caller raises why the request could not be sent
+            return None  # the caller raises the send error instead
 
-    # ------------------------------------------------------------ answers
-
-    def _authenticate(self, token: bytes, patience: Patience, known: SharedMemory | None) -> None:
-        request = self.send(Opcode.AUTH, pack_auth(token, self._map_digest), patience)
-        header, body, descriptors = self.receive_descriptors(patience)
+    def _authenticate(self, token: bytes, timeouts: Timeouts, mapped: SharedMemory | None) -> None:
+        request = self.send(Opcode.AUTH, pack_auth(token, self._map_digest), timeouts)
+        header, body, descriptors = self.receive_with_descriptors(timeouts)
         try:
             self.incarnation = header.incarnation
             self.check(header, body, request, Opcode.AUTH)
-            self.welcome = self.parsed(lambda _, data: parse_welcome(data), header, body)
-            self.takes_trailers = bool(header.flags & TRAILER)
-            self.has_modes = bool(header.flags & MODE)
+            self.welcome = self.parse_body(lambda _, data: parse_welcome(data), header, body)
+            self.supports_trailers = bool(header.flags & TRAILER)
+            self.supports_modes = bool(header.flags & MODE)
             if self.welcome.node != self.node:
-                self.refuse(
-                    IncarnationError(f"{self.welcome.node} answers where {self.node} was asked")
+                self.fail(
+                    IncarnationError(
+                        f"node mismatch: expected {self.node}, got {self.welcome.node}"
+                    )
                 )
             if not descriptors or self.endpoint.transport is not Transport.SHM:
                 return
-            if known is not None and known.incarnation == header.incarnation:
-                self.shared = known
+            if mapped is not None and mapped.incarnation == header.incarnation:
+                self.shared = mapped
                 return
             self.shared = self._map(header, descriptors)
         finally:
-            close_all(descriptors)
+            _close_all(descriptors)
 
     def _map(self, header: Header, descriptors: Sequence[int]) -> SharedMemory | None:
         try:
             return SharedMemory(self.welcome, header.incarnation, descriptors)
         except InternalError as error:
-            _LOG.warning("shared memory is of no use: node=%s: %s", self.node, error)
-            return None  # the same connection carries frames
+            _LOG.warning(
+                "cannot map shared memory, using the socket: node=%s: %s", self.node, error
+            )
+            return None
+
+
+def _close_all(descriptors: Sequence[int]) -> None:
+    """Close file descriptors."""
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -1,4 +1,4 @@
-"""Endpoints: where a node's bulk plane can be reached, which of them to take, and the way there."""
+"""Selects among a node's bulk endpoints and opens sockets to them."""
 
 from __future__ import annotations
 
@@ -19,20 +19,14 @@ from kvorum.placement import Member, split_address
 from kvorum.v1 import bulk_pb2, memfd
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # recognised, not bound
+_ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # compared, never bound
 _WAIT_S_MIN: Final = 0.001
 _UNIX_BUFFER_BYTES: Final = 2 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One way to a node's bulk plane.
-
-    Attributes:
-        transport: how bytes travel: `TCP`, `UNIX`, or `SHM` for a Unix socket with shared memory.
-        address: host:port, or the path of a Unix socket.
-        tls: certificates for TCP; None for plain text.
-    """
+    """A bulk endpoint: host:port for `TCP`, a socket path for `UNIX` and `SHM`."""
 
     transport: Transport
     address: str
@@ -40,44 +34,39 @@ class Endpoint:
 
     @property
     def is_unix(self) -> bool:
-        """Whether it is a Unix socket."""
+        """Whether the endpoint is a Unix socket."""
         return self.transport is not Transport.TCP
 
 
 def boot_id() -> str:
-    """Return the name of this machine since its last start; empty if it has none."""
+    """Return the kernel's boot id, which identifies this machine; empty if unavailable."""
     try:
         return _BOOT_ID.read_text(encoding="ascii").strip()
     except OSError:
         return ""
 
 
-def choose(
-    answer: bulk_pb2.BulkServiceHelloResponse,
+def choose_endpoints(
+    response: bulk_pb2.BulkServiceHelloResponse,
     member: Member,
     transport: Transport,
     tls: Tls | None,
     *,
     loopback_only: bool,
 ) -> list[Endpoint]:
-    """Return the ways to a node's bulk plane that the client may take, the best first.
+    """Return the offered endpoints that the settings allow, fastest first.
 
-    Args:
-        answer: what the node offers.
-        member: the node.
-        transport: what the client's settings allow.
-        tls: the client's certificates.
-        loopback_only: whether the session must not travel to other machines in plain text.
+    `loopback_only` excludes remote endpoints, which would expose the session token in plain text.
     """
-    here = bool(answer.boot_id) and answer.boot_id == boot_id()
-    ways = []
-    for offered in answer.endpoints:
-        if offered.transport == bulk_pb2.BULK_TRANSPORT_UNIX and here:
-            ways += [Endpoint(kind, offered.address) for kind in _unix_kinds(transport)]
+    same_host = bool(response.boot_id) and response.boot_id == boot_id()
+    endpoints = []
+    for offered in response.endpoints:
+        if offered.transport == bulk_pb2.BULK_TRANSPORT_UNIX and same_host:
+            endpoints += [Endpoint(kind, offered.address) for kind in _unix_kinds(transport)]
         if offered.transport == bulk_pb2.BULK_TRANSPORT_TCP:
-            ways += _tcp(offered, member, transport, tls, loopback_only=loopback_only)
+            endpoints += _tcp(offered, member, transport, tls, loopback_only=loopback_only)
     order = (Transport.SHM, Transport.UNIX, Transport.TCP)
-    return sorted(ways, key=lambda way: order.index(way.transport))
+    return sorted(endpoints, key=lambda endpoint: order.index(endpoint.transport))
 
 
 def _unix_kinds(transport: Transport) -> Iterable[Transport]:
@@ -100,20 +89,20 @@ def _tcp(
         host, port = split_address(offered.address)
         if host in _ANY_HOST:
             host = split_address(member.address)[0]
-        joined = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        near = Member(member.name, member.zone, member.shard, joined).is_loopback
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        is_loopback = Member(member.name, member.zone, member.shard, address).is_loopback
     except InvalidArgumentError:
         return []
-    if loopback_only and not near:
+    if loopback_only and not is_loopback:
         return []
-    return [Endpoint(Transport.TCP, joined, tls)]
+    return [Endpoint(Transport.TCP, address, tls)]
 
 
 def connect(endpoint: Endpoint, timeout_s: float, node: str) -> socket.socket:
-    """Return a socket that is connected to an endpoint.
+    """Return a socket connected to `endpoint`.
 
     Raises:
-        UnavailableError: it cannot be reached in time, or shows no certificate of the node.
+        UnavailableError: the connection or the TLS handshake failed or timed out.
     """
     timeout_s = max(timeout_s, _WAIT_S_MIN)
     try:
@@ -122,7 +111,7 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> socket.socket:
         return _connect_tcp(endpoint, timeout_s)
     except (OSError, ValueError) as error:
         raise UnavailableError(
-            f"the bulk plane of {node} cannot be reached: {error}", field="endpoints"
+            f"cannot connect to the bulk endpoint of {node}: {error}", field="endpoints"
         ) from error
 
 
@@ -131,7 +120,7 @@ def _connect_unix(path: str, timeout_s: float) -> socket.socket:
     try:
         sock.settimeout(timeout_s)
         sock.connect(path)
-        # The kernel's own 208 KiB would wake both sides for every few frames of a transfer.
+        # The default of 208 KiB would wake both sides every few frames.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
     except BaseException:
         sock.close()
@@ -154,11 +143,7 @@ def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
 
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
-    """Return the certificates as Python's own TLS takes them.
-
-    Raises:
-        OSError, ValueError: they are no certificates.
-    """
+    """Build an `ssl` context; raises OSError or ValueError for invalid certificates."""
     # Accept what gRPC accepts: non-ASCII comments in a bundle, and a CA without the keyUsage
     # extension, which Python rejects by default since 3.13.
     authorities = None if tls.ca is None else tls.ca.decode("ascii", errors="ignore")

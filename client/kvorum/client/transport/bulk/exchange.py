@@ -1,13 +1,7 @@
-"""Asking: one exchange with one node over the bulk plane, or the news that gRPC has to do.
+"""Lookups and stores against one node over a pooled bulk connection.
 
-A connection that fails is no failure of the node: the caller asks again over gRPC, which says what
-is the matter. Only what the node itself answers, and an answer that is late, are errors here.
-
-StagedStoring: stores on the strong tier at a node of this machine, through shared memory.
-
-The bytes are copied once, to the staging area; the node takes them from there. What a caller is
-told is definite, or `OutcomeUnknownError`: once the node may have heard of a store, nothing but its
-own word ends it, and no other way is tried.
+A broken connection is not a node failure: these functions return None, and the caller repeats the
+request over gRPC. They raise only timeouts and errors that the node sent.
 """
 
 from __future__ import annotations
@@ -18,14 +12,20 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from kvorum.client.buffers.sources import Source
-from kvorum.client.errors import answered_error, miss_of
+from kvorum.client.errors import bulk_write_error, parse_miss_reason
 from kvorum.client.results import NodeLease
-from kvorum.client.transport.bulk.connection import Channel
-from kvorum.client.transport.bulk.pool import BulkPlane, Grip
-from kvorum.client.transport.bulk.put import put, put_once, put_staged
-from kvorum.client.transport.bulk.shm import Located, SharedMemory
-from kvorum.client.transport.bulk.stream import Patience
-from kvorum.client.transport.messages import LookupAnswer, Offer, PutCall, Question, Seen
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.pool import BulkTransport, CancelHandle
+from kvorum.client.transport.bulk.put import put, put_single, put_staged
+from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.messages import (
+    BlockInfo,
+    LookupQuery,
+    LookupResponse,
+    PutBatch,
+    PutContext,
+)
 from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError, UnauthenticatedError
@@ -35,351 +35,321 @@ from kvorum.v1.bulk import Found, PutResult
 
 T = TypeVar("T")
 
-_ANSWER_STALLS: Final = 2
+_RESPONSE_STALLS: Final = 2
 _ITEM_BYTES: Final = 256
 _FIRST_BYTES: Final = 1 << 20
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
 _NO_RESPONSE: Final = Found(0, 0, 0, [])
-_NEW: Final = tuple.__new__  # without a check of a length that is sure
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
-def nothing() -> None:
-    """There is nothing to do meanwhile."""
+def _noop() -> None:
+    """Do nothing."""
 
 
-def exchange(
-    plane: BulkPlane,
+def run_on_connection(
+    bulk: BulkTransport,
     member: Member,
-    channel: Channel,
-    task: Callable[[Channel], T],
-    grip: Grip | None = None,
+    conn: Connection,
+    task: Callable[[Connection], T],
+    cancel_handle: CancelHandle | None = None,
 ) -> T | None:
-    """Do something on a channel and give it back; None if the connection was of no use.
-
-    By `grip` another thread can give it up, which comes to None as well.
-
-    Raises:
-        DeadlineError: the node was too slow.
-        KvorumError: what the node answered.
-    """
+    """Run `task` and release `conn`; return None if the connection broke or was aborted."""
     try:
-        return task(channel) if grip is None else grip.use(channel, task)
+        return task(conn) if cancel_handle is None else cancel_handle.use(conn, task)
     except KvorumError as error:
-        if is_answer(plane, member, channel, error):
+        if is_node_error(bulk, member, conn, error):
             raise
         return None
     except BaseException:
-        channel.close()  # the answer was not read to its end
+        conn.close()  # part of the response may be unread
         raise
     finally:
-        plane.give_back(member, channel)
+        bulk.release(member, conn)
 
 
-def is_answer(plane: BulkPlane, member: Member, channel: Channel, error: KvorumError) -> bool:
-    """Return whether what ended an exchange is for its caller; gRPC has to do if it is not.
+def is_node_error(
+    bulk: BulkTransport, member: Member, conn: Connection, error: KvorumError
+) -> bool:
+    """Return whether to raise `error` to the caller instead of falling back to gRPC.
 
-    A channel that is of no use afterwards is closed, and a session that the node does not know is
-    opened anew.
+    Also closes a connection that is no longer usable and renews a rejected session.
     """
     clear_tracebacks(error)
-    if error is not channel.refusal:
-        channel.close()  # whatever it was, the answer was not read to its end
+    if error is not conn.node_error:
+        conn.close()  # part of the response may be unread
     if isinstance(error, UnauthenticatedError):
-        plane.forget(member)
+        bulk.forget(member)
         return False
-    return channel.open or isinstance(error, DeadlineError)
+    return conn.open or isinstance(error, DeadlineError)
 
 
-class Told(NamedTuple):
-    """What a node told about the blocks of a prompt.
-
-    Attributes:
-        found: as it came.
-        incarnation: birth number of the node.
-        transport: how it came.
-        shared: the node's shared memory, in which `found` may name places; None without.
-    """
+class RawLookupResponse(NamedTuple):
+    """A bulk lookup response as parsed, with the shared memory that its locations refer to."""
 
     found: Found
     incarnation: int
     transport: str
     shared: SharedMemory | None = None
 
-    def answer(self, member: Member) -> LookupAnswer:
-        """Return it as answers add up."""
+    def to_response(self, member: Member) -> LookupResponse:
+        """Convert to the transport-independent form."""
         shard = member.shard
         seen = [
-            _NEW(Seen, (miss_of(miss) if miss else None, group, size, parts, ()))
+            _NEW(BlockInfo, (parse_miss_reason(miss) if miss else None, group, size, parts, ()))
             if at == shard
             else None
             for miss, at, parts, size, group in self.found.states
         ]
         shared, places = self.shared, self.found.places
-        located = Located(shared, places, len(seen)) if places and shared is not None else None
-        return LookupAnswer(
+        located = ShmLocations(shared, places, len(seen)) if places and shared is not None else None
+        return LookupResponse(
             seen, self.lease(member), self.transport, located=located, present=self.found.present
         )
 
     def lease(self, member: Member) -> NodeLease | None:
-        """Return the promise that came with it."""
+        """Return the granted lease, if any."""
         _, lease_ms, expires, _, _ = self.found
         if not lease_ms:
             return None
         return NodeLease(member.name, expires, lease_ms, self.incarnation)
 
 
-def lookup(  # whom, what, until when, and what to do meanwhile
-    plane: BulkPlane,
+def lookup(
+    bulk: BulkTransport,
     member: Member,
-    question: Question,
-    end: float,
+    query: LookupQuery,
+    deadline: float,
     wait_s: float,
-    meanwhile: Callable[[], None] = nothing,
-) -> Told | None:
-    """Return what a node says about the blocks of a prompt; None if gRPC has to ask.
+    after_send: Callable[[], None] = _noop,
+) -> RawLookupResponse | None:
+    """Send a lookup and wait up to `wait_s` for the response; None to fall back to gRPC.
 
-    Args:
-        plane: the channels.
-        member: the node.
-        question: what to ask.
-        end: when the caller's time is over, in seconds of the monotonic clock.
-        wait_s: seconds to wait for the answer.
-        meanwhile: called once the question is on its way, while the node works on the answer.
-
-    Raises:
-        DeadlineError: the answer did not come in time.
-        KvorumError: what the node answered.
+    `after_send` runs while the node processes the request.
     """
-    pool = plane.pool(member)
-    channel = None if pool is None else pool.acquire(end, plane.stall_s)
-    if pool is None or channel is None:
+    pool = bulk.pool(member)
+    conn = None if pool is None else pool.acquire(deadline, bulk.stall_s)
+    if pool is None or conn is None:
         return None
-    view = question.view
-    try:  # as `exchange`, without a call more: this is the way of every lookup
-        handle = channel.handles.get((view.namespace, view.fingerprint_digest))
+    meta = query.meta
+    try:  # `run_on_connection`, inlined because every lookup passes here
+        handle = conn.handles.get((meta.namespace, meta.fingerprint_digest))
         if handle is None:
-            patience = Patience(end, plane.stall_s)
-            handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
-        count = channel.send_lookup(handle, question, end)
-        meanwhile()
+            timeouts = Timeouts(deadline, bulk.stall_s)
+            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+        count = conn.send_lookup(handle, query, deadline)
+        after_send()
         found = (
             _NO_RESPONSE
             if count is None
-            else channel.found(count, Patience(end, plane.stall_s), wait_s)
+            else conn.receive_lookup(count, Timeouts(deadline, bulk.stall_s), wait_s)
         )
         if found is None:
-            raise channel.late(wait_s)  # noqa: TRY301  # the same way out as any other
-        return _NEW(Told, (found, channel.incarnation, channel.way, channel.shared))
+            raise conn.timeout_error(wait_s)  # noqa: TRY301  # handled like any other error
+        return _NEW(RawLookupResponse, (found, conn.incarnation, conn.transport_name, conn.shared))
     except KvorumError as error:
-        if is_answer(plane, member, channel, error):
+        if is_node_error(bulk, member, conn, error):
             raise
         return None
     except BaseException:
-        channel.close()  # the answer was not read to its end
+        conn.close()  # part of the response may be unread
         raise
     finally:
-        pool.give_back(channel)
+        pool.release(conn)
 
 
 def lookup_all(
-    plane: BulkPlane, requests: Sequence[tuple[Member, Question]], end: float, wait_s: float
-) -> dict[str, Told | KvorumError]:
+    bulk: BulkTransport,
+    requests: Sequence[tuple[Member, LookupQuery]],
+    deadline: float,
+    wait_s: float,
+) -> dict[str, RawLookupResponse | KvorumError]:
     """Send all requests, then receive the responses, so that the nodes work in parallel.
 
-    Args:
-        plane: the channels.
-        requests: one for each node.
-        end: the deadline, in seconds of the monotonic clock.
-        wait_s: seconds to wait for the responses after the last request, and for a blocked send.
-
-    Returns:
-        Response or error by node. A node is absent if the request has to be repeated over gRPC.
+    `wait_s` bounds a blocked send and the wait after the last request. Returns the response or
+    error by node; a node is absent if its request has to be repeated over gRPC.
     """
-    results: dict[str, Told | KvorumError] = {}
-    sent: list[tuple[Member, Channel, int]] = []
+    results: dict[str, RawLookupResponse | KvorumError] = {}
+    sent: list[tuple[Member, Connection, int]] = []
 
-    def send(member: Member, question: Question, channel: Channel, until: float) -> None:
-        view = question.view
-        handle = channel.handle(view.namespace, view.fingerprint_digest, Patience(until, wait_s))
-        count = channel.send_lookup(handle, question, until)
+    def send(member: Member, query: LookupQuery, conn: Connection, until: float) -> None:
+        meta = query.meta
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, Timeouts(until, wait_s))
+        count = conn.send_lookup(handle, query, until)
         if count is None:
-            results[member.name] = Told(_NO_RESPONSE, channel.incarnation, channel.way)
+            results[member.name] = RawLookupResponse(
+                _NO_RESPONSE, conn.incarnation, conn.transport_name
+            )
         else:
-            sent.append((member, channel, count))
+            sent.append((member, conn, count))
 
-    def receive(member: Member, channel: Channel, count: int, until: float) -> None:
-        found = channel.found(count, Patience(end, plane.stall_s), until - time.monotonic())
+    def receive(member: Member, conn: Connection, count: int, until: float) -> None:
+        found = conn.receive_lookup(
+            count, Timeouts(deadline, bulk.stall_s), until - time.monotonic()
+        )
         if found is None:
-            raise channel.late(wait_s)
-        results[member.name] = Told(found, channel.incarnation, channel.way, channel.shared)
+            raise conn.timeout_error(wait_s)
+        results[member.name] = RawLookupResponse(
+            found, conn.incarnation, conn.transport_name, conn.shared
+        )
 
     with contextlib.ExitStack() as stack:
-        for member, question in requests:
-            until = min(end, time.monotonic() + wait_s)
-            if (channel := plane.acquire(member, until)) is not None:
-                stack.enter_context(_borrowed(plane, member, channel))
-                with _errors_to(results, plane, member, channel):
-                    send(member, question, channel, until)
+        for member, query in requests:
+            until = min(deadline, time.monotonic() + wait_s)
+            if (conn := bulk.acquire(member, until)) is not None:
+                stack.enter_context(_releasing(bulk, member, conn))
+                with _collect_error(results, bulk, member, conn):
+                    send(member, query, conn, until)
             if time.monotonic() >= until:
                 break  # at most one blocked node delays the caller
-        until = min(end, time.monotonic() + wait_s)
-        for member, channel, count in sent:
-            with _errors_to(results, plane, member, channel):
-                receive(member, channel, count, until)
+        until = min(deadline, time.monotonic() + wait_s)
+        for member, conn, count in sent:
+            with _collect_error(results, bulk, member, conn):
+                receive(member, conn, count, until)
     return results
 
 
 @contextlib.contextmanager
-def _borrowed(plane: BulkPlane, member: Member, channel: Channel) -> Iterator[None]:
+def _releasing(bulk: BulkTransport, member: Member, conn: Connection) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        channel.close()  # a response may be unread
+        conn.close()  # a response may be unread
         raise
     finally:
-        plane.give_back(member, channel)
+        bulk.release(member, conn)
 
 
 @contextlib.contextmanager
-def _errors_to(
-    results: dict[str, Told | KvorumError], plane: BulkPlane, member: Member, channel: Channel
+def _collect_error(
+    results: dict[str, RawLookupResponse | KvorumError],
+    bulk: BulkTransport,
+    member: Member,
+    conn: Connection,
 ) -> Iterator[None]:
     try:
         yield
     except KvorumError as error:
-        if is_answer(plane, member, channel, error):
+        if is_node_error(bulk, member, conn, error):
             results[member.name] = error
 
 
-class Storing:
-    """One store of blocks at one node, over the bulk plane.
+class BulkPut:
+    """One store at one node. `sent` counts payload bytes by transport."""
 
-    Attributes:
-        sent: payload bytes that went to the node, by transport.
-        grip: by which another thread ends it.
-
-    Args:
-        plane: the channels.
-        member: the node.
-        call: what all requests of the store have in common.
-        end: when to stop, in seconds of the monotonic clock.
-    """
-
-    def __init__(self, plane: BulkPlane, member: Member, call: PutCall, end: float) -> None:
+    def __init__(
+        self, bulk: BulkTransport, member: Member, context: PutContext, deadline: float
+    ) -> None:
         self.sent: dict[str, int] = {}
-        self.grip = Grip()
-        self._plane = plane
+        self.cancel_handle = CancelHandle()
+        self._bulk = bulk
         self._member = member
-        self._call = call
-        self._end = end
-        self._channel: Channel | None = None
+        self._context = context
+        self._deadline = deadline
+        self._conn: Connection | None = None
 
     @property
-    def possible(self) -> bool:
-        """Whether the node is known to have a bulk plane."""
-        return self._plane.pool(self._member) is not None
+    def available(self) -> bool:
+        """Whether the node has a bulk session."""
+        return self._bulk.pool(self._member) is not None
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
-        """Store blocks; return one result for each, or None if gRPC has to do.
-
-        Raises:
-            DeadlineError: the node was too slow.
-            KvorumError: what the node answered.
-        """
-        channel = self._channel = self._plane.acquire(self._member, self._end)
-        if channel is None:
+        """Store blocks and return one result each; None to fall back to gRPC."""
+        conn = self._conn = self._bulk.acquire(self._member, self._deadline)
+        if conn is None:
             return None
 
-        def store(channel: Channel) -> list[PutResult]:
-            view, call = self._call.view, self._call
-            patience = Patience(self._end, self._plane.stall_s * _ANSWER_STALLS)
-            handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
+        def store(conn: Connection) -> list[PutResult]:
+            meta, context = self._context.meta, self._context
+            timeouts = Timeouts(self._deadline, self._bulk.stall_s * _RESPONSE_STALLS)
+            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
 
-            def offers(bytes_max: int) -> Iterator[Offer]:
-                for some in _slices(source, indices, call.first_block, bytes_max):
-                    yield call.offer(chain, source, some, handle, self._count)
+            def batches(bytes_max: int) -> Iterator[PutBatch]:
+                for chunk in _split_requests(source, indices, context.first_block, bytes_max):
+                    yield context.batch(chain, source, chunk, handle, self._count_sent)
 
             if len(indices) > 1:
-                return put(channel, offers, patience)
-            offer = call.offer(chain, source, indices, handle, self._count)
-            return put_once(channel, offer, patience)
+                return put(conn, batches, timeouts)
+            batch = context.batch(chain, source, indices, handle, self._count_sent)
+            return put_single(conn, batch, timeouts)
 
-        return exchange(self._plane, self._member, channel, store, self.grip)
+        return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
 
-    def _count(self, size: int) -> None:
-        if self._channel is not None:
-            way = self._channel.way
-            self.sent[way] = self.sent.get(way, 0) + size
+    def _count_sent(self, size: int) -> None:
+        if self._conn is not None:
+            transport = self._conn.transport_name
+            self.sent[transport] = self.sent.get(transport, 0) + size
 
 
-def is_brief(source: Source, indices: Sequence[int], first_block: int) -> bool:
+def fits_one_frame(source: Source, indices: Sequence[int], first_block: int) -> bool:
     """Return whether one frame can describe all blocks of a store."""
     frames = sum([len(source.frame_sizes(index - first_block)) for index in indices])
     return len(indices) * _ITEM_BYTES + frames * _FRAME_BYTES <= _BODY_BYTES
 
 
-def _slices(
+def _split_requests(
     source: Source, indices: Sequence[int], first_block: int, bytes_max: int
 ) -> Iterator[Sequence[int]]:
-    """Cut a store into requests: as the bodies of frames want it, and of so many bytes at most.
+    """Split a store into requests that fit a frame body and `bytes_max` of payload.
 
-    The first are smaller, so that the node has something to do soon.
+    The first requests are smaller, so that the node starts working early.
     """
-    begin, room, most = 0, _BODY_BYTES, min(_FIRST_BYTES, bytes_max)
-    left = most
+    begin, body_left, request_bytes = 0, _BODY_BYTES, min(_FIRST_BYTES, bytes_max)
+    left = request_bytes
     for at, index in enumerate(indices):
         sizes = source.frame_sizes(index - first_block)
         size, payload = _ITEM_BYTES + _FRAME_BYTES * len(sizes), sum(sizes)
-        if at > begin and (room < size or left < payload):
+        if at > begin and (body_left < size or left < payload):
             yield indices[begin:at]
-            most = min(2 * most, bytes_max)
-            begin, room, left = at, _BODY_BYTES, most
-        room -= size
+            request_bytes = min(2 * request_bytes, bytes_max)
+            begin, body_left, left = at, _BODY_BYTES, request_bytes
+        body_left -= size
         left -= payload
     yield indices[begin:]
 
 
-def storing_at(plane: BulkPlane, member: Member, call: PutCall, end: float) -> Storing:
-    """Return a store at a node, in the way of the tier that its blocks are of."""
-    return (StagedStoring if call.view.strong else Storing)(plane, member, call, end)
+def open_put(bulk: BulkTransport, member: Member, context: PutContext, deadline: float) -> BulkPut:
+    """Return the kind of put that the namespace's tier requires."""
+    return (StagedPut if context.meta.strong else BulkPut)(bulk, member, context, deadline)
 
 
-class StagedStoring(Storing):
-    """One store of blocks at one node; see the module and `Storing`."""
+class StagedPut(BulkPut):
+    """A strong-tier store through the shared-memory staging area of a local node.
+
+    Once the request was sent, only the node's response gives a definite result. Any other failure
+    raises `OutcomeUnknownError`, and there is no fallback to gRPC.
+    """
 
     @property
-    def possible(self) -> bool:
-        """Whether the node is known to share memory with this client."""
-        return self._plane.may_stage(self._member)
+    def available(self) -> bool:
+        """Whether the node shares memory with this client."""
+        return self._bulk.may_stage(self._member)
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
-        """Store blocks; return one result for each, or None if gRPC has to do.
-
-        Raises:
-            OutcomeUnknownError: nobody knows whether it took effect.
-            KvorumError: it did not, and why.
-        """
-        if not is_brief(source, indices, self._call.first_block):
+        """Store blocks and return one result each; None if nothing was sent."""
+        if not fits_one_frame(source, indices, self._context.first_block):
             return None
-        channel = self._channel = self._plane.acquire_stage(self._member, self._end)
-        if channel is None:
+        conn = self._conn = self._bulk.acquire_stage(self._member, self._deadline)
+        if conn is None:
             return None
 
-        def store(channel: Channel) -> list[PutResult] | None:
-            view, left_s = self._call.view, self._end - time.monotonic()
-            patience = Patience(self._end, max(left_s, self._plane.stall_s))
-            handle = channel.handle(view.namespace, view.fingerprint_digest, patience)
-            offer = self._call.offer(chain, source, indices, handle, self._count)
-            return put_staged(channel, offer, patience)
+        def store(conn: Connection) -> list[PutResult] | None:
+            meta, left_s = self._context.meta, self._deadline - time.monotonic()
+            timeouts = Timeouts(self._deadline, max(left_s, self._bulk.stall_s))
+            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+            batch = self._context.batch(chain, source, indices, handle, self._count_sent)
+            return put_staged(conn, batch, timeouts)
 
         node = self._member.name
         try:
-            results = exchange(self._plane, self._member, channel, store, self.grip)
+            results = run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
         except KvorumError as error:
             if not self.sent:
                 raise
-            raise answered_error(error, node, is_answer=error is channel.refusal) from error
+            raise bulk_write_error(error, node, is_node_error=error is conn.node_error) from error
         if results is None and self.sent:
-            raise OutcomeUnknownError(f"the connection to {node} ended before the write did")
+            raise OutcomeUnknownError(
+                f"connection to {node} closed before the write was acknowledged"
+            )
         return results

@@ -1,15 +1,8 @@
-"""Getting: one GET or VIEW on one channel, from the request to the last byte, checked.
+"""Reads blocks over one bulk connection: GET, VIEW with a copy, and zero-copy VIEW.
 
-Bytes go straight into the caller's memory, and count only when every frame has the checksum that
-its writer announced. The same code runs in the caller's thread and in a transfer thread.
-
-Answers: the frames that answer a GET or VIEW, each item once, none that was not asked.
-
-Reads: what a GET or VIEW asks of one node, and where what comes goes.
-
-Alike: blocks of one layout, asked for and taken in one go instead of one by one.
-
-Viewing: blocks of one node's shared memory, where they lie, with the leases that keep them.
+Bytes go directly into the destination and count as received only when every frame matches its
+writer's checksum. A response frame whose items are all raw and of equal size (uniform) is handled
+as a whole; other frames are handled item by item. Runs in the caller's thread or a transfer thread.
 """
 
 from __future__ import annotations
@@ -24,14 +17,20 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.errors import miss_of
+from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import LocatedBlock
-from kvorum.client.transport.bulk.checksums import CHUNK_BYTES, Checker, chunks, paired
-from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.checksums import (
+    CHUNK_BYTES,
+    chunks,
+    corrupt_frames,
+    packed_checksums,
+    paired,
+)
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.shm import SharedMemory
-from kvorum.client.transport.bulk.stream import Patience
+from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums, crc32c
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1.bulk import (
@@ -48,84 +47,80 @@ from kvorum.v1.bulk import (
 )
 from kvorum.v1.bulk.frame_sizes import CRC_BYTES, repeated
 
-# What the body of a frame mostly has: a record and one checksum for each item.
+# Typical response body: a head, then one record and one checksum per item.
 _HEAD_BYTES: Final = 24
 _ITEM_BYTES: Final = 28
 _FRAME_ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)
 _VIEW: Final = int(Opcode.VIEW)
-_NEW: Final = tuple.__new__  # without a check of a length that is sure
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
-_Usual: TypeAlias = tuple[Same, list[memoryview]]
+_Uniform: TypeAlias = tuple[Same, list[memoryview]]
 
 VIEW_MS: Final = 5_000
-"""How long the node is asked to keep what is being copied out of shared memory."""
+"""Lease requested while blocks are copied out of shared memory."""
 _VIEW_BYTES_MAX: Final = 16 << 20
 _ARENA_SHARES: Final = 16
-_FROM: Final = int.from_bytes
+_from_bytes: Final = int.from_bytes
 
 
-def answers(
-    channel: Channel, request: int, opcode: Opcode, count: int, patience: Patience
+def read_responses(
+    conn: Connection, request: int, opcode: Opcode, count: int, timeouts: Timeouts
 ) -> Iterator[Parts | Same]:
-    """Yield the frames that answer a GET or VIEW of so many items, each item once.
+    """Yield the response frames of a GET or VIEW, checking that each item appears once.
 
-    The caller takes the payload of a frame before it asks for the next.
-
-    Raises:
-        KvorumError: see `Channel`.
+    The caller must consume a frame's payload before taking the next frame.
     """
-    at = 0  # the next item
-    odd: set[int] | None = None  # all that are open, once frames came in another order
+    at = 0  # next expected item
+    missing: set[int] | None = None  # tracked only once frames arrive out of order
     last = False
     while not last:
-        guess = _HEAD_BYTES + _ITEM_BYTES * min(count - at, _FRAME_ITEMS)
-        header, body = channel.receive(request, opcode, patience, guess)
+        body_hint = _HEAD_BYTES + _ITEM_BYTES * min(count - at, _FRAME_ITEMS)
+        header, body = conn.receive(request, opcode, timeouts, body_hint)
         last = bool(header.flags & LAST)
-        parts = parse_same(header, body) or channel.parsed(parse_parts, header, body)
+        parts = parse_same(header, body) or conn.parse_body(parse_parts, header, body)
         first, end = parts.first, parts.first + header.count
-        if odd is None and first == at and end <= count:
+        if missing is None and first == at and end <= count:
             at = end
         else:
-            odd = set(range(at, count)) if odd is None else odd
+            missing = set(range(at, count)) if missing is None else missing
             indices = set(range(first, end))
-            if not indices <= odd:
-                channel.refuse(
-                    ChecksumError("an item came twice, or was not asked for", field="items")
+            if not indices <= missing:
+                conn.fail(
+                    ChecksumError(
+                        f"duplicate or unrequested items {first} to {end - 1} of {count}",
+                        field="items",
+                    )
                 )
-            odd -= indices
+            missing -= indices
         if opcode == Opcode.VIEW and header.payload_bytes:
-            channel.refuse(ChecksumError("a view came with a payload", field="payload"))
+            conn.fail(ChecksumError("VIEW response has a payload", field="payload"))
         yield parts
-    if channel.ahead:
-        channel.refuse(ChecksumError(f"{channel.node} sent more than it was asked for"))
-    if at < count if odd is None else odd:
-        channel.refuse(ChecksumError(f"{channel.node} cut the answer short", field="items"))
+    if conn.buffered:
+        conn.fail(ChecksumError(f"{conn.node} sent extra bytes after the response"))
+    if at < count if missing is None else missing:
+        conn.fail(
+            ChecksumError(
+                f"truncated response from {conn.node}: expected {count} items", field="items"
+            )
+        )
 
 
-def views(channel: Channel, request: int, count: int, patience: Patience) -> Iterator[Parts | Same]:
-    """Yield the frames that answer a VIEW, all of which lies inside the shared memory.
-
-    Raises:
-        KvorumError: see `Channel`.
-    """
-    for parts in answers(channel, request, Opcode.VIEW, count, patience):
-        if channel.shared is None or not channel.shared.holds(parts):
-            channel.refuse(ChecksumError("a view lies outside the shared memory", field="parts"))
+def view_responses(
+    conn: Connection, request: int, count: int, timeouts: Timeouts
+) -> Iterator[Parts | Same]:
+    """Yield the response frames of a VIEW, checking that they point into shared memory."""
+    for parts in read_responses(conn, request, Opcode.VIEW, count, timeouts):
+        if conn.shared is None or not conn.shared.contains(parts):
+            conn.fail(ChecksumError("VIEW response points outside shared memory", field="parts"))
         yield parts
 
 
-class Blocks(Sequence[GetItem]):
-    """The items of a request that reads the same part of every block; made when looked at.
+class GetItems(Sequence[GetItem]):
+    """Lazily built request items for the same part and layer range of each block.
 
-    Attributes:
-        groups: the group of each block that must come.
-
-    Args:
-        blocks: the blocks.
-        part: which part of them.
-        frames: range of layer frames; (0, 0) for all.
+    `frames` is (0, 0) for all layers. `groups` holds the expected part group of each block.
     """
 
     def __init__(self, blocks: Sequence[LocatedBlock], part: int, frames: tuple[int, int]) -> None:
@@ -137,12 +132,12 @@ class Blocks(Sequence[GetItem]):
     def __len__(self) -> int:
         return len(self._blocks)
 
-    def __getitem__(self, index: int) -> GetItem:  # type: ignore[override]  # nobody cuts it
+    def __getitem__(self, index: int) -> GetItem:  # type: ignore[override]  # never sliced
         _, key, slot, group, _, _, _ = self._blocks[index]
         return GetItem(key, self._part, group, slot, *self._frames)
 
     def packed(self, lease_incarnation: int, view_ms: int) -> bytes:
-        """Return the body of a GET or VIEW."""
+        """Encode the body of a GET or VIEW."""
         part, (begin, end) = self._part, self._frames
         items = [
             (key, part, group, slot, begin, end) for _, key, slot, group, _, _, _ in self._blocks
@@ -150,34 +145,24 @@ class Blocks(Sequence[GetItem]):
         return pack_read(items, lease_incarnation, view_ms)
 
 
-class Whole(NamedTuple):
-    """A request all of whose items may be written, as nobody else does.
+class ExclusiveWrite(NamedTuple):
+    """Enables the uniform fast path: no other request writes to the destination.
 
-    Attributes:
-        items: the items; the position of each in the destination is its index.
-        done: is told of consecutive positions, from one to behind another, that all arrived.
+    Item i goes to position i. `done(begin, end)` reports a range of received positions.
     """
 
-    items: Blocks
+    items: GetItems
     done: Callable[[int, int], None]
 
 
-def same_checker(same: Same) -> Checker:
-    """Return what checks all frames of items that are alike."""
-    return Checker((same.frame_bytes,) * (same.frames * len(same.groups)), same.checksums)
+def _uniform_sums(same: Same) -> FrameSums:
+    return FrameSums((same.frame_bytes,) * (same.frames * len(same.groups)))
 
 
 def check_run(
     run: memoryview, size: int, checksums: bytes, receive: Callable[[memoryview], None]
 ) -> list[int]:
-    """Fill a run of equal frames, and return the indices of those that are not as announced.
-
-    Args:
-        run: the memory.
-        size: bytes of each frame.
-        checksums: CRC-32C of each, 4 little-endian bytes.
-        receive: fills a piece of the run. Pieces are checked while the processor has them cached.
-    """
+    """Receive equal frames of `size` bytes into `run`; return the indices of corrupt ones."""
     if len(run) == size:
         receive(run)
         return [] if crc32c(run) == int.from_bytes(checksums, "little") else [0]
@@ -195,21 +180,16 @@ def check_run(
     return bad
 
 
-class Request(NamedTuple):
-    """What is asked of one node.
+class GetRequest(NamedTuple):
+    """A read from one node.
 
     Attributes:
-        items: what to read; each names the group that must come.
-        positions: position of each item in the destination.
-        frame_sizes: bytes of each frame that must come; None if the answer alone knows.
-        handle: the namespace on the channel.
-        lease_incarnation: incarnation that granted the lease of the hit; 0 without one.
-        destination: where the bytes go.
-        claim: says whether a position may be written now.
-        done: is told what became of a position: True, or why it did not come, or False for one
-            that was left to another answer.
-        whole: what else there is to know if nobody else writes to the destination; None otherwise.
-        item_bytes_max: size of the largest item.
+        positions: destination position of each item.
+        frame_sizes: expected size of each frame; None accepts any.
+        lease_incarnation: incarnation that granted the hit's lease; 0 without a lease.
+        claim: returns whether this request may write to a position.
+        done: receives each position's outcome: True, a miss reason, or False if another request
+            holds the claim.
     """
 
     items: Sequence[GetItem]
@@ -220,113 +200,89 @@ class Request(NamedTuple):
     destination: Destination
     claim: Callable[[int], bool]
     done: Callable[[int, MissReason | bool], None]
-    whole: Whole | None = None
+    whole: ExclusiveWrite | None = None
     item_bytes_max: int = 1
 
 
 @dataclass(slots=True)
 class _Batch:
-    """The items of one frame of an answer that have bytes.
+    """The non-missing items of one response frame, as (index, part, keep), and their buffers."""
 
-    Attributes:
-        wanted: (index of the item, its part, whether its bytes are kept), in their order.
-        pieces: where the bytes go.
-        sizes: bytes of all layer frames.
-        sums: their checksums.
-    """
-
-    wanted: list[tuple[int, Part, bool]] = field(default_factory=list)
+    items: list[tuple[int, Part, bool]] = field(default_factory=list)
     pieces: list[memoryview] = field(default_factory=list)
     sizes: list[int] = field(default_factory=list)
     sums: list[bytes] = field(default_factory=list)
 
 
-class Getting:
-    """One request and its answer.
+class BulkGet:
+    """One read request and its response. `first_wait_s` bounds the wait for the first byte.
 
     Attributes:
-        payload_bytes: bytes that came.
-        corrupt: items whose bytes or headers were not what was announced.
-        spoiled: those whose bytes had another checksum than their writer's.
-        progress_at: when the last bytes came, in seconds of the monotonic clock.
-        begun: whether anything came.
-        first_s: seconds until the first bytes came.
-        complete: whether the whole answer came.
-        transport: how it came.
-
-    Args:
-        channel: where to ask; nobody else uses it meanwhile.
-        request: what to ask for.
-        patience: how long it may take.
-        first_wait_s: seconds that the first bytes may take.
+        corrupt: number of items with a wrong header or checksum.
+        corrupt_items: the items with a wrong checksum, which are reported to the node.
+        progress_at: when the last bytes arrived.
     """
 
     def __init__(
-        self, channel: Channel, request: Request, patience: Patience, first_wait_s: float
+        self, conn: Connection, request: GetRequest, timeouts: Timeouts, first_wait_s: float
     ) -> None:
         self.payload_bytes = 0
         self.corrupt = 0
-        self.spoiled: list[GetItem] = []
+        self.corrupt_items: list[GetItem] = []
         self.progress_at = _now()
         self.begun = self.complete = False
-        self.first_s = 0.0
-        self.transport = channel.way
-        self._channel = channel
+        self.first_byte_s = 0.0
+        self.transport = conn.transport_name
+        self._conn = conn
         self._request = request
-        self._patience = patience
+        self._timeouts = timeouts
         self._first_wait_s = first_wait_s
 
     def run(self) -> None:
-        """Ask, and take the whole answer.
-
-        Raises:
-            KvorumError: see `Channel`; what had come by then stays, the rest was not `done`.
-        """
-        shared = self._channel.shared
+        """Send the request and read the response. After an error, items already done stay valid."""
+        shared = self._conn.shared
         if shared is None:
             self._get()
         else:
             self._view_in_batches(shared)
         self.complete = True
-        if self.spoiled:
+        if self.corrupt_items:
             self._report()
 
-    def _ask(self, opcode: int, view_ms: int, shared: SharedMemory | None) -> _Usual | None:
-        """Send the request, and take the first bytes of the answer.
-
-        Returns the answer's frame, and where it goes, if it is as usual: the only one, with all
-        items, which are alike. Any other is left for those to receive who look at every item.
-        """
+    def _send_request(
+        self, opcode: int, view_ms: int, shared: SharedMemory | None
+    ) -> _Uniform | None:
+        """Send the request; return frame and buffers if the response is one uniform frame."""
         items, _, sizes, handle, incarnation, _, _, _, whole, _ = self._request
-        channel, patience, count = self._channel, self._patience, len(items)
+        conn, timeouts, count = self._conn, self._timeouts, len(items)
         if whole is None:
             body = pack_read(items, incarnation, view_ms)
         else:
             body = whole.items.packed(incarnation, view_ms)
         frames = 1 if sizes is None else len(sizes)
-        wait_s = min(self._first_wait_s, patience.wait_s())
-        same = channel.ask_parts(opcode, handle, count, frames, body, patience.end, wait_s)
+        wait_s = min(self._first_wait_s, timeouts.wait_s())
+        same = conn.request_parts(opcode, handle, count, frames, body, timeouts.deadline, wait_s)
         if same is None:
             return None
-        if shared is None or (same.generation and shared.holds(same)):
+        if shared is None or (same.generation and shared.contains(same)):
             runs = self._runs(same)
             if runs is not None:
-                self._note_progress()
+                self._record_progress()
                 return same, runs
-        channel.put_back()
+        conn.unread()
         return None
 
     def _get(self) -> None:
-        usual = self._ask(_GET, 0, None)
-        if usual is not None:
-            self._receive_alike(*usual)
+        uniform = self._send_request(_GET, 0, None)
+        if uniform is not None:
+            self._receive_uniform(*uniform)
             return
-        number, count = self._channel.number, len(self._request.items)
-        for parts in answers(self._channel, number, Opcode.GET, count, self._patience):
-            self._note_progress()
+        request_id, count = self._conn.request_id, len(self._request.items)
+        for parts in read_responses(self._conn, request_id, Opcode.GET, count, self._timeouts):
+            self._record_progress()
             runs = self._runs(parts)
             if isinstance(parts, Same) and runs is not None:
-                self._receive_alike(parts, runs)
+                self._receive_uniform(parts, runs)
             else:
                 self._receive(parts.parts() if isinstance(parts, Same) else parts)
 
@@ -345,37 +301,35 @@ class Getting:
                 items=items[batch], positions=request.positions[batch], whole=None
             )
             self._view(shared)
-            self._first_wait_s = self._patience.stall_s
+            self._first_wait_s = self._timeouts.stall_s
 
     def _view(self, shared: SharedMemory) -> None:
-        shared.unread = 0
-        usual = self._ask(_VIEW, VIEW_MS, shared)
-        if usual is not None:
-            lease = _NEW(ViewLease, (usual[0].slot, usual[0].generation))
+        shared.lookups_since_read = 0
+        uniform = self._send_request(_VIEW, VIEW_MS, shared)
+        if uniform is not None:
+            lease = _NEW(ViewLease, (uniform[0].slot, uniform[0].generation))
             try:
-                self._copy_alike(*usual, shared)
-            finally:  # the node is told with what is asked next, or soon
-                self._channel.over.append(lease)
+                self._copy_uniform(*uniform, shared)
+            finally:  # sent with the next request, or by a timer
+                self._conn.pending_releases.append(lease)
             return
-        channel, leases = self._channel, list[ViewLease]()
-        number, count = channel.number, len(self._request.items)
+        conn, leases = self._conn, list[ViewLease]()
+        request_id, count = conn.request_id, len(self._request.items)
         try:
-            for parts in views(channel, number, count, self._patience):
-                self._note_progress()
+            for parts in view_responses(conn, request_id, count, self._timeouts):
+                self._record_progress()
                 if parts.generation:
                     leases.append(ViewLease(parts.slot, parts.generation))
                 runs = self._runs(parts)
                 if isinstance(parts, Same) and runs is not None:
-                    self._copy_alike(parts, runs, shared)
+                    self._copy_uniform(parts, runs, shared)
                 else:
                     self._copy(parts.parts() if isinstance(parts, Same) else parts, shared)
         finally:
-            channel.over.extend(leases)
-
-    # ------------------------------------------------------------ frames of equal items
+            conn.pending_releases.extend(leases)
 
     def _runs(self, same: Parts | Same) -> list[memoryview] | None:
-        """Return where a frame goes as a whole; None if its items have to be looked at."""
+        """Return the buffers for a uniform frame; None if it must be handled item by item."""
         request = self._request
         whole, sizes = request.whole, request.frame_sizes
         if whole is None or not isinstance(same, Same) or same.codec:
@@ -390,42 +344,40 @@ class Getting:
         except ChecksumError:
             return None
 
-    def _receive_alike(self, same: Same, runs: list[memoryview]) -> None:
-        """Take the payload of a frame straight to where it belongs."""
-        channel, patience = self._channel, self._patience
-        if len(runs) == 1 and not channel.ahead and same.frame_bytes <= CHUNK_BYTES:
+    def _receive_uniform(self, same: Same, runs: list[memoryview]) -> None:
+        conn, timeouts = self._conn, self._timeouts
+        if len(runs) == 1 and not conn.buffered and same.frame_bytes <= CHUNK_BYTES:
             bad = check_run(runs[0], same.frame_bytes, same.checksums, self._receive_piece)
-            self._end_alike(same, bad)
+            self._finish_uniform(same, bad)
             return
-        checker = same_checker(same)
+        sums = _uniform_sums(same)
         for group in chunks(runs):
-            channel.fill(group, patience)
+            conn.fill(group, timeouts)
             self.progress_at = _now()
-            for piece in group:
-                checker.take(piece)
-        self._end_alike(same, checker.bad)
+            sums.update(*group)
+        self._finish_uniform(same, corrupt_frames(sums, same.checksums))
 
     def _receive_piece(self, piece: memoryview) -> None:
-        self._channel.stream.receive(piece, self._patience)
+        self._conn.stream.receive(piece, self._timeouts)
         self.progress_at = _now()
 
-    def _copy_alike(self, same: Same, runs: list[memoryview], shared: SharedMemory) -> None:
-        """Copy a frame's items out of shared memory; they count if the lease held until the end."""
-        checker = same_checker(same)
+    def _copy_uniform(self, same: Same, runs: list[memoryview], shared: SharedMemory) -> None:
+        """Copy a uniform frame out of shared memory; valid only if the lease holds afterwards."""
+        sums = _uniform_sums(same)
         pieces = shared.pieces(same.offsets, same.frames * same.frame_bytes)
         for source, target in paired(pieces, runs):
-            if not self._channel.open:
-                raise DeadlineError(f"the transfer with {self._channel.node} was given up")
+            if not self._conn.open:
+                raise DeadlineError(f"transfer with {self._conn.node} was aborted")
             target[:] = source
-            checker.take(target)
+            sums.update(target)
             self.progress_at = _now()
-        if shared.holds_still(same.slot, same.generation):
-            self._end_alike(same, checker.bad)
+        if shared.lease_valid(same.slot, same.generation):
+            self._finish_uniform(same, corrupt_frames(sums, same.checksums))
             return
         for at in range(same.first, same.first + len(same.groups)):
             self._request.done(at, MissReason.TIMEOUT)
 
-    def _end_alike(self, same: Same, bad: Sequence[int]) -> None:
+    def _finish_uniform(self, same: Same, bad: Sequence[int]) -> None:
         request, count = self._request, len(same.groups)
         self.payload_bytes += count * same.frames * same.frame_bytes
         if request.whole is not None:
@@ -434,21 +386,19 @@ class Getting:
             return
         for at in sorted({same.first + frame // same.frames for frame in bad}):
             self.corrupt += 1
-            self.spoiled.append(request.items[at])
+            self.corrupt_items.append(request.items[at])
             request.done(at, MissReason.CHECKSUM)
 
-    # ------------------------------------------------------------ frames
-
-    def _sort(self, parts: Parts) -> _Batch:
-        """Settle the items without bytes, and find the place of the others."""
+    def _plan_batch(self, parts: Parts) -> _Batch:
+        """Report the missing items and assign buffers to the others."""
         batch = _Batch()
         run = range(0)
         for index, part in enumerate(parts.parts, parts.first):
             if part.miss:
-                self._done(index, miss_of(part.miss) or MissReason.NODE_DOWN)
+                self._done(index, parse_miss_reason(part.miss) or MissReason.NODE_DOWN)
                 continue
             kept = self._accept(index, part)
-            batch.wanted.append((index, part, kept))
+            batch.items.append((index, part, kept))
             batch.sizes += part.frame_sizes
             batch.sums.append(part.frame_crc32c)
             position = self._request.positions[index]
@@ -467,16 +417,20 @@ class Getting:
             batch.pieces += self._request.destination.runs(run.start, run.stop)
 
     def _accept(self, index: int, part: Part) -> bool:
-        """Return whether an item is what was asked for and may be written."""
+        """Return whether an item matches the request and this request may write it."""
         request = self._request
         position = request.positions[index]
         try:
             if part.group != request.items[index].group:
-                raise ChecksumError("another group came than was asked for", field="group")
+                raise ChecksumError(
+                    f"expected group {request.items[index].group}, got {part.group}", field="group"
+                )
             # Encoded frames have any size; the destination bounds them.
-            wanted = None if part.codec else request.frame_sizes
-            if wanted is not None and part.frame_sizes != wanted:
-                raise ChecksumError("frames of another size came", field="frame_sizes")
+            sizes = None if part.codec else request.frame_sizes
+            if sizes is not None and part.frame_sizes != sizes:
+                raise ChecksumError(
+                    f"expected frames {sizes}, got {part.frame_sizes}", field="frame_sizes"
+                )
             if not request.claim(position):
                 self._done(index, outcome=False)
                 return False
@@ -490,130 +444,115 @@ class Getting:
     def _done(self, index: int, outcome: MissReason | bool) -> None:
         self._request.done(self._request.positions[index], outcome)
 
-    # ------------------------------------------------------------ bytes
-
     def _receive(self, parts: Parts) -> None:
-        """Take the payload of a frame off the connection, all of it, wanted or not."""
-        batch = self._sort(parts)
-        checker = Checker(batch.sizes, b"".join(batch.sums))
+        """Receive a frame's whole payload, including items that are discarded."""
+        batch = self._plan_batch(parts)
+        sums = FrameSums(batch.sizes)
         for group in chunks(batch.pieces):
-            self._channel.fill(group, self._patience)
-            self._note_progress()
-            for piece in group:
-                checker.take(piece)
-        self._settle(batch, checker)
+            self._conn.fill(group, self._timeouts)
+            self._record_progress()
+            sums.update(*group)
+        self._finish_batch(batch, sums)
 
     def _copy(self, parts: Parts, shared: SharedMemory) -> None:
-        """Copy items out of shared memory; they count if the lease held until the end."""
+        """Copy items out of shared memory; valid only if the lease holds afterwards."""
         lease = ViewLease(parts.slot, parts.generation)
         batch = _Batch()
         for index, part in enumerate(parts.parts, parts.first):
             if part.miss:
-                self._done(index, miss_of(part.miss) or MissReason.NODE_DOWN)
+                self._done(index, parse_miss_reason(part.miss) or MissReason.NODE_DOWN)
                 continue
             if self._accept(index, part):
-                batch.wanted.append((index, part, True))
+                batch.items.append((index, part, True))
                 batch.sizes += part.frame_sizes
                 batch.sums.append(part.frame_crc32c)
-        if not batch.wanted:
+        if not batch.items:
             return
-        checker = Checker(batch.sizes, b"".join(batch.sums))
-        for index, part, _ in batch.wanted:
+        sums = FrameSums(batch.sizes)
+        for index, part, _ in batch.items:
             position = self._request.positions[index]
             self._copy_part(
-                part, self._request.destination.runs(position, position + 1), checker, shared
+                part, self._request.destination.runs(position, position + 1), sums, shared
             )
         if shared.valid((lease,)):
-            self._settle(batch, checker)
+            self._finish_batch(batch, sums)
             return
-        for index, _, _ in batch.wanted:
+        for index, _, _ in batch.items:
             self._done(index, MissReason.TIMEOUT)
 
     def _copy_part(
-        self, part: Part, runs: Sequence[memoryview], checker: Checker, shared: SharedMemory
+        self, part: Part, runs: Sequence[memoryview], sums: FrameSums, shared: SharedMemory
     ) -> None:
         at = part.offset
         for group in chunks(runs):
-            if not self._channel.open:
-                raise DeadlineError(f"the transfer with {self._channel.node} was given up")
+            if not self._conn.open:
+                raise DeadlineError(f"transfer with {self._conn.node} was aborted")
             for piece in group:
                 size = len(piece)
                 np.copyto(np.frombuffer(piece, dtype=np.uint8), shared.arena[at : at + size])
-                checker.take(piece)
+                sums.update(piece)
                 at += size
-            self._note_progress()
+            self._record_progress()
 
-    def _settle(self, batch: _Batch, checker: Checker) -> None:
-        """Say what became of the items of a frame, all of whose bytes are here."""
+    def _finish_batch(self, batch: _Batch, sums: FrameSums) -> None:
+        """Report the outcome of each item of a fully received frame."""
         self.payload_bytes += sum(batch.sizes)
         done, positions = self._request.done, self._request.positions
-        if not checker.bad:
-            for index, _, kept in batch.wanted:
+        bad = set(corrupt_frames(sums, b"".join(batch.sums)))
+        if not bad:
+            for index, _, kept in batch.items:
                 if kept:
                     done(positions[index], True)
             return
-        bad, frame = set(checker.bad), 0
-        for index, part, kept in batch.wanted:
+        frame = 0
+        for index, part, kept in batch.items:
             end = frame + len(part.frame_sizes)
             wrong = not bad.isdisjoint(range(frame, end))
             frame = end
             if kept and wrong:
                 self.corrupt += 1
-                self.spoiled.append(self._request.items[index])
+                self.corrupt_items.append(self._request.items[index])
             if kept:
                 done(positions[index], MissReason.CHECKSUM if wrong else True)
 
-    def _note_progress(self) -> None:
+    def _record_progress(self) -> None:
         now = time.monotonic()
         if not self.begun:
             self.begun = True
-            self.first_s = now - self.progress_at
+            self.first_byte_s = now - self.progress_at
         self.progress_at = now
 
     def _report(self) -> None:
-        """Tell the node which of its blocks have another checksum than their writer's."""
-        self._channel.ask(
+        """Report blocks with a wrong checksum to the node."""
+        self._conn.call(
             Opcode.REPORT,
-            pack_read(self.spoiled),
-            self._patience,
+            pack_read(self.corrupt_items),
+            self._timeouts,
             handle=self._request.handle,
-            count=len(self.spoiled),
+            count=len(self.corrupt_items),
         )
 
 
 @dataclass(slots=True)
-class Viewed:
-    """What a node showed.
+class ViewResponse:
+    """Blocks mapped from one node's shared memory.
 
     Attributes:
-        shared: its memory.
-        until: when the leases end by themselves, in seconds of the monotonic clock.
-        leases: what keeps the blocks; to be released on the same channel.
-        octets: bytes of the blocks, in the order of their positions; all of them if it is `whole`.
-        spoiled: blocks that have another checksum than their writer's.
-        whole: whether every block is there, raw, of the size that was asked for, and valid.
+        until: when the leases expire.
+        leases: must be released on the same connection.
+        whole: whether every block is present, raw, of the expected size and still leased.
     """
 
     shared: SharedMemory
     until: float
     leases: list[ViewLease]
-    octets: list[Array]
-    spoiled: list[GetItem] = field(default_factory=list)
+    arrays: list[Array]
+    corrupt_items: list[GetItem] = field(default_factory=list)
     whole: bool = True
 
 
-class Look(NamedTuple):
-    """What is to be seen.
-
-    Attributes:
-        positions: positions of the blocks in the hit.
-        blocks: the blocks.
-        part: which part of them.
-        frames: range of layer frames; (0, 0) for all.
-        frame_sizes: bytes of each frame; None for any.
-        lease_ms: for how long, in milliseconds.
-        verify: whether to compare checksums.
-    """
+class ViewRequest(NamedTuple):
+    """Blocks to map, with their `positions` in the hit. `frames` is (0, 0) for all layers."""
 
     positions: Sequence[int]
     blocks: Sequence[LocatedBlock]
@@ -624,116 +563,109 @@ class Look(NamedTuple):
     verify: bool
 
 
-def look(channel: Channel, handle: int, wanted: Look, patience: Patience) -> Viewed | None:
-    """Return views of blocks; None if the channel shares no memory.
-
-    Raises:
-        KvorumError: see `Channel`.
-    """
-    shared = channel.shared
+def view_blocks(
+    conn: Connection, handle: int, request: ViewRequest, timeouts: Timeouts
+) -> ViewResponse | None:
+    """Map blocks without copying; None if the connection has no shared memory."""
+    shared = conn.shared
     if shared is None:
         return None
-    until, shared.unread = _now() + wanted.lease_ms / 1000, 0
-    usual = _ask(channel, shared, handle, wanted, patience)
-    if usual is not None:
-        return Viewed(shared, until, *usual)
-    items = Blocks(wanted.blocks, wanted.part, wanted.frames)
-    viewed, octets = Viewed(shared, until, [], []), dict[int, Array]()
+    until, shared.lookups_since_read = _now() + request.lease_ms / 1000, 0
+    uniform = _send_request(conn, shared, handle, request, timeouts)
+    if uniform is not None:
+        return ViewResponse(shared, until, *uniform)
+    items = GetItems(request.blocks, request.part, request.frames)
+    response, arrays = ViewResponse(shared, until, [], []), dict[int, Array]()
     try:
-        for parts in views(channel, channel.number, len(items), patience):
-            _take(viewed, octets, parts, wanted, items)
+        for parts in view_responses(conn, conn.request_id, len(items), timeouts):
+            _add_frame(response, arrays, parts, request, items)
     except KvorumError:
-        channel.over += viewed.leases  # those that came before the error are of no use
+        conn.pending_releases += response.leases  # release the leases granted before the error
         raise
-    viewed.whole &= shared.valid(viewed.leases)
-    viewed.octets = [octets[at] for at in sorted(octets)]
-    if viewed.spoiled:
-        report, count = pack_read(viewed.spoiled), len(viewed.spoiled)
-        channel.ask(Opcode.REPORT, report, patience, handle=handle, count=count)
-    return viewed
+    response.whole &= shared.valid(response.leases)
+    response.arrays = [arrays[at] for at in sorted(arrays)]
+    if response.corrupt_items:
+        report, count = pack_read(response.corrupt_items), len(response.corrupt_items)
+        conn.call(Opcode.REPORT, report, timeouts, handle=handle, count=count)
+    return response
 
 
-def _ask(
-    channel: Channel, shared: SharedMemory, handle: int, wanted: Look, patience: Patience
+def _send_request(
+    conn: Connection, shared: SharedMemory, handle: int, request: ViewRequest, timeouts: Timeouts
 ) -> tuple[list[ViewLease], list[Array]] | None:
-    """Ask for views; return the lease, and the bytes of all blocks, if the answer is as usual.
-
-    That is one frame, with all blocks, which are alike, raw and whole. Anything else is left to be
-    received by those who look at every block.
-    """
-    _, blocks, part, (begin, end), sizes, lease_ms, verify = wanted
+    """Send a VIEW; return leases and blocks if the response is one intact uniform frame."""
+    _, blocks, part, (begin, end), sizes, lease_ms, verify = request
     items = [(key, part, group, slot, begin, end) for _, key, slot, group, _, _, _ in blocks]
     body = pack_read(items, 0, lease_ms)
     frames = 1 if sizes is None else len(sizes)
-    wait_s = patience.wait_s()
-    same = channel.ask_parts(_VIEW, handle, len(items), frames, body, patience.end, wait_s)
+    wait_s = timeouts.wait_s()
+    same = conn.request_parts(_VIEW, handle, len(items), frames, body, timeouts.deadline, wait_s)
     if same is None:
         return None
-    groups, octets = tuple([block.group for block in blocks]), None
-    if same.generation and shared.holds(same) and _as_wanted(same, wanted, groups):
-        octets = _octets(shared.arena, same, verify=verify)
-    if octets is None or not shared.holds_still(same.slot, same.generation):
-        channel.put_back()
+    groups, arrays = tuple([block.group for block in blocks]), None
+    if same.generation and shared.contains(same) and _matches_request(same, request, groups):
+        arrays = _uniform_blocks(shared.arena, same, verify=verify)
+    if arrays is None or not shared.lease_valid(same.slot, same.generation):
+        conn.unread()
         return None
-    return [_NEW(ViewLease, (same.slot, same.generation))], octets
+    return [_NEW(ViewLease, (same.slot, same.generation))], arrays
 
 
-def _as_wanted(same: Same, wanted: Look, groups: tuple[int, ...]) -> bool:
-    """Return whether items that are alike are the groups that must come, raw, in raw frames."""
-    sizes = wanted.frame_sizes
+def _matches_request(same: Same, request: ViewRequest, groups: tuple[int, ...]) -> bool:
+    """Return whether uniform items are raw and have the expected groups and frame sizes."""
+    sizes = request.frame_sizes
     if same.codec or same.groups != groups:
         return False
     return sizes is None or sizes == repeated(same.frame_bytes, same.frames)
 
 
-def _octets(arena: Array, same: Same, *, verify: bool) -> list[Array] | None:
-    """Return the bytes of items that are alike; None if some are not what their writer wrote."""
+def _uniform_blocks(arena: Array, same: Same, *, verify: bool) -> list[Array] | None:
+    """Return the bytes of uniform items; None on a checksum mismatch."""
     size = same.frames * same.frame_bytes
-    octets = [arena[offset : offset + size] for offset in same.offsets]
+    arrays = [arena[offset : offset + size] for offset in same.offsets]
     if not verify:
-        return octets
+        return arrays
     if len(same.checksums) == CRC_BYTES:
-        return octets if crc32c(octets[0].data) == _FROM(same.checksums, "little") else None
-    checker = same_checker(same)
-    for piece in octets:
-        checker.take(piece.data)
-    return None if checker.bad else octets
+        return arrays if crc32c(arrays[0].data) == _from_bytes(same.checksums, "little") else None
+    sums = _uniform_sums(same)
+    sums.update(*[array.data for array in arrays])
+    return None if corrupt_frames(sums, same.checksums) else arrays
 
 
-def _take(
-    viewed: Viewed, octets: dict[int, Array], parts: Parts | Same, wanted: Look, items: Blocks
+def _add_frame(
+    response: ViewResponse,
+    arrays: dict[int, Array],
+    parts: Parts | Same,
+    request: ViewRequest,
+    items: GetItems,
 ) -> None:
-    """Take one frame of the answer."""
-    positions = wanted.positions
+    positions = request.positions
     lease = ViewLease(parts.slot, parts.generation)
     if parts.generation:
-        viewed.leases.append(lease)
+        response.leases.append(lease)
     if isinstance(parts, Same):
         begin, end = parts.first, parts.first + len(parts.groups)
-        if _as_wanted(parts, wanted, items.groups[begin:end]):
-            alike = _octets(viewed.shared.arena, parts, verify=wanted.verify)
-            if alike is not None:
-                octets.update(zip(positions[begin:end], alike, strict=True))
+        if _matches_request(parts, request, items.groups[begin:end]):
+            uniform = _uniform_blocks(response.shared.arena, parts, verify=request.verify)
+            if uniform is not None:
+                arrays.update(zip(positions[begin:end], uniform, strict=True))
                 return
         parts = parts.parts()
     for index, part in enumerate(parts.parts, parts.first):
-        if part.miss or part.group != items[index].group or not _fits(part, wanted):
-            viewed.whole = False
+        if part.miss or part.group != items[index].group or not _fits(part, request):
+            response.whole = False
             continue
-        found = viewed.shared.arena[part.offset : part.offset + part.size]
-        if wanted.verify and not _intact(part, found):
-            viewed.whole = False
-            if viewed.shared.valid((lease,)):
-                viewed.spoiled.append(items[index])
-        octets[positions[index]] = found
+        found = response.shared.arena[part.offset : part.offset + part.size]
+        if (
+            request.verify
+            and packed_checksums((found.data,), part.frame_sizes) != part.frame_crc32c
+        ):
+            response.whole = False
+            if response.shared.valid((lease,)):
+                response.corrupt_items.append(items[index])
+        arrays[positions[index]] = found
 
 
-def _fits(part: Part, wanted: Look) -> bool:
-    sizes = wanted.frame_sizes
+def _fits(part: Part, request: ViewRequest) -> bool:
+    sizes = request.frame_sizes
     return not part.codec and (sizes is None or part.frame_sizes == sizes)
-
-
-def _intact(part: Part, octets: Array) -> bool:
-    checker = Checker(part.frame_sizes, part.frame_crc32c)
-    checker.take(octets.data)
-    return not checker.bad

@@ -1,14 +1,7 @@
-"""BulkPlane: sessions on the bulk planes of all nodes, opened and renewed over gRPC.
+"""Bulk sessions, per-node connection pools, and the threads that run blocking I/O.
 
-It works in the background, on the event loop. A node without a bulk plane is remembered, and asked
-again seldom.
-
-NodePool: the channels to one node's bulk plane, bounded, for any thread.
-
-Threads: where the event loop has its channels used, since they block.
-
-A node that hangs keeps the threads that speak with it. It must keep neither their callers, who may
-have their answer from another replica by then, nor all of the threads.
+`BulkTransport` opens and renews a session with each node over gRPC, in the background. While a node
+has no session, requests to it use gRPC.
 """
 
 from __future__ import annotations
@@ -25,15 +18,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
-from kvorum.client.cluster.metadata import View
+from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.security import Tls
 from kvorum.client.settings import ClientSettings, Transport
-from kvorum.client.transport.bulk.connection import Channel
-from kvorum.client.transport.bulk.endpoints import Endpoint, choose
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
 from kvorum.client.transport.bulk.shm import SharedMemory
-from kvorum.client.transport.bulk.stream import Patience
+from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.rpc import (
-    Caller,
+    RpcClient,
     clear_tracebacks,
     raise_if_cancelled,
     request_context,
@@ -47,66 +40,58 @@ from kvorum.v1.bulk import ViewLease
 _LOG: Final = logging.getLogger(__name__)
 
 TOKEN_NONE: Final = b""
-OVER_MAX: Final = 32
-"""Views that are over, of one channel, before the node is told at once."""
+PENDING_RELEASES_MAX: Final = 32
+"""Pending releases on one connection that trigger an immediate flush."""
 T = TypeVar("T")
 
-TRANSFERS_MAX: Final = 16
-ASKERS_MAX: Final = 64
-"""Threads for questions; one is started only when all others are taken."""
-NODE_ASKERS_MAX: Final = 4
-"""Those of them that one node may take."""
-ABSENT_S: Final = 30.0
+TRANSFER_THREADS_MAX: Final = 16
+LOOKUP_THREADS_MAX: Final = 64
+"""Threads start on demand."""
+LOOKUP_THREADS_PER_NODE: Final = 4
+"""Keeps a hung node from occupying all lookup threads."""
+HELLO_RETRY_S_MAX: Final = 30.0
 _RETRY_S: Final = 0.25
-_TELL_S: Final = 0.02
+_FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5
 HELLOS_MAX: Final = 16
 
 
-class NodePool:
-    """Channels to one node, made when they are needed and kept for the next who needs one.
+class ConnectionPool:
+    """Bounded, thread-safe pool of bulk connections to one node, opened on demand.
+
+    Both callbacks may run in any thread: `on_stale` when the session must be reopened, and
+    `schedule_flush`, which returns False if it cannot arrange a call to `flush`.
 
     Attributes:
-        node: name of the node.
-        ask_at: when to say hello to the node next, in seconds of the monotonic clock.
-        failures: times in a row that this was in vain.
-        asking: whether that is being done now.
-        telling: whether `flush` will be called soon.
-        ready: whether a channel could be made under this session.
-
-    Args:
-        node: name of the node.
-        channels_max: channels, those in use included.
-        stale: is called, in any thread, when the session should be opened anew.
-        soon: is called, in any thread, to have `flush` called soon; False if that cannot be.
-        poll_s: see `Stream`.
+        hello_at: when to open or renew the session next.
+        ready: whether a connection has succeeded in this session.
     """
 
     def __init__(
         self,
         node: str,
-        channels_max: int,
-        stale: Callable[[NodePool], None],
-        soon: Callable[[NodePool], bool] = lambda _: False,
+        connections_max: int,
+        on_stale: Callable[[ConnectionPool], None],
+        schedule_flush: Callable[[ConnectionPool], bool] = lambda _: False,
         poll_s: float = 0.0,
     ) -> None:
         self.node = node
-        self.ask_at = 0.0
+        self.hello_at = 0.0
         self.failures = 0
-        self.asking = False
-        self.telling = False
-        self._channels_max = channels_max
-        self._stale = stale
-        self._soon = soon
+        self.hello_running = False
+        self.flush_scheduled = False
+        self._connections_max = connections_max
+        self._on_stale = on_stale
+        self._schedule_flush = schedule_flush
         self._poll_s = poll_s
         self._lock = threading.Lock()
         self._token = TOKEN_NONE
         self._map_digest = b""
         self._expires_at = 0.0
-        self._ways: tuple[Endpoint, ...] = ()
-        self._idle: list[Channel] = []
-        self._used: set[Channel] = set()
-        self._making = 0
+        self._endpoints: tuple[Endpoint, ...] = ()
+        self._idle: list[Connection] = []
+        self._used: set[Connection] = set()
+        self._connecting = 0
         self._shared: SharedMemory | None = None
         self._closed = False
         self._warned = False
@@ -114,171 +99,170 @@ class NodePool:
 
     @property
     def token(self) -> bytes:
-        """The session; empty without one."""
+        """The session token; empty without a session."""
         return self._token
 
-    def prove(self, end: float, stall_s: float) -> bool:
-        """Make a first channel, so that no caller waits in vain; return whether that went well."""
+    def warm_up(self, deadline: float, stall_s: float) -> bool:
+        """Open a first connection, so that no request waits for an unreachable endpoint."""
         with self._lock:
             self.ready = self.ready or bool(self._idle or self._used)
-        channel = self.acquire(end, stall_s)
-        if channel is not None:
+        conn = self.acquire(deadline, stall_s)
+        if conn is not None:
             self.ready = True
-            self.give_back(channel)
+            self.release(conn)
         return self.ready
 
-    def opened(
-        self, token: bytes, expires_at: float, ways: Sequence[Endpoint], map_digest: bytes
+    def set_session(
+        self, token: bytes, expires_at: float, endpoints: Sequence[Endpoint], map_digest: bytes
     ) -> None:
-        """Take a session that the node opened or renewed, and where it can be used."""
+        """Install a new or renewed session."""
         with self._lock:
             self._token, self._expires_at, self._map_digest = token, expires_at, map_digest
-            self._ways = tuple(ways)
+            self._endpoints = tuple(endpoints)
 
-    def acquire(self, end: float, stall_s: float) -> Channel | None:
-        """Return a channel for the caller alone; `give_back` must follow.
+    def acquire(self, deadline: float, stall_s: float) -> Connection | None:
+        """Return a connection for exclusive use; `release` must follow.
 
-        Returns None if there is none to be had: no session, too many in use, or the node cannot be
-        reached that way.
-
-        Args:
-            end: when the caller's time is over, in seconds of the monotonic clock.
-            stall_s: seconds that the node may take to answer a new connection.
+        Returns None if there is no session, the pool is exhausted or the node is unreachable.
         """
         while self._idle:
             with self._lock:
                 if not self._idle:
                     break
-                channel = self._idle.pop()
-                self._used.add(channel)
-            if channel.stream.idle() or channel.catch_up():
-                return channel
-            self._discard(channel)  # the node closed it, or said what nobody asked for
+                conn = self._idle.pop()
+                self._used.add(conn)
+            if conn.stream.idle() or conn.drain_late_responses():
+                return conn
+            self._discard(conn)  # closed by the node, or has unexpected bytes
         with self._lock:
-            count = len(self._used) + len(self._idle) + self._making
-            ways, token, shared = self._ways, self._token, self._shared
-            ready = token and ways and time.monotonic() < self._expires_at and not self._closed
-            if not ready or count >= self._channels_max:
+            count = len(self._used) + len(self._idle) + self._connecting
+            endpoints, token, shared = self._endpoints, self._token, self._shared
+            ready = token and endpoints and time.monotonic() < self._expires_at and not self._closed
+            if not ready or count >= self._connections_max:
                 return None
-            self._making += 1
+            self._connecting += 1
         try:
-            return self._make(ways, token, shared, Patience(end, stall_s))
+            return self._connect(endpoints, token, shared, Timeouts(deadline, stall_s))
         finally:
             with self._lock:
-                self._making -= 1
+                self._connecting -= 1
 
-    def give_back(self, channel: Channel) -> None:
-        """Take a channel back; one that failed is closed."""
+    def release(self, conn: Connection) -> None:
+        """Return a connection to the pool, or discard it if it failed."""
         with self._lock:
-            kept = channel.stream.open and not self._closed
+            kept = conn.stream.open and not self._closed
             if kept:
-                self._used.discard(channel)
-                self._idle.append(channel)
+                self._used.discard(conn)
+                self._idle.append(conn)
         if not kept:
-            self._discard(channel)
-        elif channel.over:
-            self._tell(channel)
+            self._discard(conn)
+        elif conn.pending_releases:
+            self._flush_soon(conn)
 
     def shares(self, memory: SharedMemory) -> bool:
-        """Return whether memory is that of the node's present life, as far as its channels know.
+        """Return whether `memory` belongs to the running incarnation of the node.
 
-        A node that ended changes no entry of its board any more, so nobody heard there of blocks
-        that were deleted since.
+        A dead node's lease board is frozen, so it still shows leases on blocks deleted since.
         """
         with self._lock:
             if memory is not self._shared:
                 return False
             return bool(self._used) or bool(self._idle and self._idle[-1].stream.idle())
 
-    def release(self, channel: Channel, leases: Sequence[ViewLease]) -> None:
-        """End views that a channel opened, with its next request or soon; for any thread."""
-        channel.over.extend(leases)
-        if channel.open:  # or it is closed, and its views with it
-            self._tell(channel)
+    def release_leases(self, conn: Connection, leases: Sequence[ViewLease]) -> None:
+        """Release view leases with the connection's next request, or shortly. Thread-safe."""
+        conn.pending_releases.extend(leases)
+        if conn.open:  # closing a connection releases its leases
+            self._flush_soon(conn)
 
-    def _tell(self, channel: Channel) -> None:
-        """See to it that the node hears soon of the views that are over."""
-        if len(channel.over) >= OVER_MAX or not self._soon(self):
+    def _flush_soon(self, conn: Connection) -> None:
+        if len(conn.pending_releases) >= PENDING_RELEASES_MAX or not self._schedule_flush(self):
             self.flush()
 
     def flush(self) -> None:
-        """Tell the node of all views that are over, on channels that nobody uses."""
+        """Send the pending releases of all idle connections."""
         while True:
             with self._lock:
-                channel = next((channel for channel in self._idle if channel.over), None)
-                if channel is None:
-                    return  # whoever uses one sends them along, or gives it back
-                self._idle.remove(channel)
-                self._used.add(channel)
-            channel.flush()
+                conn = next((conn for conn in self._idle if conn.pending_releases), None)
+                if conn is None:
+                    return  # busy connections send theirs with the next request or on release
+                self._idle.remove(conn)
+                self._used.add(conn)
+            conn.flush()
             with self._lock:
-                kept = channel.open and not self._closed
+                kept = conn.open and not self._closed
                 if kept:
-                    self._used.discard(channel)
-                    self._idle.append(channel)
+                    self._used.discard(conn)
+                    self._idle.append(conn)
             if not kept:
-                self._discard(channel)
+                self._discard(conn)
 
     def close(self) -> None:
-        """Close every channel; what others have under way fails at once."""
+        """Close every connection; requests in flight fail immediately."""
         with self._lock:
             self._closed = True
             self._token, self.ready = TOKEN_NONE, False
             idle, self._idle = self._idle, []
             used = list(self._used)
-        for channel in idle:
-            channel.discard()
-        for channel in used:
-            channel.give_up()
+        for conn in idle:
+            conn.discard()
+        for conn in used:
+            conn.abort()
 
     def forget(self) -> None:
-        """The session is of no use any more: a new one has to be opened."""
+        """Drop the session and request a new one."""
         with self._lock:
             self._token, self.ready = TOKEN_NONE, False
             idle, self._idle = self._idle, []
-        for channel in idle:
-            channel.discard()
-        self._stale(self)
+        for conn in idle:
+            conn.discard()
+        self._on_stale(self)
 
     def unmap(self) -> None:
-        """Let go of the node's shared memory, unless a channel to it lives.
+        """Unmap the node's shared memory unless a connection to it is alive.
 
-        The arena of a node that ended stays in the machine's memory as long as anybody maps it, and
-        its successor needs that room. The last one frees it, which takes long: not for a caller.
+        A dead node's arena occupies RAM while any process maps it, and its successor needs that
+        RAM. The last unmap is slow, so do not call this on a request path.
         """
         with self._lock:
-            if self._used or any(channel.catch_up() for channel in self._idle):
+            if self._used or any(conn.drain_late_responses() for conn in self._idle):
                 return
             idle, self._idle = self._idle, []
             shared, self._shared = self._shared, None
-        for channel in idle:
-            channel.discard()
-        del shared  # only here, without the lock
+        for conn in idle:
+            conn.discard()
+        del shared  # unmap outside the lock
 
-    def _make(
+    def _connect(
         self,
-        ways: Sequence[Endpoint],
+        endpoints: Sequence[Endpoint],
         token: bytes,
         shared: SharedMemory | None,
-        patience: Patience,
-    ) -> Channel | None:
-        for way in ways:
+        timeouts: Timeouts,
+    ) -> Connection | None:
+        for endpoint in endpoints:
             try:
-                channel = Channel.connect(
-                    way, self.node, token, self._map_digest, patience, shared, poll_s=self._poll_s
+                conn = Connection.connect(
+                    endpoint,
+                    self.node,
+                    token,
+                    self._map_digest,
+                    timeouts,
+                    shared,
+                    poll_s=self._poll_s,
                 )
             except KvorumError as error:
                 self._log_failure(error)
                 continue  # try the next endpoint; gRPC is the fallback
             with self._lock:
-                self._shared = channel.shared or self._shared
+                self._shared = conn.shared or self._shared
                 if not self._closed:
-                    self._used.add(channel)
-                    return channel
-            channel.discard()
+                    self._used.add(conn)
+                    return conn
+            conn.discard()
             return None
-        if time.monotonic() >= patience.end and (self._used or self._idle):
-            self._stale(self)  # the caller was short of time, which says nothing of other channels
+        if time.monotonic() >= timeouts.deadline and (self._used or self._idle):
+            self._on_stale(self)  # the deadline was short; the other connections may be fine
         else:
             self.forget()
         return None
@@ -291,63 +275,59 @@ class NodePool:
         self._warned |= is_tls
         _LOG.log(level, "bulk connection failed, using a fallback: node=%s: %s", self.node, error)
 
-    def _discard(self, channel: Channel) -> None:
+    def _discard(self, conn: Connection) -> None:
         with self._lock:
-            self._used.discard(channel)
-        channel.discard()
+            self._used.discard(conn)
+        conn.discard()
 
 
-class Grip:
-    """The channel of one transfer, by which another thread ends that one and no later one."""
+class CancelHandle:
+    """Lets another thread abort one transfer without affecting later users of its connection."""
 
-    __slots__ = ("_channel", "_given_up", "_has_begun", "_lock")
+    __slots__ = ("_aborted", "_conn", "_lock", "_started")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._channel: Channel | None = None
-        self._has_begun = self._given_up = False
+        self._conn: Connection | None = None
+        self._started = self._aborted = False
 
-    def use(self, channel: Channel, transfer: Callable[[Channel], T]) -> T | None:
-        """Carry the transfer out; None if it was given up before."""
+    def use(self, conn: Connection, transfer: Callable[[Connection], T]) -> T | None:
+        """Run `transfer`; return None if it was aborted before it started."""
         with self._lock:
-            if self._given_up:
+            if self._aborted:
                 return None
-            self._channel, self._has_begun = channel, True
+            self._conn, self._started = conn, True
         try:
-            return transfer(channel)
+            return transfer(conn)
         finally:
             with self._lock:
-                self._channel = None
+                self._conn = None
 
-    def give_up(self) -> bool:
-        """End the transfer at once; return whether it had begun. If not, it never will."""
+    def abort(self) -> bool:
+        """Abort the transfer, or prevent it from starting; return whether it had started."""
         with self._lock:
-            self._given_up = True
-            if self._channel is not None:
-                self._channel.give_up()
-            return self._has_begun
+            self._aborted = True
+            if self._conn is not None:
+                self._conn.abort()
+            return self._started
 
 
-class Threads:
-    """The threads of one client, for its event loop."""
+class IoExecutor:
+    """Thread pools that run blocking bulk I/O for the event loop."""
 
     def __init__(self) -> None:
-        self._transfers = ThreadPoolExecutor(TRANSFERS_MAX, thread_name_prefix="kvorum-bulk")
-        self._askers = ThreadPoolExecutor(ASKERS_MAX, thread_name_prefix="kvorum-ask")
-        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, thread_name_prefix="kvorum-bulk")
+        self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-ask")
+        self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
         self._closed = False
 
-    async def work(self, task: Callable[[], T], grip: Grip | None = None) -> T:
-        """Run a task that uses the caller's memory.
+    async def run_transfer(
+        self, task: Callable[[], T], cancel_handle: CancelHandle | None = None
+    ) -> T:
+        """Run a task that accesses the caller's memory.
 
-        Cancelled, however often, it waits until that memory is the caller's again.
-
-        Args:
-            task: what to run.
-            grip: under which alone the task uses that memory; it is given up at a cancellation.
-
-        Raises:
-            UnavailableError: the client is closed.
+        On cancellation, aborts `cancel_handle` and waits until the task has stopped using that
+        memory.
         """
         self._check_open()
         queued = self._transfers.submit(task)
@@ -359,205 +339,189 @@ class Threads:
                 raise_if_cancelled()
                 self._check_open()
             queued.cancel()
-            running.add_done_callback(_heard)
-            has_begun = grip is None or grip.give_up()
-            while has_begun and not running.done():
+            running.add_done_callback(_retrieve_error)
+            started = cancel_handle is None or cancel_handle.abort()
+            while started and not running.done():
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.wait((running,))
             raise
 
-    async def ask(self, node: str, question: Callable[[], T]) -> T:
-        """Put a brief question to a node, never behind transfers.
+    async def run_lookup(self, node: str, query: Callable[[], T]) -> T:
+        """Run a lookup in a separate pool, so that it never queues behind transfers.
 
-        Cancelled, it leaves the question to end by itself, which saves the channel.
-
-        Raises:
-            UnavailableError: the client is closed.
+        On cancellation the lookup runs to completion, which keeps its connection usable.
         """
-        turns = self._turns.setdefault(node, asyncio.Semaphore(NODE_ASKERS_MAX))
-        await turns.acquire()
+        slots = self._node_slots.setdefault(node, asyncio.Semaphore(LOOKUP_THREADS_PER_NODE))
+        await slots.acquire()
         if self._closed:
-            turns.release()  # the next in line has to hear of it, too
+            slots.release()  # wake the next waiter, so that it fails too
         self._check_open()
-        running = asyncio.wrap_future(self._askers.submit(question))
-        running.add_done_callback(lambda _: turns.release())
-        running.add_done_callback(_heard)
+        running = asyncio.wrap_future(self._lookups.submit(query))
+        running.add_done_callback(lambda _: slots.release())
+        running.add_done_callback(_retrieve_error)
         return await asyncio.shield(running)
 
-    def aside(self, chore: Callable[[], None]) -> None:
-        """Have something done that nobody waits for, unless the client is closed."""
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run a task in the background, unless the client is closed."""
         if not self._closed:
-            self._askers.submit(chore)
+            self._lookups.submit(task)
 
     def close(self) -> None:
-        """Begin nothing more; threads end with their tasks."""
+        """Reject new tasks; running ones finish."""
         self._closed = True
         self._transfers.shutdown(wait=False, cancel_futures=True)
-        self._askers.shutdown(wait=False)  # questions that wait find no channel
+        self._lookups.shutdown(wait=False)  # queued lookups find no connection and return
 
     def _check_open(self) -> None:
         if self._closed:
             raise UnavailableError("the client was closed during the call")
 
 
-def _heard(done: asyncio.Future[Any]) -> None:
-    """Keep the loop from logging a failure whose caller has gone on without it."""
+def _retrieve_error(done: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of an abandoned future."""
     if not done.cancelled():
         clear_tracebacks(done.exception())
 
 
-class BulkPlane:
-    """The bulk planes of all nodes.
+class BulkTransport:
+    """Bulk sessions and connection pools for all nodes.
 
     Attributes:
-        enabled: whether anything but gRPC may be used for blocks of the eventual tier; False for
-            a namespace of the strong one.
-        stall_s: seconds without progress after which a node counts as hung.
-        closed: whether the client was closed.
-        threads: use the channels for the event loop.
-
-    Args:
-        caller: calls nodes over gRPC.
-        settings: which ways to take, and bounds.
-        tls: certificates; None for plain text.
-        loopback_only: whether sessions must not travel to other machines in plain text.
+        enabled: False if the settings select gRPC or the namespace is on the strong tier.
+        stall_s: time without progress after which a node counts as stalled.
     """
 
     def __init__(
-        self, caller: Caller, settings: ClientSettings, tls: Tls | None, *, loopback_only: bool
+        self, rpc: RpcClient, settings: ClientSettings, tls: Tls | None, *, loopback_only: bool
     ) -> None:
         self.enabled = settings.transport != Transport.GRPC
         self.stall_s = settings.stall_s
-        self._caller = caller
+        self._rpc = rpc
         self._settings = settings
         self._transport = Transport(settings.transport)
         self._tls = tls
         self._loopback_only = loopback_only
-        self._pools: dict[tuple[str, str], NodePool] = {}
+        self._pools: dict[tuple[str, str], ConnectionPool] = {}
         self._members: dict[tuple[str, str], Member] = {}
         self._map_digest = b""
-        self._wanted = asyncio.Event()
-        self._settled = asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._first_round_done = asyncio.Event()
         self._hellos = asyncio.Semaphore(HELLOS_MAX)
         self._loop: asyncio.AbstractEventLoop | None = None
         self.closed = False
-        self.threads = Threads()
+        self.executor = IoExecutor()
 
-    # ------------------------------------------------------------ for any thread
+    # Callable from any thread.
 
-    def pool(self, member: Member) -> NodePool | None:
-        """Return the channels to a node; None if it is not known to have a bulk plane."""
+    def pool(self, member: Member) -> ConnectionPool | None:
+        """Return the pool of a node; None if it has no working session."""
         return self._ready(member) if self.enabled else None
 
     def shares(self, member: Member, memory: SharedMemory) -> bool:
-        """Return whether memory is that of the node's present life; see `NodePool.shares`."""
+        """See `ConnectionPool.shares`."""
         pool = self.pool(member)
         return pool is not None and pool.shares(memory)
 
     def may_stage(self, member: Member) -> bool:
-        """Return whether stores on the strong tier may be staged in a node's memory."""
+        """Return whether strong-tier stores can use the node's staging area."""
         return self._ready(member) is not None
 
-    def acquire_stage(self, member: Member, end: float) -> Channel | None:
-        """Return a channel for stores on the strong tier, as `acquire`."""
+    def acquire_stage(self, member: Member, deadline: float) -> Connection | None:
+        """Like `acquire`, for strong-tier stores."""
         pool = self._ready(member)
-        return pool.acquire(end, self.stall_s) if pool is not None else None
+        return pool.acquire(deadline, self.stall_s) if pool is not None else None
 
-    def _ready(self, member: Member) -> NodePool | None:
+    def _ready(self, member: Member) -> ConnectionPool | None:
         pool = self._pools.get((member.name, member.address))
         return pool if pool is not None and pool.ready else None
 
-    def acquire(self, member: Member, end: float) -> Channel | None:
-        """Return a channel to a node for the caller alone; `give_back` must follow.
-
-        Returns None if there is none to be had; then gRPC has to do.
-        """
+    def acquire(self, member: Member, deadline: float) -> Connection | None:
+        """Return a connection, which `release` takes back; None to fall back to gRPC."""
         pool = self.pool(member)
-        return pool.acquire(end, self.stall_s) if pool is not None else None
+        return pool.acquire(deadline, self.stall_s) if pool is not None else None
 
-    def give_back(self, member: Member, channel: Channel) -> None:
-        """Take a channel back; one that failed is closed."""
+    def release(self, member: Member, conn: Connection) -> None:
+        """Return a connection to its pool."""
         pool = self._pools.get((member.name, member.address))
         if pool is None:
-            channel.close()
+            conn.close()
         else:
-            pool.give_back(channel)
+            pool.release(conn)
 
     def forget(self, member: Member) -> None:
-        """A node does not know the session any more: open another one soon."""
+        """Reopen a session that the node rejected."""
         pool = self._pools.get((member.name, member.address))
         if pool is not None:
             pool.forget()
 
-    def _stale(self, pool: NodePool) -> None:
-        """A session has to be opened anew; called in any thread."""
-        pool.ask_at = min(pool.ask_at, time.monotonic() + _RETRY_S)
+    def _on_stale(self, pool: ConnectionPool) -> None:
+        pool.hello_at = min(pool.hello_at, time.monotonic() + _RETRY_S)
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._wanted.set)
+            self._loop.call_soon_threadsafe(self._wakeup.set)
 
-    def _soon(self, pool: NodePool) -> bool:
-        """Have a node told of views that are over; called in any thread.
-
-        Mostly the next request tells it before, and spares both sides a wake-up.
-        """
-        if pool.telling:
+    def _schedule_flush(self, pool: ConnectionPool) -> bool:
+        """Schedule a flush. Usually the next request carries the releases first."""
+        if pool.flush_scheduled:
             return True
         if self._loop is None or self.closed:
             return False
-        pool.telling = True
+        pool.flush_scheduled = True
         try:
-            self._loop.call_soon_threadsafe(self._loop.call_later, _TELL_S, self._tell, pool)
-        except RuntimeError:  # the loop ended meanwhile
-            pool.telling = False
-        return pool.telling
+            self._loop.call_soon_threadsafe(
+                self._loop.call_later, _FLUSH_DELAY_S, self._flush_soon, pool
+            )
+        except RuntimeError:  # the loop is closed
+            pool.flush_scheduled = False
+        return pool.flush_scheduled
 
-    # ------------------------------------------------------------ on the event loop
+    # Callable on the event loop only.
 
-    def _tell(self, pool: NodePool) -> None:
-        pool.telling = False
-        self.threads.aside(pool.flush)
+    def _flush_soon(self, pool: ConnectionPool) -> None:
+        pool.flush_scheduled = False
+        self.executor.submit(pool.flush)
 
-    def missed(self, member: Member) -> None:
-        """A node did not answer: if it has ended, let go of its memory."""
+    def on_probe_failure(self, member: Member) -> None:
+        """Unmap the node's shared memory if the node is dead."""
         pool = self._pools.get((member.name, member.address))
         if pool is not None:
-            self.threads.aside(pool.unmap)
+            self.executor.submit(pool.unmap)
 
-    def adopt(self, view: View) -> None:
-        """Take the members that there are now.
+    def update_members(self, meta: ClusterMetadata) -> None:
+        """Create and close pools to match the cluster map.
 
-        Blocks of the strong tier travel by gRPC, but for stores at a node on this machine: they may
-        be staged in shared memory.
+        The strong tier uses gRPC, except that stores to a local node are staged in shared memory.
         """
-        if view.strong:
+        if meta.strong:
             self.enabled = False
-            self._settled.set()
+            self._first_round_done.set()
             if self._transport not in (Transport.AUTO, Transport.SHM):
                 return
             self._transport = Transport.SHM
         elif not self.enabled:
             return
-        members = {(member.name, member.address): member for member in view.map.members}
+        members = {(member.name, member.address): member for member in meta.map.members}
         for key in self._pools.keys() - members.keys():
             self._pools.pop(key).close()
         for key, member in members.items():
             if key not in self._pools:
-                most = self._settings.bulk_channels_per_node
+                connections_max = self._settings.bulk_channels_per_node
                 poll_s = self._settings.poll_s
-                self._pools[key] = NodePool(member.name, most, self._stale, self._soon, poll_s)
+                self._pools[key] = ConnectionPool(
+                    member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
+                )
         self._members = members
-        if view.map_digest != self._map_digest:
-            self._map_digest = view.map_digest
+        if meta.map_digest != self._map_digest:
+            self._map_digest = meta.map_digest
             for pool in self._pools.values():
-                pool.ask_at = 0.0
-        self._wanted.set()
+                pool.hello_at = 0.0
+        self._wakeup.set()
 
-    async def settle(self, timeout_s: float) -> None:
-        """Wait until every node was asked once, or until the time is over."""
+    async def wait_ready(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for the first session attempt with every node."""
         if self.enabled:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._settled.wait()
+                    await self._first_round_done.wait()
             except TimeoutError:
                 return
 
@@ -566,80 +530,80 @@ class BulkPlane:
         self._loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
             while True:
-                self._wanted.clear()
+                self._wakeup.clear()
                 now = time.monotonic()
                 for key, pool in self._pools.items():
-                    if pool.ask_at <= now and not pool.asking:
-                        pool.asking = True
+                    if pool.hello_at <= now and not pool.hello_running:
+                        pool.hello_running = True
                         group.create_task(self._open(pool, self._members[key]))
-                await self._pause()
+                await self._wait_for_work()
 
-    async def _pause(self) -> None:
-        """Wait until a node is to be asked again, or somebody wants that at once."""
-        times = [pool.ask_at for pool in self._pools.values() if not pool.asking]
+    async def _wait_for_work(self) -> None:
+        times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]
         wait_s = max(min(times) - time.monotonic(), 0.0) if times else None
         try:
             async with asyncio.timeout(wait_s):
-                await self._wanted.wait()
+                await self._wakeup.wait()
         except TimeoutError:
             return
 
-    async def _open(self, pool: NodePool, member: Member) -> None:
+    async def _open(self, pool: ConnectionPool, member: Member) -> None:
         try:
             async with self._hellos:
                 await self._hello(pool, member)
         except KvorumError:
-            # Transfers go over gRPC meanwhile; those calls say what is the matter.
-            self._absent(pool)
+            # Requests fall back to gRPC, which reports the error.
+            self._retry_hello_later(pool)
         finally:
-            pool.asking = False
-            if not any(other.asking for other in self._pools.values()):
-                self._settled.set()
-            self._wanted.set()
+            pool.hello_running = False
+            if not any(other.hello_running for other in self._pools.values()):
+                self._first_round_done.set()
+            self._wakeup.set()
 
-    async def _hello(self, pool: NodePool, member: Member) -> None:
+    async def _hello(self, pool: ConnectionPool, member: Member) -> None:
         request = bulk_pb2.BulkServiceHelloRequest(
             context=request_context(self._map_digest), session=pool.token
         )
-        asked_at = time.monotonic()
-        answer = await self._caller.anonymous(
+        sent_at = time.monotonic()
+        response = await self._rpc.unary_untracked(
             member.name,
-            self._caller.link(member).bulk.Hello,
+            self._rpc.link(member).bulk.Hello,
             request,
             self._settings.probe_timeout_s,
         )
-        self._caller.health.of(member.name).observe(time.monotonic() - asked_at)
-        ways = choose(answer, member, self._transport, self._tls, loopback_only=self._loopback_only)
-        if len(answer.session) != limits.SESSION_TOKEN_BYTES or not ways:
-            self._absent(pool)
+        self._rpc.health.of(member.name).observe(time.monotonic() - sent_at)
+        endpoints = choose_endpoints(
+            response, member, self._transport, self._tls, loopback_only=self._loopback_only
+        )
+        if len(response.session) != limits.SESSION_TOKEN_BYTES or not endpoints:
+            self._retry_hello_later(pool)
             return
-        ttl_s = answer.session_ttl_ms / 1000
-        pool.opened(answer.session, asked_at + ttl_s, ways, self._map_digest)
-        end = time.monotonic() + self._settings.probe_timeout_s
-        if await self.threads.work(lambda: pool.prove(end, self.stall_s)):
+        ttl_s = response.session_ttl_ms / 1000
+        pool.set_session(response.session, sent_at + ttl_s, endpoints, self._map_digest)
+        deadline = time.monotonic() + self._settings.probe_timeout_s
+        if await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s)):
             pool.failures = 0
-            pool.ask_at = asked_at + max(ttl_s * _RENEW_AT, _RETRY_S)
+            pool.hello_at = sent_at + max(ttl_s * _RENEW_AT, _RETRY_S)
         else:
-            self._absent(pool)
+            self._retry_hello_later(pool)
 
-    def _absent(self, pool: NodePool) -> None:
-        """A node has no bulk plane, or none that can be reached: ask again, less and less often."""
-        wait_s = min(_RETRY_S * 2**pool.failures, ABSENT_S)
+    def _retry_hello_later(self, pool: ConnectionPool) -> None:
+        wait_s = min(_RETRY_S * 2**pool.failures, HELLO_RETRY_S_MAX)
         pool.failures = min(pool.failures + 1, 16)
-        pool.ask_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
-        self.threads.aside(pool.unmap)
+        pool.hello_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
+        self.executor.submit(pool.unmap)
 
     def close(self) -> None:
-        """Close every channel; transfers under way fail at once."""
+        """Close every connection; transfers in flight fail immediately."""
         self.closed = True
         for pool in self._pools.values():
             pool.close()
         self._pools.clear()
-        self.threads.close()
+        self.executor.close()
 
 
-class Lines(NamedTuple):
-    """The ways to nodes: gRPC, and the bulk plane where a node has it."""
+class Transports(NamedTuple):
+    """The two transports: gRPC, and the bulk protocol for nodes that support it."""
 
-    caller: Caller
-    plane: BulkPlane
+    rpc: RpcClient
+    bulk: BulkTransport

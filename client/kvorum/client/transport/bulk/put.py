@@ -1,4 +1,4 @@
-"""Putting: one PUT or COMMIT on one channel, from the caller's memory to every item's result."""
+"""Writes blocks over one bulk connection: PUT with a payload, or COMMIT from shared memory."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.checksums import chunks
-from kvorum.client.transport.bulk.connection import Channel
-from kvorum.client.transport.bulk.shm import Stage
-from kvorum.client.transport.bulk.stream import Patience
-from kvorum.client.transport.messages import Offer, _completed
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.shm import StagingArea
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.messages import PutBatch, with_checksums_at
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
@@ -30,208 +30,201 @@ from kvorum.v1.bulk import (
     usual_results,
 )
 
-OFFER_BYTES: Final = 4 << 20
-"""Bytes of the items of one offer, unless a single item has more."""
+BATCH_BYTES: Final = 4 << 20
+"""Payload limit of one batch; a single item may exceed it."""
 
 PENDING_MAX: Final = 8
-"""Offers whose answers have not been read; the node takes 32 requests at once."""
+"""Batches in flight; the node accepts 32 requests at once."""
 
 STAGE_BYTES: Final = 16 << 20
-"""Staging memory that a channel asks for."""
+"""Size of the staging area that a connection requests."""
 
 TRAILER_BYTES_MIN: Final = 512 << 10
-"""Smaller blocks are summed in less time than two more system calls take."""
+"""Below this size, checksumming first is cheaper than the two extra system calls."""
 
-_SUMMED_BYTES: Final = 1 << 20
-"""Bytes that are sent before they are summed: the processor's cache has them still."""
+_TRAILER_CHUNK_BYTES: Final = 1 << 20
+"""Bytes sent before they are checksummed, small enough to stay in the CPU cache."""
 
 _PUT: Final = int(Opcode.PUT)
 _COMMIT: Final = int(Opcode.COMMIT)
-_NEW: Final = tuple.__new__  # without a check of a length that is sure
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
-def put_once(channel: Channel, offer: Offer, patience: Patience) -> list[PutResult]:
-    """Store the items of a single offer, as `put`; for few bytes keeping count costs as much."""
-    stage = _stage(channel, patience)
-    size, count = offer.size, len(offer.items)
-    if stage is None or size > stage.octets.nbytes:
+def put_single(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult]:
+    """Fast path of `put` for a single batch, without the pipeline's bookkeeping."""
+    stage = _stage(conn, timeouts)
+    size, count = batch.size, len(batch.items)
+    if stage is None or size > stage.array.nbytes:
         opcode = _PUT
-        _send(channel, offer, size, patience)
+        _send(conn, batch, size, timeouts)
     else:
         opcode = _COMMIT
-        _commit(channel, offer, stage, 0, patience)
-    room = channel.room
-    got = channel.came = channel.stream.receive_any(room, patience)
-    number, incarnation = channel.number, channel.incarnation
-    results = usual_results(room, got, opcode, number, incarnation, count)
+        _commit(conn, batch, stage, 0, timeouts)
+    buffer = conn.buffer
+    got = conn.received = conn.stream.receive_any(buffer, timeouts)
+    request_id, incarnation = conn.request_id, conn.incarnation
+    results = usual_results(buffer, got, opcode, request_id, incarnation, count)
     if results is None:
-        channel.put_back()
-        results = _Putting(channel, None, patience, {number: (Opcode(opcode), count)}).settle()
-        if channel.ahead:
-            channel.refuse(ChecksumError(f"{channel.node} sent more than it was asked for"))
+        conn.unread()
+        results = _PutPipeline(conn, None, timeouts, {request_id: (Opcode(opcode), count)}).finish()
+        if conn.buffered:
+            conn.fail(ChecksumError(f"{conn.node} sent extra bytes after the response"))
     return results
 
 
-def put_staged(channel: Channel, offer: Offer, patience: Patience) -> list[PutResult] | None:
-    """Store the items of a single offer through the staging area, as `put_once`.
-
-    Returns None if there is none, or they are more than it holds: then nothing was sent.
-    """
-    stage = _stage(channel, patience)
-    if stage is None or offer.size > stage.octets.nbytes:
+def put_staged(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult] | None:
+    """Store one batch through the staging area; None, with nothing sent, if it does not fit."""
+    stage = _stage(conn, timeouts)
+    if stage is None or batch.size > stage.array.nbytes:
         return None
-    return put_once(channel, offer, patience)
+    return put_single(conn, batch, timeouts)
 
 
 def put(
-    channel: Channel,
-    offers: Callable[[int], Iterable[Offer]],
-    patience: Patience,
+    conn: Connection,
+    batches: Callable[[int], Iterable[PutBatch]],
+    timeouts: Timeouts,
 ) -> list[PutResult]:
-    """Store items, offer by offer; return one result for each item.
+    """Store items in pipelined batches and return one result per item.
 
-    They go over the connection, or through the staging area where there is one that is large
-    enough. An offer is made when those before it are on their way: while the node takes those, the
-    caller's thread computes checksums.
-
-    Args:
-        channel: the way.
-        offers: returns the offers; several items of one have at most so many bytes together.
-        patience: how long it may take.
-
-    Raises:
-        KvorumError: see `Channel`; what the node answered to the first offer that it refused.
+    `batches(bytes_max)` is consumed lazily, so the client checksums one batch while the node
+    processes the previous ones. A batch uses the staging area if it fits. Raises the error of the
+    first rejected batch.
     """
-    stage = _stage(channel, patience)
-    putting = _Putting(channel, stage, patience, {})
-    for offer in offers(OFFER_BYTES if stage is None else min(OFFER_BYTES, stage.octets.nbytes)):
-        putting.put(offer)
-    return putting.settle()
+    stage = _stage(conn, timeouts)
+    pipeline = _PutPipeline(conn, stage, timeouts, {})
+    for batch in batches(BATCH_BYTES if stage is None else min(BATCH_BYTES, stage.array.nbytes)):
+        pipeline.put(batch)
+    return pipeline.finish()
 
 
-class _Putting:
-    """Offers under way on one channel; their answers come in any order."""
+class _PutPipeline:
+    """Batches in flight on one connection; their responses may arrive in any order."""
 
     def __init__(
         self,
-        channel: Channel,
-        stage: Stage | None,
-        patience: Patience,
+        conn: Connection,
+        stage: StagingArea | None,
+        timeouts: Timeouts,
         pending: dict[int, tuple[Opcode, int]],
     ) -> None:
         self._results: dict[int, list[PutResult]] = {}
-        self._channel = channel
+        self._conn = conn
         self._stage = stage
-        self._patience = patience
+        self._timeouts = timeouts
         self._pending = pending
-        self._room_at = 0  # where the staging area is free
+        self._stage_offset = 0  # start of the free part of the staging area
 
-    def put(self, offer: Offer) -> None:
-        """Send an offer; its answer is waited for later, unless too many are under way."""
+    def put(self, batch: PutBatch) -> None:
+        """Send a batch, first waiting for responses if too many are in flight."""
         while len(self._pending) >= PENDING_MAX:
-            self._take()
-        size, count, stage = offer.size, len(offer.items), self._stage
-        if stage is None or size > stage.octets.nbytes:
-            request = _send(self._channel, offer, size, self._patience)
+            self._receive()
+        size, count, stage = batch.size, len(batch.items), self._stage
+        if stage is None or size > stage.array.nbytes:
+            request = _send(self._conn, batch, size, self._timeouts)
             self._pending[request] = (Opcode.PUT, count)
             return
-        if self._room_at + size > stage.octets.nbytes:
-            while self._pending:  # the area may be used anew when the answers are there
-                self._take()
-            self._room_at = 0
-        request = _commit(self._channel, offer, stage, self._room_at, self._patience)
-        self._room_at += size
+        if self._stage_offset + size > stage.array.nbytes:
+            while self._pending:  # the area is reusable once all its batches are acknowledged
+                self._receive()
+            self._stage_offset = 0
+        request = _commit(self._conn, batch, stage, self._stage_offset, self._timeouts)
+        self._stage_offset += size
         self._pending[request] = (Opcode.COMMIT, count)
 
-    def settle(self) -> list[PutResult]:
-        """Wait for all answers; return what became of the items, in their order."""
+    def finish(self) -> list[PutResult]:
+        """Wait for all responses and return the results in item order."""
         while self._pending:
-            self._take()
+            self._receive()
         return [result for at in sorted(self._results) for result in self._results[at]]
 
-    def _take(self) -> None:
-        """Wait for the next answer.
-
-        Raises:
-            KvorumError: see `put`; the answers to all other offers were read then, too.
-        """
-        error = self._take_one()
+    def _receive(self) -> None:
+        """Receive one response. On an error, drain the others so the connection stays usable."""
+        error = self._receive_one()
         if error is not None:
             while self._pending:
-                self._take_one()  # whatever it says: the channel is free for others afterwards
-            self._channel.refusal = error
+                self._receive_one()
+            self._conn.node_error = error
             raise error
 
-    def _take_one(self) -> KvorumError | None:
-        """Read one answer, to whichever offer; return the error that it is."""
-        channel = self._channel
-        header, answer = channel.next_frame(self._patience)
-        number = header.request_id
-        opcode, count = self._pending.pop(number, (Opcode.PUT, 0))
+    def _receive_one(self) -> KvorumError | None:
+        """Receive one response; return the error that the node sent, if any."""
+        conn = self._conn
+        header, response = conn.next_frame(self._timeouts)
+        request_id = header.request_id
+        opcode, count = self._pending.pop(request_id, (Opcode.PUT, 0))
         try:
-            channel.check(header, answer, number if count else 0, opcode)
+            conn.check(header, response, request_id if count else 0, opcode)
         except KvorumError as error:
-            if error is not channel.refusal:
+            if error is not conn.node_error:
                 raise
             return error
         if header.payload_bytes or not header.flags & LAST or header.count != count:
-            channel.refuse(
-                InternalError(f"{channel.node} answered another number of items", field="results")
+            conn.fail(
+                InternalError(
+                    f"invalid put response from {conn.node}: expected {count} results in one "
+                    f"frame, got {header.count}",
+                    field="results",
+                )
             )
-        self._results[number] = channel.parsed(parse_results, header, answer)
+        self._results[request_id] = conn.parse_body(parse_results, header, response)
         return None
 
 
-def _send(channel: Channel, offer: Offer, size: int, patience: Patience) -> int:
-    """Send an offer with its bytes; return the number of the request."""
-    is_one = len(offer.items) == offer.items[0].parts == 1
+def _send(conn: Connection, batch: PutBatch, size: int, timeouts: Timeouts) -> int:
+    """Send a batch with its payload and return the request id."""
+    is_one = len(batch.items) == batch.items[0].parts == 1
     try:
-        if is_one and size >= TRAILER_BYTES_MIN and channel.takes_trailers:
-            _send_trailed(channel, offer, patience)
+        if is_one and size >= TRAILER_BYTES_MIN and conn.supports_trailers:
+            _send_with_trailer(conn, batch, timeouts)
         else:
-            body = pack_put(offer.summed(), offer.writer, offer.condition)
-            frame = channel.frame(_PUT, 0, offer.handle, len(offer.items), body, patience.end, size)
-            channel.stream.send((frame, *chain.from_iterable(offer.runs)), patience)
+            body = pack_put(batch.with_checksums(), batch.writer, batch.condition)
+            frame = conn.frame(
+                _PUT, 0, batch.handle, len(batch.items), body, timeouts.deadline, size
+            )
+            conn.stream.send((frame, *chain.from_iterable(batch.runs)), timeouts)
     except (DeadlineError, UnavailableError):
-        channel.explain()
+        conn.raise_node_error()
         raise
-    offer.sent(size)
-    return channel.number
+    batch.sent(size)
+    return conn.request_id
 
 
-def _send_trailed(channel: Channel, offer: Offer, patience: Patience) -> None:
-    """Send one block with its checksums behind it: they are computed while the node receives."""
-    (item,), (runs,), send = offer.items, offer.runs, channel.stream.send
+def _send_with_trailer(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> None:
+    """Send one block followed by its checksums, computed while the node receives."""
+    (item,), (runs,), send = batch.items, batch.runs, conn.stream.send
     blank = bytes(4 * len(item.frame_sizes))
-    body = pack_put([_completed(item, blank, 0)], offer.writer, offer.condition)
+    body = pack_put([with_checksums_at(item, blank, 0)], batch.writer, batch.condition)
     size = item.size + len(blank)
-    # By itself: the node finds memory while the kernel copies the first bytes.
-    send((channel.frame(_PUT, TRAILER, offer.handle, 1, body, patience.end, size),), patience)
+    # Send the header alone: the node allocates while the kernel copies the first bytes.
+    send((conn.frame(_PUT, TRAILER, batch.handle, 1, body, timeouts.deadline, size),), timeouts)
     sums = FrameSums(item.frame_sizes)
-    for chunk in chunks(runs, _SUMMED_BYTES):
-        send(chunk, patience)
+    for chunk in chunks(runs, _TRAILER_CHUNK_BYTES):
+        send(chunk, timeouts)
         sums.update(*chunk)
-    send((sums.packed,), patience)
+    send((sums.packed,), timeouts)
 
 
-def _commit(channel: Channel, offer: Offer, stage: Stage, at: int, patience: Patience) -> int:
-    """Copy an offer's bytes to the staging area and send it; return the number of the request."""
-    items, count = offer.staged(stage, at), len(offer.items)
-    body = pack_put(items, offer.writer, offer.condition)
-    channel.stream.send_short(channel.frame(_COMMIT, 0, offer.handle, count, body, patience.end))
-    offer.sent(offer.size)
-    return channel.number
+def _commit(
+    conn: Connection, batch: PutBatch, stage: StagingArea, at: int, timeouts: Timeouts
+) -> int:
+    """Copy a batch to the staging area, send COMMIT and return the request id."""
+    items, count = batch.copy_to_stage(stage, at), len(batch.items)
+    body = pack_put(items, batch.writer, batch.condition)
+    conn.stream.send_short(conn.frame(_COMMIT, 0, batch.handle, count, body, timeouts.deadline))
+    batch.sent(batch.size)
+    return conn.request_id
 
 
-def _stage(channel: Channel, patience: Patience) -> Stage | None:
-    """Return the channel's staging area; None where there is none to be had.
+def _stage(conn: Connection, timeouts: Timeouts) -> StagingArea | None:
+    """Return the connection's staging area, or None to send payload over the socket.
 
-    A node that has lent all its staging memory takes stores as well as ever: offering them to
-    another one would tear parts that belong together apart.
+    Exhausted staging memory is no reason to fail over, which would split a block's parts across
+    nodes.
     """
-    if channel.shared is None:
+    if conn.shared is None:
         return None
     try:
-        return channel.open_stage(STAGE_BYTES, patience)
+        return conn.open_stage(STAGE_BYTES, timeouts)
     except OverloadedError:
         return None

@@ -1,14 +1,8 @@
-"""Shared memory of a node on the same machine: its arena, read-only, and the board of leases.
+"""Shared memory of a node on this machine: read-only arena, lease board and staging area.
 
-A view of the arena is good while its slot of the board holds the generation that came with it: the
-node changes the slot before it lets the memory go. Who reads first and looks at the board
-afterwards therefore knows whether what was read was what was meant.
-
-Located: where a lookup found blocks in the shared memory of a node on this machine.
-
-What was looked up can be read without asking the node again. It changes an entry of its lease board
-before it gives memory up, so whoever reads first and looks at the board afterwards knows whether
-what was read was what the lookup meant; checksums are compared besides.
+A lease is valid while its board slot holds the generation that it was granted with. The node
+changes the slot before it reuses the memory, so a reader validates its read by checking the board
+afterwards, as with a seqlock.
 """
 
 from __future__ import annotations
@@ -22,7 +16,8 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.transport.bulk.checksums import Checker, paired
+from kvorum.client.transport.bulk.checksums import corrupt_frames, paired
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, InternalError
 from kvorum.v1 import memfd
 from kvorum.v1.bulk import ARENA_HEAD_BYTES, Parts, Places, Same, ViewLease, Welcome, parse_places
@@ -33,20 +28,10 @@ _SLOT_BYTES: Final = 4
 
 
 class SharedMemory:
-    """The mapped arena and lease board of one life of a node.
+    """The mapped arena and lease board of one node incarnation.
 
-    Attributes:
-        arena: the arena's bytes, read-only.
-        incarnation: birth number of the node.
-        unread: lookups since the last read of blocks in this memory.
-
-    Args:
-        welcome: how large both are.
-        incarnation: birth number of the node.
-        descriptors: of the arena and of the board, in this order; they stay the caller's.
-
-    Raises:
-        InternalError: they are not what the node said, or could shrink under a reader.
+    `descriptors` are those of the arena and the board; the caller keeps ownership. Raises
+    `InternalError` if they are too small or not sealed against shrinking.
     """
 
     def __init__(self, welcome: Welcome, incarnation: int, descriptors: Sequence[int]) -> None:
@@ -58,7 +43,7 @@ class SharedMemory:
             )
         arena, board = descriptors
         self.incarnation = incarnation
-        self.unread = 0
+        self.lookups_since_read = 0
         mapped = _map(arena, ARENA_HEAD_BYTES + welcome.arena_bytes)
         self.arena: Array = np.frombuffer(mapped, dtype=np.uint8, offset=ARENA_HEAD_BYTES)
         self._bytes = self.arena.data
@@ -66,7 +51,7 @@ class SharedMemory:
         self._board = memoryview(slots).cast("B").cast("I")
 
     def pieces(self, offsets: Sequence[int], size: int) -> list[memoryview]:
-        """Return what lies at offsets, `size` bytes each; neighbours are one piece."""
+        """Return the `size` bytes at each offset, merging adjacent ranges."""
         begins = [offsets[0]]
         ends: list[int] = []
         end = offsets[0] + size
@@ -78,8 +63,8 @@ class SharedMemory:
         ends.append(end)
         return [self._bytes[at:end] for at, end in zip(begins, ends, strict=True)]
 
-    def holds(self, parts: Parts | Same) -> bool:
-        """Return whether parts, and the slot of the board that keeps them, lie in this memory."""
+    def contains(self, parts: Parts | Same) -> bool:
+        """Return whether the parts and their lease slot are within bounds."""
         size = self.arena.nbytes
         if isinstance(parts, Same):
             if max(parts.offsets) + parts.frames * parts.frame_bytes > size:
@@ -88,65 +73,53 @@ class SharedMemory:
             return False
         return not parts.generation or parts.slot < len(self._board)
 
-    def has(self, places: Places) -> bool:
-        """Return whether places, and the slots of the board beside them, lie in this memory."""
+    def contains_places(self, places: Places) -> bool:
+        """Return whether the locations and their lease slots are within bounds."""
         end = max(places.offsets) + places.frames * places.frame_bytes
         return end <= self.arena.nbytes and max(places.slots) < len(self._board)
 
-    def holds_still(self, slot: int, generation: int) -> bool:
-        """Return whether one lease still holds; as `valid`."""
+    def lease_valid(self, slot: int, generation: int) -> bool:
+        """Return whether one lease is still valid."""
         return self._board[slot] == generation
 
     def valid(self, leases: Iterable[tuple[int, int]]) -> bool:
-        """Return whether all leases still hold."""
+        """Return whether all leases are still valid."""
         board = self._board
-        for slot, generation in leases:  # noqa: SIM110  # `all` takes as long as all it asks for
+        for slot, generation in leases:  # noqa: SIM110  # faster than `all` with a generator
             if board[slot] != generation:
                 return False
         return True
 
 
 def _map(descriptor: int, size: int) -> mmap.mmap:
-    """Map a file that must be that large and cannot shrink: a reader would be killed."""
+    """Map a file read-only. It must be sealed, because shrinking would SIGBUS the reader."""
     found = os.fstat(descriptor).st_size
     if not 0 < size <= found:
         raise InternalError(
-            f"shared memory of {found} bytes came for {size}", field="welcome.arena_bytes"
+            f"shared memory size mismatch: expected {size} bytes, got {found}",
+            field="welcome.arena_bytes",
         )
     if not memfd.get_seals(descriptor) & memfd.SEAL_SHRINK:
-        raise InternalError("shared memory came that could shrink", field="welcome")
+        raise InternalError("shared memory is not sealed against shrinking", field="welcome")
     return mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
 
 
-class Stage:
-    """Writable memory of this connection alone, from which the node takes stores.
-
-    Attributes:
-        octets: the bytes.
-
-    Args:
-        descriptor: the memory; it stays the caller's.
-        size: its bytes.
-
-    Raises:
-        InternalError: it is smaller.
-    """
+class StagingArea:
+    """Writable memory, private to one connection, from which the node copies stored blocks."""
 
     def __init__(self, descriptor: int, size: int) -> None:
         if os.fstat(descriptor).st_size < size:
-            raise InternalError("the staging area is smaller than announced", field="stage")
-        self.octets: Array = np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8)
+            raise InternalError(
+                f"staging area is smaller than the announced {size} bytes", field="stage"
+            )
+        self.array: Array = np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8)
 
 
-class Located:
-    """The places of all blocks of a hit; another process, to which a hit may go, has none.
+class ShmLocations:
+    """Shared-memory locations of a hit's blocks, which let a read skip the request to the node.
 
-    Most lookups are not followed by a read, so they are taken apart by the first read.
-
-    Args:
-        shared: the memory.
-        packed: where the blocks lie in it, as the node said it.
-        count: blocks.
+    Parsed on the first read, because most lookups are not followed by one. Unpickles as None, since
+    the mapping is local to this process.
     """
 
     __slots__ = ("_count", "_packed", "_places", "shared")
@@ -161,23 +134,20 @@ class Located:
         return self._count
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _nowhere, ()
+        return type(None), ()
 
     @property
     def leases(self) -> list[ViewLease]:
-        """What the board holds while the bytes are there."""
+        """The leases that protect the blocks."""
         places = self._places
         return [] if places is None else list(map(ViewLease, places.slots, places.generations))
 
     def copy(self, destination: Destination, sizes: tuple[int, ...] | None) -> int:
-        """Copy all blocks; return their bytes, or 0 if they have to be asked for.
+        """Copy and verify all blocks; return the bytes copied, or 0 to fall back to a request.
 
-        Args:
-            destination: where they go; what was written of blocks that have to be asked for does
-                not count.
-            sizes: bytes of each frame of a block; None for any.
+        `sizes` are the expected frame sizes of a block; None accepts any.
         """
-        places = self._raw(sizes)
+        places = self._raw_places(sizes)
         if places is None:
             return 0
         _, frames, frame_bytes, _, _, offsets, checksums = places
@@ -186,42 +156,39 @@ class Located:
             runs = destination.place(0, count, size)
         except ChecksumError:
             return 0
-        checker = Checker((frame_bytes,) * (frames * count), checksums)
+        sums = FrameSums((frame_bytes,) * (frames * count))
         for source, target in paired(self.shared.pieces(offsets, size), runs):
             target[:] = source
-            checker.take(target)
-        return 0 if checker.bad or not self._hold(places) else size * count
+            sums.update(target)
+        return (
+            0 if corrupt_frames(sums, checksums) or not self._leases_valid(places) else size * count
+        )
 
-    def show(self, sizes: tuple[int, ...] | None, *, verify: bool) -> list[Array] | None:
-        """Return the bytes of each block where they lie; None if they have to be asked for."""
-        places = self._raw(sizes)
+    def view_blocks(self, sizes: tuple[int, ...] | None, *, verify: bool) -> list[Array] | None:
+        """Return each block without copying; None to fall back to a request."""
+        places = self._raw_places(sizes)
         if places is None:
             return None
         _, frames, frame_bytes, _, _, offsets, checksums = places
         size, arena = frames * frame_bytes, self.shared.arena
-        octets = [arena[offset : offset + size] for offset in offsets]
+        arrays = [arena[offset : offset + size] for offset in offsets]
         if verify:
-            checker = Checker((frame_bytes,) * (frames * len(offsets)), checksums)
-            for piece in octets:
-                checker.take(piece.data)
-            if checker.bad or not self._hold(places):
+            sums = FrameSums((frame_bytes,) * (frames * len(offsets)))
+            sums.update(*[array.data for array in arrays])
+            if corrupt_frames(sums, checksums) or not self._leases_valid(places):
                 return None
-        return octets
+        return arrays
 
-    def _raw(self, sizes: Sequence[int] | None) -> Places | None:
-        """Return the places if raw blocks with frames of these sizes lie there still."""
-        places, self.shared.unread = self._places, 0
+    def _raw_places(self, sizes: Sequence[int] | None) -> Places | None:
+        """Return the locations if the blocks are raw, of these frame sizes and still leased."""
+        places, self.shared.lookups_since_read = self._places, 0
         if places is None:
             places = parse_places(self._packed, self._count)
-            if places is None or not self.shared.has(places):
+            if places is None or not self.shared.contains_places(places):
                 return None
             self._places = places
         is_wanted = sizes is None or sizes == repeated(places.frame_bytes, places.frames)
-        return places if is_wanted and not places.codec and self._hold(places) else None
+        return places if is_wanted and not places.codec and self._leases_valid(places) else None
 
-    def _hold(self, places: Places) -> bool:
+    def _leases_valid(self, places: Places) -> bool:
         return self.shared.valid(zip(places.slots, places.generations, strict=True))
-
-
-def _nowhere() -> None:
-    """Take the place of what has none in another process."""

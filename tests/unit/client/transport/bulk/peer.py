@@ -15,10 +15,10 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
-from kvorum.client.transport.bulk.get import Getting, Request
-from kvorum.client.transport.bulk.stream import Patience, Stream
+from kvorum.client.transport.bulk.get import BulkGet, GetRequest
+from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.core.checksum import crc32c
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
@@ -33,9 +33,9 @@ GUARD: Final = 0xA5
 Asked = tuple[bulk.Header, bytes, bytes]
 
 
-def patience(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Patience:
+def timeouts(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Timeouts:
     """Return patience from now on."""
-    return Patience(time.monotonic() + end_s, stall_s)
+    return Timeouts(time.monotonic() + end_s, stall_s)
 
 
 class Peer:
@@ -44,8 +44,8 @@ class Peer:
     def __init__(self) -> None:
         self.socket, theirs = socket.socketpair()
         self.socket.settimeout(TIMEOUT_S)
-        self.channel = Channel(Stream(theirs, NODE), Endpoint(Transport.TCP, "x:1"), DIGEST)
-        self.channel.incarnation = INCARNATION
+        self.conn = Connection(SocketStream(theirs, NODE), Endpoint(Transport.TCP, "x:1"), DIGEST)
+        self.conn.incarnation = INCARNATION
 
     def take(self) -> Asked:
         """Return the next request: header, body and payload."""
@@ -80,7 +80,7 @@ class Peer:
 
 
 @contextmanager
-def playing(script: Callable[[Peer], None]) -> Iterator[Channel]:
+def playing(script: Callable[[Peer], None]) -> Iterator[Connection]:
     """Yield a channel whose other end follows a script."""
     peer = Peer()
 
@@ -93,9 +93,9 @@ def playing(script: Callable[[Peer], None]) -> Iterator[Channel]:
     thread = threading.Thread(target=play)
     thread.start()
     try:
-        yield peer.channel
+        yield peer.conn
     finally:
-        peer.channel.close()
+        peer.conn.close()
         thread.join(TIMEOUT_S)
         peer.close()
     assert not thread.is_alive()
@@ -133,9 +133,9 @@ class Room:
         sizes = [SIZE] * self.count
         self.destination = PackedDestination(inside, sizes, None, "uint8")
 
-    def getting(self, channel: Channel, wait: Patience, first_wait_s: float = 20.0) -> Getting:
+    def bulk_get(self, conn: Connection, wait: Timeouts, first_wait_s: float = 20.0) -> BulkGet:
         """Return a GET of all positions."""
-        request = Request(
+        request = GetRequest(
             items=[bulk.GetItem(bytes([at]) * 64, 0, 1) for at in range(self.count)],
             positions=range(self.count),
             frame_sizes=(SIZE,),
@@ -145,7 +145,7 @@ class Room:
             claim=self.claimed,
             done=self.outcomes.__setitem__,
         )
-        return Getting(channel, request, wait, first_wait_s)
+        return BulkGet(conn, request, wait, first_wait_s)
 
     def block(self, at: int) -> bytes:
         """Return the bytes of a position."""

@@ -1,4 +1,4 @@
-"""Checker: frames are told good from bad however their bytes are cut into pieces."""
+"""Corrupt frames are detected however their bytes are split into pieces."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from kvorum.client.transport.bulk.checksums import (
     CHUNK_BYTES,
-    Checker,
     chunks,
-    copy_summed,
-    frame_sums,
+    copy_with_checksums,
+    corrupt_frames,
+    packed_checksums,
 )
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums, crc32c
 
 
 @given(
@@ -36,12 +36,12 @@ def test_exactly_the_frames_that_differ_are_bad(
         for at, frame in enumerate(frames)
     ]
     stream = memoryview(b"".join(sent))
-    checker = Checker([len(frame) for frame in frames], sums)
+    checker = FrameSums([len(frame) for frame in frames])
     for cut in cuts:
-        checker.take(stream[:cut])
+        checker.update(stream[:cut])
         stream = stream[cut:]
-    checker.take(stream)
-    assert set(checker.bad) == wrong
+    checker.update(stream)
+    assert set(corrupt_frames(checker, sums)) == wrong
 
 
 @given(st.lists(st.integers(0, 3 * CHUNK_BYTES), max_size=6))
@@ -57,7 +57,7 @@ def test_groups_are_of_one_size_and_nothing_is_lost(sizes: list[int]) -> None:
 def test_a_copy_has_the_bytes_and_the_checksum_of_what_was_copied(size: int) -> None:
     data = os.urandom(size)
     target = np.zeros(size + 2, dtype=np.uint8)
-    sums = copy_summed(target[1:-1], [memoryview(data)], [size])
+    sums = copy_with_checksums(target[1:-1], [memoryview(data)], [size])
     assert target[1:-1].tobytes() == data
     assert (target[0], target[-1]) == (0, 0)
     assert sums == struct.pack("<I", crc32c(data))
@@ -74,6 +74,6 @@ def test_runs_and_frames_need_not_have_the_same_borders(runs: list[bytes], cuts:
     sizes, views = [len(frame) for frame in frames], [memoryview(run) for run in runs]
     wanted = b"".join(struct.pack("<I", crc32c(frame)) for frame in frames)
     target = np.zeros(len(data), dtype=np.uint8)
-    assert frame_sums(views, sizes) == wanted
-    assert copy_summed(target, views, sizes) == wanted
+    assert packed_checksums(views, sizes) == wanted
+    assert copy_with_checksums(target, views, sizes) == wanted
     assert target.tobytes() == data

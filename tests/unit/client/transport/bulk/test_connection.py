@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.bulk.shm import SharedMemory
-from kvorum.client.transport.messages import Offer
+from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,
@@ -30,7 +30,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.v1 import bulk, memfd
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, patience, playing
+from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, timeouts
 
 KEYS = (bytes(64), bytes([1]) * 64)
 FOUND = bulk.Found(2, 1_000, 5, [bulk.BlockState(0, 0, 1, 10, 3), bulk.BlockState(1, 0, 0, 0, 0)])
@@ -42,16 +42,16 @@ def told(peer: Peer, found: bulk.Found = FOUND) -> None:
     peer.answer(asked, bulk.pack_found(found), flags=flags, count=len(found.states))
 
 
-def look(channel: Channel, lease_ms: int, wait_s: float) -> bulk.Found | None:
+def view_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.Found | None:
     """Ask which of two blocks are present, and wait so long for the answer."""
-    wait = patience()
-    channel.ask_lookup(1, KEYS, lease_ms, wait.end)
-    return channel.found(len(KEYS), wait, wait_s)
+    wait = timeouts()
+    conn.send_plain_lookup(1, KEYS, lease_ms, wait.deadline)
+    return conn.receive_lookup(len(KEYS), wait, wait_s)
 
 
 def test_a_lookup_comes_back_as_the_node_said_it() -> None:
-    with playing(told) as channel:
-        assert look(channel, 1_000, 5.0) == FOUND
+    with playing(told) as conn:
+        assert view_blocks(conn, 1_000, 5.0) == FOUND
 
 
 def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
@@ -64,11 +64,11 @@ def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
         peer.answer((first, b"", b""), body)
         told(peer)
 
-    with playing(script) as channel:
-        assert look(channel, 0, 0.01) is None
-        assert channel.open
+    with playing(script) as conn:
+        assert view_blocks(conn, 0, 0.01) is None
+        assert conn.open
         later.set()
-        assert look(channel, 0, 5.0) == FOUND
+        assert view_blocks(conn, 0, 5.0) == FOUND
 
 
 def test_a_node_that_owes_too_many_answers_loses_the_channel() -> None:
@@ -76,19 +76,19 @@ def test_a_node_that_owes_too_many_answers_loses_the_channel() -> None:
         for _ in range(9):
             peer.take()
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         for _ in range(5):
-            assert look(channel, 0, 0.0) is None
-        assert not channel.open
+            assert view_blocks(conn, 0, 0.0) is None
+        assert not conn.open
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_a_lookup_that_describes_other_blocks_ends_the_channel(count: int) -> None:
     found = bulk.Found(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
-    with playing(lambda peer: told(peer, found)) as channel:
+    with playing(lambda peer: told(peer, found)) as conn:
         with pytest.raises(ChecksumError):
-            look(channel, 0, 5.0)
-        assert not channel.open
+            view_blocks(conn, 0, 5.0)
+        assert not conn.open
 
 
 def test_more_than_was_asked_for_ends_the_channel() -> None:
@@ -108,10 +108,10 @@ def test_more_than_was_asked_for_ends_the_channel() -> None:
         )
         peer.socket.sendall(frame + frame)
 
-    with playing(twice) as channel, pytest.raises(ChecksumError, match="more than"):
-        look(channel, 0, 5.0)
-    with playing(script) as channel:
-        look(channel, 0, 5.0)
+    with playing(twice) as conn, pytest.raises(ChecksumError, match="extra bytes"):
+        view_blocks(conn, 0, 5.0)
+    with playing(script) as conn:
+        view_blocks(conn, 0, 5.0)
 
 
 def test_a_namespace_is_opened_once() -> None:
@@ -122,9 +122,9 @@ def test_a_namespace_is_opened_once() -> None:
         opened.append(bulk.parse_open(asked[1]))
         peer.answer(asked, handle=9)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         digest = bytes([3]) * 64
-        assert [channel.handle("ns", digest, patience()) for _ in range(3)] == [9, 9, 9]
+        assert [conn.handle("ns", digest, timeouts()) for _ in range(3)] == [9, 9, 9]
     assert opened == [bulk.Opening(bytes([3]) * 64, "ns")]
 
 
@@ -133,19 +133,19 @@ def test_giving_up_ends_the_wait_of_another_thread() -> None:
         peer.take()
         peer.take()
 
-    with playing(script) as channel:
-        timer = threading.Timer(0.05, channel.give_up)
+    with playing(script) as conn:
+        timer = threading.Timer(0.05, conn.abort)
         timer.start()
-        with pytest.raises(UnavailableError, match="given up"):
-            channel.ask(bulk.Opcode.PING, b"", patience())
-        assert not channel.open
+        with pytest.raises(UnavailableError, match="aborted"):
+            conn.call(bulk.Opcode.PING, b"", timeouts())
+        assert not conn.open
         timer.join()
 
 
 # ------------------------------------------------------------ stores
 
 
-def offer(*data: bytes) -> Offer:
+def batch(*data: bytes) -> PutBatch:
     items = [
         bulk.PutItem(
             key=bytes([at]) * 64,
@@ -154,13 +154,13 @@ def offer(*data: bytes) -> Offer:
             slot=0,
             part=0,
             parts=1,
-            frame_sizes=(len(octets),),
-            frame_crc32c=struct.pack("<I", crc32c(octets)),
-            size=len(octets),
+            frame_sizes=(len(array),),
+            frame_crc32c=struct.pack("<I", crc32c(array)),
+            size=len(array),
         )
-        for at, octets in enumerate(data)
+        for at, array in enumerate(data)
     ]
-    return Offer(items, [[memoryview(octets)] for octets in data], "w", bulk.IF_ABSENT, 1)
+    return PutBatch(items, [[memoryview(array)] for array in data], "w", bulk.IF_ABSENT, 1)
 
 
 def test_a_store_sends_its_bytes_in_order_and_takes_every_result() -> None:
@@ -173,8 +173,8 @@ def test_a_store_sends_its_bytes_in_order_and_takes_every_result() -> None:
         peer.answer(asked, bulk.pack_results(results), count=2)
 
     data = (os.urandom(300_000), os.urandom(7))
-    with playing(script) as channel:
-        assert put(channel, lambda _: [offer(*data)], patience()) == results
+    with playing(script) as conn:
+        assert put(conn, lambda _: [batch(*data)], timeouts()) == results
     assert got == [b"".join(data)]
 
 
@@ -184,10 +184,10 @@ def test_another_number_of_results_ends_the_channel(count: int) -> None:
         results = [bulk.PutResult(1)] * count
         peer.answer(peer.take(), bulk.pack_results(results), count=count)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
-            put(channel, lambda _: [offer(b"a", b"b")], patience())
-        assert not channel.open
+            put(conn, lambda _: [batch(b"a", b"b")], timeouts())
+        assert not conn.open
 
 
 def test_a_store_that_is_refused_before_its_end_says_why() -> None:
@@ -199,10 +199,10 @@ def test_a_store_that_is_refused_before_its_end_says_why() -> None:
         peer.answer(asked, body, opcode=bulk.Opcode.ERROR, flags=flags)
         peer.socket.shutdown(0)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(KvorumError) as caught:
-            put(channel, lambda _: [offer(bytes(8 << 20))], patience(stall_s=0.3))
-        assert not channel.open
+            put(conn, lambda _: [batch(bytes(8 << 20))], timeouts(stall_s=0.3))
+        assert not conn.open
     assert isinstance(caught.value, TooLargeError | UnavailableError | DeadlineError)
 
 
@@ -226,7 +226,7 @@ def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
     def serve() -> None:
         peer = Peer()
         peer.close()
-        peer.channel.close()
+        peer.conn.close()
         peer.socket, _ = server.accept()
         peer.answer(peer.take(), bulk.pack_welcome(welcome(node="other-a-0")))
         peer.close()
@@ -234,7 +234,7 @@ def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
     thread = threading.Thread(target=serve)
     thread.start()
     with pytest.raises(IncarnationError):
-        Channel.connect(Endpoint(Transport.UNIX, path), NODE, bytes(32), DIGEST, patience())
+        Connection.connect(Endpoint(Transport.UNIX, path), NODE, bytes(32), DIGEST, timeouts())
     thread.join()
     server.close()
 
@@ -267,9 +267,9 @@ def test_a_lease_holds_while_its_slot_has_its_generation() -> None:
     os.pwrite(board, struct.pack("<I", 10), 8)
     assert not shared.valid(leases)
     inside = bulk.Parts(0, 3, 1, 0, 0, [bulk.Part(0, offset=4_000, size=96)])
-    assert shared.holds(inside)
-    assert not shared.holds(inside._replace(slot=4))
-    assert not shared.holds(inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
+    assert shared.contains(inside)
+    assert not shared.contains(inside._replace(slot=4))
+    assert not shared.contains(inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
 
 
 def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
@@ -278,9 +278,9 @@ def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
         for at in (2, 0, 1):
             peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1, None, 1, at + 1)]), count=1)
 
-    with playing(script) as channel:
-        offers = [offer(bytes([at]) * 9) for at in range(3)]
-        stored = put(channel, lambda _: offers, patience())
+    with playing(script) as conn:
+        batches = [batch(bytes([at]) * 9) for at in range(3)]
+        stored = put(conn, lambda _: batches, timeouts())
     assert [result.group for result in stored] == [1, 2, 3]
 
 
@@ -294,9 +294,9 @@ def test_after_an_offer_that_was_refused_the_channel_is_as_good_as_before() -> N
             else:
                 peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1)]), count=1)
 
-    with playing(script) as channel:
-        offers = [offer(bytes([at]) * 9) for at in range(3)]
+    with playing(script) as conn:
+        batches = [batch(bytes([at]) * 9) for at in range(3)]
         with pytest.raises(TooLargeError) as caught:
-            put(channel, lambda _: offers, patience())
-        assert channel.open
-        assert caught.value is channel.refusal
+            put(conn, lambda _: batches, timeouts())
+        assert conn.open
+        assert caught.value is conn.node_error

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.client import Tls
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.endpoints import Endpoint, boot_id, choose, connect
+from kvorum.client.transport.bulk.endpoints import Endpoint, boot_id, choose_endpoints, connect
 from kvorum.core.errors import UnavailableError
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
@@ -29,15 +29,15 @@ def offer(*, boot: str | None = None, **changes: Any) -> bulk_pb2.BulkServiceHel
     )
 
 
-def ways(
+def endpoints(
     answer: bulk_pb2.BulkServiceHelloResponse,
     transport: str,
     tls: Tls | None = None,
     *,
     loopback_only: bool = False,
 ) -> list[tuple[str, str]]:
-    found = choose(answer, MEMBER, Transport(transport), tls, loopback_only=loopback_only)
-    return [(way.transport.value, way.address) for way in found]
+    found = choose_endpoints(answer, MEMBER, Transport(transport), tls, loopback_only=loopback_only)
+    return [(endpoint.transport.value, endpoint.address) for endpoint in found]
 
 
 @pytest.mark.parametrize(
@@ -51,26 +51,26 @@ def ways(
     ],
 )
 def test_a_setting_picks_among_the_ways(transport: str, taken: list[tuple[str, str]]) -> None:
-    assert ways(offer(), transport) == taken
+    assert endpoints(offer(), transport) == taken
 
 
 @pytest.mark.parametrize("boot", ["", "another machine"])
 def test_on_another_machine_a_socket_is_no_way(boot: str) -> None:
-    assert ways(offer(boot=boot), "auto") == [("tcp", "127.0.0.1:9")]
-    assert ways(offer(boot=boot), "shm") == []
+    assert endpoints(offer(boot=boot), "auto") == [("tcp", "127.0.0.1:9")]
+    assert endpoints(offer(boot=boot), "shm") == []
 
 
 def test_encryption_is_neither_dropped_nor_made_up() -> None:
-    assert ways(offer(), "tcp", CERTIFICATES) == []
-    assert ways(offer(tls=True), "tcp") == []
-    assert ways(offer(tls=True), "tcp", CERTIFICATES) == [("tcp", "127.0.0.1:9")]
+    assert endpoints(offer(), "tcp", CERTIFICATES) == []
+    assert endpoints(offer(tls=True), "tcp") == []
+    assert endpoints(offer(tls=True), "tcp", CERTIFICATES) == [("tcp", "127.0.0.1:9")]
 
 
 def test_a_session_of_a_token_stays_on_the_machine_in_plain_text() -> None:
     far = offer(address="10.0.0.1:9")
-    assert ways(far, "tcp") == [("tcp", "10.0.0.1:9")]
-    assert ways(far, "tcp", loopback_only=True) == []
-    assert ways(offer(), "tcp", loopback_only=True) == [("tcp", "127.0.0.1:9")]
+    assert endpoints(far, "tcp") == [("tcp", "10.0.0.1:9")]
+    assert endpoints(far, "tcp", loopback_only=True) == []
+    assert endpoints(offer(), "tcp", loopback_only=True) == [("tcp", "127.0.0.1:9")]
 
 
 @pytest.mark.parametrize(
@@ -87,11 +87,11 @@ def test_a_session_of_a_token_stays_on_the_machine_in_plain_text() -> None:
 def test_an_address_is_one_that_can_be_reached_or_none(
     said: str, taken: list[tuple[str, str]]
 ) -> None:
-    assert ways(offer(address=said), "tcp") == taken
+    assert endpoints(offer(address=said), "tcp") == taken
 
 
 @pytest.mark.parametrize(
-    "way",
+    "endpoint",
     [
         Endpoint(Transport.TCP, "127.0.0.1:1"),
         Endpoint(Transport.SHM, "/nowhere/s"),
@@ -99,6 +99,6 @@ def test_an_address_is_one_that_can_be_reached_or_none(
         Endpoint(Transport.TCP, "127.0.0.1:1", Tls(ca=b"no certificate")),
     ],
 )
-def test_what_cannot_be_reached_is_unavailable(way: Endpoint) -> None:
+def test_what_cannot_be_reached_is_unavailable(endpoint: Endpoint) -> None:
     with pytest.raises(UnavailableError):
-        connect(way, 0.5, "n-a-0")
+        connect(endpoint, 0.5, "n-a-0")

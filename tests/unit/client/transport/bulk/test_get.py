@@ -31,8 +31,8 @@ from tests.unit.client.transport.bulk.peer import (
     blocks,
     part,
     parts,
-    patience,
     playing,
+    timeouts,
 )
 
 Script = Callable[[Peer], None]
@@ -49,9 +49,9 @@ def honest(data: list[bytes]) -> Script:
 def test_blocks_land_in_their_places() -> None:
     data = list(blocks(5))
     room = Room(5)
-    with playing(honest(data)) as channel:
-        room.getting(channel, patience()).run()
-        assert channel.open
+    with playing(honest(data)) as conn:
+        room.bulk_get(conn, timeouts()).run()
+        assert conn.open
     assert [room.block(at) for at in range(5)] == data
     assert room.outcomes == dict.fromkeys(range(5), True)
     assert room.guarded()
@@ -72,8 +72,8 @@ def test_frames_of_an_answer_may_come_in_any_order() -> None:
         peer.answer(asked, parts(*map(part, data[:2])), b"".join(data[:2]), count=2)
 
     room = Room(4)
-    with playing(script) as channel:
-        room.getting(channel, patience()).run()
+    with playing(script) as conn:
+        room.bulk_get(conn, timeouts()).run()
     assert [room.block(at) for at in range(4)] == list(data)
 
 
@@ -93,13 +93,13 @@ def test_a_flipped_bit_is_found_and_reported_and_spoils_its_block_alone(bit: int
         peer.answer(report, bulk.pack_verdicts([True]), count=1)
 
     room = Room(3)
-    with playing(script) as channel:
-        getting = room.getting(channel, patience())
-        getting.run()
-        assert channel.open
+    with playing(script) as conn:
+        bulk_get = room.bulk_get(conn, timeouts())
+        bulk_get.run()
+        assert conn.open
     assert room.outcomes == {0: True, 1: MissReason.CHECKSUM, 2: True}
     assert (room.block(0), room.block(2)) == (data[0], data[2])
-    assert (getting.corrupt, [item.key[0] for item in reported[0]]) == (1, [1])
+    assert (bulk_get.corrupt, [item.key[0] for item in reported[0]]) == (1, [1])
 
 
 def test_a_miss_has_its_reason_and_the_others_their_bytes() -> None:
@@ -110,8 +110,8 @@ def test_a_miss_has_its_reason_and_the_others_their_bytes() -> None:
         peer.answer(peer.take(), body, data[0] + data[2], count=3)
 
     room = Room(3)
-    with playing(script) as channel:
-        room.getting(channel, patience()).run()
+    with playing(script) as conn:
+        room.bulk_get(conn, timeouts()).run()
     assert room.outcomes == {0: True, 1: MissReason.EVICTED, 2: True}
     assert (room.block(0), room.block(2)) == (data[0], data[2])
 
@@ -120,9 +120,9 @@ def test_a_block_that_another_answer_writes_is_passed_over() -> None:
     data = list(blocks(3))
     room = Room(3, claimed=lambda at: at != 1)
     before = room.block(1)
-    with playing(honest(data)) as channel:
-        room.getting(channel, patience()).run()
-        assert channel.open
+    with playing(honest(data)) as conn:
+        room.bulk_get(conn, timeouts()).run()
+        assert conn.open
     assert room.outcomes == {0: True, 1: False, 2: True}
     assert room.block(1) == before
 
@@ -145,19 +145,19 @@ def test_another_block_than_asked_for_is_passed_over(lie: dict[str, object]) -> 
 
     room = Room(2)
     before = room.block(0)
-    with playing(script) as channel:
-        getting = room.getting(channel, patience())
-        getting.run()
+    with playing(script) as conn:
+        bulk_get = room.bulk_get(conn, timeouts())
+        bulk_get.run()
     assert room.outcomes == {0: MissReason.CHECKSUM, 1: True}
-    assert (room.block(0), getting.corrupt) == (before, 1)
+    assert (room.block(0), bulk_get.corrupt) == (before, 1)
 
 
 def test_a_part_that_is_longer_than_its_place_is_not_written() -> None:
     data = [bytes(SIZE + 1), bytes(SIZE)]
     room = Room(2)
     before = room.block(0)
-    with playing(honest(data)) as channel:
-        room.getting(channel, patience()).run()
+    with playing(honest(data)) as conn:
+        room.bulk_get(conn, timeouts()).run()
     assert room.outcomes == {0: MissReason.CHECKSUM, 1: True}
     assert room.block(0) == before
     assert room.guarded()
@@ -260,10 +260,10 @@ def test_an_answer_that_is_none_ends_the_channel(
         peer.close()
 
     room = Room(2)
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(error):
-            room.getting(channel, patience()).run()
-        assert not channel.open
+            room.bulk_get(conn, timeouts()).run()
+        assert not conn.open
     assert room.guarded()
 
 
@@ -272,8 +272,8 @@ def test_another_life_of_the_node_is_not_heard() -> None:
         data = blocks(1)[0]
         peer.answer(peer.take(), parts(part(data)), data, count=1, incarnation=INCARNATION + 1)
 
-    with playing(script) as channel, pytest.raises(IncarnationError):
-        Room(1).getting(channel, patience()).run()
+    with playing(script) as conn, pytest.raises(IncarnationError):
+        Room(1).bulk_get(conn, timeouts()).run()
 
 
 @pytest.mark.parametrize("flags", [0, bulk.FATAL])
@@ -285,10 +285,10 @@ def test_an_error_is_the_answer_and_only_a_fatal_one_ends_the_channel(flags: int
         flagged = bulk.REPLY | bulk.LAST | flags
         peer.answer(asked, bulk.pack_error(error), opcode=bulk.Opcode.ERROR, flags=flagged)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(OverloadedError) as caught:
-            Room(1).getting(channel, patience()).run()
-        assert channel.open is not bool(flags)
+            Room(1).bulk_get(conn, timeouts()).run()
+        assert conn.open is not bool(flags)
     assert caught.value.retry_after_s == 0.5
 
 
@@ -311,10 +311,10 @@ def test_a_connection_that_breaks_keeps_what_came(sent: int) -> None:
         peer.close()
 
     room = Room(2)
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(UnavailableError):
-            room.getting(channel, patience()).run()
-        assert not channel.open
+            room.bulk_get(conn, timeouts()).run()
+        assert not conn.open
     assert True not in room.outcomes.values()
     assert room.guarded()
 
@@ -326,17 +326,17 @@ def test_a_node_that_stops_in_the_middle_costs_its_stall_and_no_more() -> None:
         peer.socket.recv(1)  # until the client gives up
         del asked
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(DeadlineError, match="no progress"):
-            Room(1).getting(channel, patience(stall_s=0.05)).run()
-        assert not channel.open
+            Room(1).bulk_get(conn, timeouts(stall_s=0.05)).run()
+        assert not conn.open
 
 
 def test_a_node_that_does_not_begin_is_left_early() -> None:
     def script(peer: Peer) -> None:
         peer.take()
 
-    with playing(script) as channel:
-        with pytest.raises(DeadlineError, match="did not begin"):
-            Room(1).getting(channel, patience(), first_wait_s=0.02).run()
-        assert not channel.open
+    with playing(script) as conn:
+        with pytest.raises(DeadlineError, match="no response from"):
+            Room(1).bulk_get(conn, timeouts(), first_wait_s=0.02).run()
+        assert not conn.open

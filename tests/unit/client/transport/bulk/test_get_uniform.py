@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.checksums import paired
-from kvorum.client.transport.bulk.get import Blocks, Getting, Request, Whole
+from kvorum.client.transport.bulk.get import BulkGet, ExclusiveWrite, GetItems, GetRequest
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import (
@@ -16,23 +16,23 @@ from tests.unit.client.transport.bulk.peer import (
     blocks,
     part,
     parts,
-    patience,
     playing,
+    timeouts,
 )
 
 
-def fetch(room: Room, script: object) -> Getting:
+def fetch(room: Room, script: object) -> BulkGet:
     """Fetch all positions of a room that nobody else writes to."""
     located = [
         LocatedBlock(at, bytes([at]) * 64, 0, 1, SIZE, 1, ("n",)) for at in range(room.count)
     ]
-    items = Blocks(located, 0, (0, 0))
+    items = GetItems(located, 0, (0, 0))
 
     def done(begin: int, end: int) -> None:
         room.outcomes.update(dict.fromkeys(range(begin, end), True))
 
-    with playing(script) as channel:  # type: ignore[arg-type]  # a script
-        request = Request(
+    with playing(script) as conn:  # type: ignore[arg-type]  # a script
+        request = GetRequest(
             items=items,
             positions=range(room.count),
             frame_sizes=(SIZE,),
@@ -41,17 +41,17 @@ def fetch(room: Room, script: object) -> Getting:
             destination=room.destination,
             claim=lambda _: True,
             done=room.outcomes.__setitem__,
-            whole=Whole(items, done),
+            whole=ExclusiveWrite(items, done),
         )
-        getting = Getting(channel, request, patience(), 20.0)
-        getting.run()
-        assert channel.open
-    return getting
+        bulk_get = BulkGet(conn, request, timeouts(), 20.0)
+        bulk_get.run()
+        assert conn.open
+    return bulk_get
 
 
 def test_the_request_is_the_one_that_single_items_make() -> None:
     located = [LocatedBlock(at, bytes([at]) * 64, 7, 9, SIZE, 1, ("n",)) for at in range(3)]
-    items = Blocks(located, 2, (1, 4))
+    items = GetItems(located, 2, (1, 4))
     assert items.packed(5, 6) == bulk.pack_read(list(items), 5, 6)
     assert items[1] == bulk.GetItem(bytes([1]) * 64, 2, 9, 7, 1, 4)
 
@@ -64,10 +64,10 @@ def test_a_frame_of_equal_blocks_lands_as_a_whole() -> None:
         peer.answer(asked, parts(*map(part, data)), b"".join(data), count=5)
 
     room = Room(5)
-    getting = fetch(room, script)
+    bulk_get = fetch(room, script)
     assert [room.block(at) for at in range(5)] == list(data)
     assert room.outcomes == dict.fromkeys(range(5), True)
-    assert getting.payload_bytes == 5 * SIZE
+    assert bulk_get.payload_bytes == 5 * SIZE
     assert room.guarded()
 
 
@@ -83,10 +83,10 @@ def test_a_flipped_bit_costs_its_own_block_alone() -> None:
         peer.answer(report, b"\x01", count=1)
 
     room = Room(4)
-    getting = fetch(room, script)
+    bulk_get = fetch(room, script)
     assert room.outcomes == {0: True, 1: True, 2: MissReason.CHECKSUM, 3: True}
-    assert (getting.corrupt, len(getting.spoiled)) == (1, 1)
-    assert getting.spoiled[0].key == bytes([2]) * 64
+    assert (bulk_get.corrupt, len(bulk_get.corrupt_items)) == (1, 1)
+    assert bulk_get.corrupt_items[0].key == bytes([2]) * 64
 
 
 @pytest.mark.parametrize("lie", [{"group": 2}, {"codec": 1}, {"miss": 2}])

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
-from kvorum.client.transport.bulk.pool import NodePool
+from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.core import limits
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, patience
+from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, timeouts
 from tests.unit.client.transport.bulk.test_connection import welcome
 
 TOKEN = b"t" * 32
@@ -48,7 +48,7 @@ class Doorman:
                 return
             peer = Peer()
             peer.close()
-            peer.channel.close()
+            peer.conn.close()
             peer.socket = connection
             asked = peer.take()
             if bulk.parse_auth(asked[1]).token == self.token:
@@ -76,81 +76,81 @@ def door(tmp_path: Path) -> Iterator[Doorman]:
 
 
 @pytest.fixture
-def stale() -> list[NodePool]:
+def stale() -> list[ConnectionPool]:
     return []
 
 
 @pytest.fixture
-def pool(door: Doorman, stale: list[NodePool]) -> Iterator[NodePool]:
-    made = NodePool(NODE, MOST, stale.append)
+def pool(door: Doorman, stale: list[ConnectionPool]) -> Iterator[ConnectionPool]:
+    made = ConnectionPool(NODE, MOST, stale.append)
     opened(made, door)
     yield made
     made.close()
 
 
-def opened(pool: NodePool, door: Doorman, for_s: float = 60.0) -> None:
-    way = Endpoint(Transport.UNIX, door.path)
-    pool.opened(TOKEN, time.monotonic() + for_s, [way], DIGEST)
+def opened(pool: ConnectionPool, door: Doorman, for_s: float = 60.0) -> None:
+    endpoint = Endpoint(Transport.UNIX, door.path)
+    pool.set_session(TOKEN, time.monotonic() + for_s, [endpoint], DIGEST)
 
 
-def take(pool: NodePool) -> Channel | None:
+def take(pool: ConnectionPool) -> Connection | None:
     return pool.acquire(time.monotonic() + 5.0, 5.0)
 
 
-def taken(pool: NodePool) -> Channel:
-    channel = take(pool)
-    assert channel is not None
-    return channel
+def taken(pool: ConnectionPool) -> Connection:
+    conn = take(pool)
+    assert conn is not None
+    return conn
 
 
-def test_a_channel_that_came_back_is_handed_out_again(pool: NodePool, door: Doorman) -> None:
+def test_a_channel_that_came_back_is_handed_out_again(pool: ConnectionPool, door: Doorman) -> None:
     first = taken(pool)
-    pool.give_back(first)
+    pool.release(first)
     assert taken(pool) is first
     assert len(door.peers) == 1
-    pool.give_back(first)
+    pool.release(first)
 
 
-def test_there_are_so_many_channels_and_no_more(pool: NodePool) -> None:
+def test_there_are_so_many_channels_and_no_more(pool: ConnectionPool) -> None:
     channels = [taken(pool) for _ in range(MOST)]
     assert len(set(channels)) == MOST
     assert take(pool) is None
-    for channel in channels:
-        pool.give_back(channel)
+    for conn in channels:
+        pool.release(conn)
     again = taken(pool)
     assert again in channels
-    pool.give_back(again)
+    pool.release(again)
 
 
-def test_a_channel_that_failed_is_closed(pool: NodePool, door: Doorman) -> None:
+def test_a_channel_that_failed_is_closed(pool: ConnectionPool, door: Doorman) -> None:
     first = taken(pool)
     first.stream.open = False
-    pool.give_back(first)
+    pool.release(first)
     second = taken(pool)
     assert second is not first
     assert len(door.peers) == 2
-    pool.give_back(second)
+    pool.release(second)
 
 
 @pytest.mark.parametrize("said", [b"", b"unasked"])
 def test_a_channel_that_the_node_closed_or_spoke_on_is_not_used(
-    pool: NodePool, door: Doorman, said: bytes
+    pool: ConnectionPool, door: Doorman, said: bytes
 ) -> None:
     first = taken(pool)
-    pool.give_back(first)
+    pool.release(first)
     if said:
         door.peers[0].socket.sendall(said)
     else:
         door.peers[0].close()
     second = taken(pool)
     assert second is not first
-    pool.give_back(second)
+    pool.release(second)
 
 
 def test_an_unknown_session_is_opened_anew(
-    pool: NodePool, door: Doorman, stale: list[NodePool]
+    pool: ConnectionPool, door: Doorman, stale: list[ConnectionPool]
 ) -> None:
-    assert pool.prove(time.monotonic() + 5.0, 5.0)
+    assert pool.warm_up(time.monotonic() + 5.0, 5.0)
     pool.forget()
     door.token = b"n" * 32
     opened(pool, door)
@@ -158,53 +158,53 @@ def test_an_unknown_session_is_opened_anew(
     assert (stale, pool.token, pool.ready) == ([pool, pool], b"", False)
 
 
-def test_a_session_that_ended_is_not_shown(pool: NodePool, door: Doorman) -> None:
+def test_a_session_that_ended_is_not_shown(pool: ConnectionPool, door: Doorman) -> None:
     opened(pool, door, for_s=-1.0)
     assert take(pool) is None
     assert not door.peers
 
 
-def test_views_are_released_on_their_own_channel(pool: NodePool, door: Doorman) -> None:
+def test_views_are_released_on_their_own_channel(pool: ConnectionPool, door: Doorman) -> None:
     first, lease = taken(pool), bulk.ViewLease(3, 9)
-    pool.release(first, [lease])
-    pool.give_back(first)
-    pool.release(first, [lease._replace(slot=4)])
+    pool.release_leases(first, [lease])
+    pool.release(first)
+    pool.release_leases(first, [lease._replace(slot=4)])
     for slot in (3, 4):
         header, body, _ = door.peers[0].take()
         assert header.opcode == bulk.Opcode.RELEASE
         assert bulk.parse_release(header, body) == [lease._replace(slot=slot)]
     assert taken(pool) is first
-    pool.give_back(first)
+    pool.release(first)
 
 
-def test_closing_ends_what_is_under_way(pool: NodePool) -> None:
-    channel = taken(pool)
+def test_closing_ends_what_is_under_way(pool: ConnectionPool) -> None:
+    conn = taken(pool)
     pool.close()
-    assert not channel.open
-    pool.give_back(channel)
+    assert not conn.open
+    pool.release(conn)
     assert take(pool) is None
 
 
 @pytest.mark.parametrize("behind", [b"", b"unasked"])
-def test_a_late_answer_costs_no_channel(pool: NodePool, door: Doorman, behind: bytes) -> None:
+def test_a_late_answer_costs_no_channel(pool: ConnectionPool, door: Doorman, behind: bytes) -> None:
     first = taken(pool)
-    first.ask_lookup(1, [bytes(limits.KEY_BYTES)], 0, time.monotonic() + 5.0)
-    assert first.found(1, patience(), 0.01) is None
-    pool.give_back(first)
+    first.send_plain_lookup(1, [bytes(limits.KEY_BYTES)], 0, time.monotonic() + 5.0)
+    assert first.receive_lookup(1, timeouts(), 0.01) is None
+    pool.release(first)
     (peer,) = door.peers
     peer.answer(peer.take(), bulk.pack_found(bulk.Found(0, 0, 0, [])))
     peer.socket.sendall(behind)
     second = taken(pool)
-    pool.give_back(second)
+    pool.release(second)
     assert (second is first) == (not behind)
 
 
 def test_who_has_no_time_to_connect_leaves_the_session_to_the_others(
-    pool: NodePool, stale: list[NodePool], tmp_path: Path
+    pool: ConnectionPool, stale: list[ConnectionPool], tmp_path: Path
 ) -> None:
     first, mute = taken(pool), str(tmp_path / "m")
     with socket.create_server(mute, family=socket.AF_UNIX):
-        pool.opened(TOKEN, time.monotonic() + 60.0, [Endpoint(Transport.UNIX, mute)], DIGEST)
+        pool.set_session(TOKEN, time.monotonic() + 60.0, [Endpoint(Transport.UNIX, mute)], DIGEST)
         assert pool.acquire(time.monotonic() + 0.005, 5.0) is None
-    pool.give_back(first)
+    pool.release(first)
     assert (stale, pool.token) == ([pool], TOKEN)

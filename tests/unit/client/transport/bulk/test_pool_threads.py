@@ -9,13 +9,13 @@ from contextlib import closing
 
 import pytest
 
-from kvorum.client.transport.bulk.connection import Channel
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.pool import (
-    ASKERS_MAX,
-    NODE_ASKERS_MAX,
-    TRANSFERS_MAX,
-    Grip,
-    Threads,
+    LOOKUP_THREADS_MAX,
+    LOOKUP_THREADS_PER_NODE,
+    TRANSFER_THREADS_MAX,
+    CancelHandle,
+    IoExecutor,
 )
 from kvorum.core.errors import DeadlineError, UnavailableError
 from tests.unit.client.transport.bulk.peer import Peer
@@ -43,65 +43,70 @@ def hang() -> Iterator[Hang]:
 
 
 @pytest.fixture
-def threads() -> Iterator[Threads]:
-    with closing(Threads()) as made:
+def threads() -> Iterator[IoExecutor]:
+    with closing(IoExecutor()) as made:
         yield made
 
 
 @pytest.fixture
-def channel() -> Iterator[Channel]:
-    with closing(Peer()) as peer, closing(peer.channel):
-        yield peer.channel
+def conn() -> Iterator[Connection]:
+    with closing(Peer()) as peer, closing(peer.conn):
+        yield peer.conn
 
 
 async def test_work_that_is_cancelled_twice_still_waits_for_its_thread(
-    threads: Threads, channel: Channel, hang: Hang
+    threads: IoExecutor, conn: Connection, hang: Hang
 ) -> None:
-    grip = Grip()
-    working = asyncio.create_task(threads.work(lambda: grip.use(channel, hang), grip))
+    cancel_handle = CancelHandle()
+    working = asyncio.create_task(
+        threads.run_transfer(lambda: cancel_handle.use(conn, hang), cancel_handle)
+    )
     assert await asyncio.to_thread(hang.begun.wait, PATIENCE_S)
     for _ in range(2):
         working.cancel()
         done, _ = await asyncio.wait((working,), timeout=0.1)
         assert not done
-    assert not channel.open
+    assert not conn.open
     hang.ended.set()
     with pytest.raises(asyncio.CancelledError):
         await working
 
 
-def test_a_transfer_that_was_given_up_before_it_began_never_does(channel: Channel) -> None:
-    grip = Grip()
-    assert not grip.give_up()
-    assert grip.use(channel, lambda _: "written") is None
-    assert channel.open
+def test_a_transfer_that_was_given_up_before_it_began_never_does(conn: Connection) -> None:
+    cancel_handle = CancelHandle()
+    assert not cancel_handle.abort()
+    assert cancel_handle.use(conn, lambda _: "written") is None
+    assert conn.open
 
 
-def test_giving_up_late_spares_whoever_has_the_channel_next(channel: Channel) -> None:
-    grip = Grip()
-    assert grip.use(channel, lambda _: "written") == "written"
-    assert grip.give_up()
-    assert channel.open
+def test_giving_up_late_spares_whoever_has_the_channel_next(conn: Connection) -> None:
+    cancel_handle = CancelHandle()
+    assert cancel_handle.use(conn, lambda _: "written") == "written"
+    assert cancel_handle.abort()
+    assert conn.open
 
 
-async def test_a_hung_node_leaves_threads_to_the_others(threads: Threads, hang: Hang) -> None:
+async def test_a_hung_node_leaves_threads_to_the_others(threads: IoExecutor, hang: Hang) -> None:
     async with asyncio.timeout(PATIENCE_S):
-        for _ in range(2 * ASKERS_MAX):
-            asking = asyncio.create_task(threads.ask("hung", hang))
+        for _ in range(2 * LOOKUP_THREADS_MAX):
+            asking = asyncio.create_task(threads.run_lookup("hung", hang))
             await asyncio.sleep(0)
             asking.cancel()
             await asyncio.wait((asking,))
-        assert await threads.ask("sound", lambda: 7) == 7
+        assert await threads.run_lookup("sound", lambda: 7) == 7
         hang.ended.set()
-        assert await threads.ask("hung", lambda: 8) == 8
+        assert await threads.run_lookup("hung", lambda: 8) == 8
 
 
 @pytest.mark.parametrize("is_question", [False, True])
 async def test_all_who_wait_in_line_hear_of_the_end(
-    threads: Threads, hang: Hang, *, is_question: bool
+    threads: IoExecutor, hang: Hang, *, is_question: bool
 ) -> None:
-    room = NODE_ASKERS_MAX if is_question else TRANSFERS_MAX
-    calls = (threads.ask("n", hang) if is_question else threads.work(hang) for _ in range(3 * room))
+    room = LOOKUP_THREADS_PER_NODE if is_question else TRANSFER_THREADS_MAX
+    calls = (
+        threads.run_lookup("n", hang) if is_question else threads.run_transfer(hang)
+        for _ in range(3 * room)
+    )
     line = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.sleep(0)
     threads.close()

@@ -10,30 +10,30 @@ import struct
 
 import pytest
 
-from kvorum.client.transport.bulk.put import put, put_once
-from kvorum.client.transport.bulk.shm import Stage
-from kvorum.client.transport.messages import Offer
+from kvorum.client.transport.bulk.put import put, put_single
+from kvorum.client.transport.bulk.shm import StagingArea
+from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
 from kvorum.v1 import bulk, memfd
-from tests.unit.client.transport.bulk.peer import Peer, patience, playing
+from tests.unit.client.transport.bulk.peer import Peer, playing, timeouts
 
 STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
 
 
-def offer(*data: bytes) -> Offer:
+def batch(*data: bytes) -> PutBatch:
     items = [
         bulk.PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), b"", size=len(one))
         for at, one in enumerate(data)
     ]
-    return Offer(items, [[memoryview(one)] for one in data], "w", bulk.IF_ABSENT, 1)
+    return PutBatch(items, [[memoryview(one)] for one in data], "w", bulk.IF_ABSENT, 1)
 
 
-def area(size: int) -> Stage:
+def area(size: int) -> StagingArea:
     """Return a staging area; that the node has it too is not of interest here."""
     descriptor = memfd.create("test")
     os.ftruncate(descriptor, size)
-    stage = Stage(descriptor, size)
+    stage = StagingArea(descriptor, size)
     os.close(descriptor)
     return stage
 
@@ -46,9 +46,9 @@ def test_one_offer_goes_with_its_bytes_and_their_checksums() -> None:
         got.append(asked)
         peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
 
-    with playing(script) as channel:
-        assert put_once(channel, offer(*data), patience()) == [STORED, STORED]
-        assert channel.open
+    with playing(script) as conn:
+        assert put_single(conn, batch(*data), timeouts()) == [STORED, STORED]
+        assert conn.open
     header, body, payload = got[0]
     assert payload == b"".join(data)
     items = bulk.parse_put(header, body).items
@@ -62,9 +62,9 @@ def test_a_refusal_is_told_item_by_item() -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED, refused]), count=2)
 
-    with playing(script) as channel:
-        results = put_once(channel, offer(b"a", b"b"), patience())
-        assert channel.open
+    with playing(script) as conn:
+        results = put_single(conn, batch(b"a", b"b"), timeouts())
+        assert conn.open
     assert [result.outcome for result in results] == [1, bulk.REFUSED]
     assert isinstance(results[1].error, OverloadedError)
 
@@ -74,12 +74,12 @@ def test_an_error_of_the_node_leaves_the_channel_as_good_as_before() -> None:
         peer.answer(peer.take(), bulk.pack_error(OverloadedError("full")), opcode=bulk.Opcode.ERROR)
         peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises(OverloadedError) as caught:
-            put_once(channel, offer(b"a"), patience())
-        assert caught.value is channel.refusal
-        assert channel.open
-        assert put_once(channel, offer(b"a"), patience()) == [STORED]
+            put_single(conn, batch(b"a"), timeouts())
+        assert caught.value is conn.node_error
+        assert conn.open
+        assert put_single(conn, batch(b"a"), timeouts()) == [STORED]
 
 
 @pytest.mark.parametrize("count", [0, 2])
@@ -87,10 +87,10 @@ def test_another_number_of_results_ends_the_channel(count: int) -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED] * count), count=count)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
-            put_once(channel, offer(b"a"), patience())
-        assert not channel.open
+            put_single(conn, batch(b"a"), timeouts())
+        assert not conn.open
 
 
 def test_more_than_an_answer_ends_the_channel() -> None:
@@ -106,8 +106,8 @@ def test_more_than_an_answer_ends_the_channel() -> None:
         )
         peer.socket.sendall(frame + frame)
 
-    with playing(script) as channel, pytest.raises(ChecksumError, match="more than"):
-        put_once(channel, offer(b"a"), patience())
+    with playing(script) as conn, pytest.raises(ChecksumError, match="extra bytes"):
+        put_single(conn, batch(b"a"), timeouts())
 
 
 @pytest.mark.parametrize("once", [True, False])
@@ -123,17 +123,17 @@ def test_staged_bytes_are_where_the_items_say(
         got.append(asked)
         peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         if once:
-            results = put_once(channel, offer(*data), patience())
+            results = put_single(conn, batch(*data), timeouts())
         else:
-            results = put(channel, lambda _: [offer(*data)], patience())
+            results = put(conn, lambda _: [batch(*data)], timeouts())
     assert results == [STORED, STORED]
     header, body, payload = got[0]
     assert (header.opcode, payload) == (bulk.Opcode.COMMIT, b"")
-    octets = stage.octets
+    array = stage.array
     for item, sent in zip(bulk.parse_put(header, body).items, data, strict=True):
-        lies = octets[item.offset : item.offset + item.size].tobytes()
+        lies = array[item.offset : item.offset + item.size].tobytes()
         assert lies == sent
         assert item.frame_crc32c == struct.pack("<I", crc32c(sent))
 
@@ -148,9 +148,9 @@ def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
         got.append(asked)
         peer.answer(asked, bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as channel:
+    with playing(script) as conn:
         monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
-        assert put_once(channel, offer(bytes(5_000)), patience()) == [STORED]
+        assert put_single(conn, batch(bytes(5_000)), timeouts()) == [STORED]
     assert got[0][0].opcode == bulk.Opcode.PUT
     assert got[0][2] == bytes(5_000)
 
@@ -161,7 +161,7 @@ def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
 ) -> None:
     data, got = memoryview(os.urandom(2_500_000)), []
     sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
-    large = offer(bytes(data))
+    large = batch(bytes(data))
     large.items = [large.items[0]._replace(parts=parts, frame_sizes=(1_500_000, 1_000_000))]
     large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]]
 
@@ -169,9 +169,9 @@ def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
         got.append(peer.take())
         peer.answer(got[0], bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as channel:
-        channel.takes_trailers = is_taken
-        assert put_once(channel, large, patience()) == [STORED]
+    with playing(script) as conn:
+        conn.supports_trailers = is_taken
+        assert put_single(conn, large, timeouts()) == [STORED]
     header, body, payload = got[0]
     told = header.flags, bulk.parse_put(header, body).items[0].frame_crc32c, payload[len(data) :]
     assert payload[: len(data)] == data

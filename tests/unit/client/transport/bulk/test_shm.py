@@ -14,12 +14,12 @@ import pytest
 
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.results import Hit
-from kvorum.client.transport.bulk.connection import UNREAD_MAX
-from kvorum.client.transport.bulk.shm import Located, SharedMemory
+from kvorum.client.transport.bulk.connection import UNUSED_LOCATIONS_MAX
+from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import Peer, patience, playing
+from tests.unit.client.transport.bulk.peer import Peer, playing, timeouts
 
 SIZE = 300_000
 OFFSETS = (4_096, 512_000, 812_000)
@@ -36,10 +36,10 @@ class Memory:
     places: bulk.Places
 
     @property
-    def located(self) -> Located:
+    def located(self) -> ShmLocations:
         *layout, slots, generations, offsets, sums = self.places
         told = list(zip(slots, generations, offsets, strict=True))
-        return Located(self.shared, bulk.pack_places(layout, told, [sums]), len(DATA))  # type: ignore[arg-type]
+        return ShmLocations(self.shared, bulk.pack_places(layout, told, [sums]), len(DATA))  # type: ignore[arg-type]
 
 
 @contextmanager
@@ -76,7 +76,7 @@ def test_blocks_are_copied_and_shown() -> None:
         room = Room()
         assert made.located.copy(room, (SIZE,)) == 3 * SIZE
         assert room.memory == b"".join(DATA)
-        shown = made.located.show(None, verify=True)
+        shown = made.located.view_blocks(None, verify=True)
         assert shown is not None
         assert [bytes(block) for block in shown] == list(DATA)
 
@@ -90,7 +90,7 @@ def test_a_block_that_goes_while_it_is_copied_does_not_count() -> None:
 
         assert located.copy(Room(go), None) == 0
         assert located.copy(Room(), None) == 0
-        assert located.show(None, verify=False) is None
+        assert located.view_blocks(None, verify=False) is None
 
 
 @pytest.mark.parametrize("at", [0, SIZE - 1])
@@ -98,7 +98,7 @@ def test_a_flipped_bit_is_found(at: int) -> None:
     with memory() as made:
         made.arena[OFFSETS[2] + at] ^= 1
         assert made.located.copy(Room(), None) == 0
-        assert made.located.show(None, verify=True) is None
+        assert made.located.view_blocks(None, verify=True) is None
 
 
 def test_other_frames_than_wanted_and_encoded_ones_are_left_to_the_node() -> None:
@@ -106,7 +106,7 @@ def test_other_frames_than_wanted_and_encoded_ones_are_left_to_the_node() -> Non
         assert made.located.copy(Room(), (SIZE // 2,) * 2) == 0
         made.places = made.places._replace(codec=1)
         assert made.located.copy(Room(), None) == 0
-        assert made.located.show(None, verify=False) is None
+        assert made.located.view_blocks(None, verify=False) is None
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_places_outside_the_memory_are_left_to_the_node(changes: dict[str, Any])
         located = made.located
         for _ in range(2):
             assert located.copy(Room(), None) == 0
-            assert located.show(None, verify=False) is None
+            assert located.view_blocks(None, verify=False) is None
 
 
 def test_a_hit_that_is_sent_to_another_process_has_no_places() -> None:
@@ -138,17 +138,17 @@ def test_places_are_asked_for_while_somebody_reads() -> None:
             flags.append(asked[0].flags)
             peer.answer(asked, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
 
-    with memory() as made, playing(script) as channel:
-        channel.shared = made.shared
+    with memory() as made, playing(script) as conn:
+        conn.shared = made.shared
 
         def look() -> int:
-            wait = patience()
-            channel.ask_lookup(1, [bytes(64)], 0, wait.end)
-            channel.found(1, wait, 20.0)
+            wait = timeouts()
+            conn.send_plain_lookup(1, [bytes(64)], 0, wait.deadline)
+            conn.receive_lookup(1, wait, 20.0)
             return flags[-1]
 
         assert look() == bulk.DESCRIBE | bulk.LOCATE
-        made.shared.unread = UNREAD_MAX
+        made.shared.lookups_since_read = UNUSED_LOCATIONS_MAX
         assert look() == bulk.DESCRIBE
         made.located.copy(Room(), None)
         assert look() == bulk.DESCRIBE | bulk.LOCATE

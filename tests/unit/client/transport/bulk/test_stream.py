@@ -15,17 +15,17 @@ import trustme
 from kvorum.client import Tls
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
-from kvorum.client.transport.bulk.stream import PIECES_MAX, Stream, behind
+from kvorum.client.transport.bulk.stream import PIECES_MAX, SocketStream, skip_bytes
 from kvorum.core.errors import DeadlineError, UnavailableError
-from tests.unit.client.transport.bulk.peer import patience
+from tests.unit.client.transport.bulk.peer import timeouts
 
 MIB = 1 << 20
 
 
 @contextmanager
-def plain() -> Iterator[tuple[Stream, socket.socket]]:
+def plain() -> Iterator[tuple[SocketStream, socket.socket]]:
     ours, theirs = socket.socketpair()
-    stream = Stream(ours, "n")
+    stream = SocketStream(ours, "n")
     theirs.settimeout(20)
     try:
         yield stream, theirs
@@ -35,7 +35,7 @@ def plain() -> Iterator[tuple[Stream, socket.socket]]:
 
 
 @contextmanager
-def encrypted() -> Iterator[tuple[Stream, socket.socket]]:
+def encrypted() -> Iterator[tuple[SocketStream, socket.socket]]:
     ca = trustme.CA()
     server, client = ca.issue_cert("127.0.0.1"), ca.issue_cert("client@x")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -58,7 +58,7 @@ def encrypted() -> Iterator[tuple[Stream, socket.socket]]:
             key=client.private_key_pem.bytes(),
         )
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        stream = Stream(connect(Endpoint(Transport.TCP, address, tls), 20.0, "n"), "n")
+        stream = SocketStream(connect(Endpoint(Transport.TCP, address, tls), 20.0, "n"), "n")
         thread.join()
     try:
         yield stream, accepted[0]
@@ -68,7 +68,7 @@ def encrypted() -> Iterator[tuple[Stream, socket.socket]]:
 
 
 BOTH = pytest.mark.parametrize("kind", [plain, encrypted])
-Kind = Callable[[], AbstractContextManager[tuple[Stream, socket.socket]]]
+Kind = Callable[[], AbstractContextManager[tuple[SocketStream, socket.socket]]]
 
 
 @BOTH
@@ -84,7 +84,7 @@ def test_many_pieces_are_sent_in_order(kind: Kind) -> None:
 
         reader = threading.Thread(target=read)
         reader.start()
-        stream.send([memoryview(piece) for piece in pieces], patience())
+        stream.send([memoryview(piece) for piece in pieces], timeouts())
         reader.join()
     assert got == whole
 
@@ -97,7 +97,7 @@ def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
     with kind() as (stream, far):
         writer = threading.Thread(target=far.sendall, args=(whole,))
         writer.start()
-        stream.scatter([memoryview(room) for room in rooms], patience())
+        stream.scatter([memoryview(room) for room in rooms], timeouts())
         writer.join()
     assert b"".join(rooms) == whole
 
@@ -106,18 +106,18 @@ def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
 def test_silence_ends_in_time(kind: Kind) -> None:
     with kind() as (stream, _):
         with pytest.raises(DeadlineError, match="no progress"):
-            stream.receive(memoryview(bytearray(10)), patience(stall_s=0.03))
+            stream.receive(memoryview(bytearray(10)), timeouts(stall_s=0.03))
         assert not stream.open
 
 
 def test_a_time_that_is_over_is_not_waited_for() -> None:
-    with plain() as (stream, _), pytest.raises(DeadlineError, match="is over"):
-        stream.receive(memoryview(bytearray(10)), patience(end_s=-1.0))
+    with plain() as (stream, _), pytest.raises(DeadlineError, match="deadline exceeded"):
+        stream.receive(memoryview(bytearray(10)), timeouts(end_s=-1.0))
 
 
 def test_a_peer_that_takes_nothing_ends_a_send() -> None:
     with plain() as (stream, _), pytest.raises(DeadlineError, match="no progress"):
-        stream.send([bytes(64 * MIB)], patience(stall_s=0.03))
+        stream.send([bytes(64 * MIB)], timeouts(stall_s=0.03))
 
 
 @pytest.mark.parametrize("half", [0, 5])
@@ -126,7 +126,7 @@ def test_a_closed_connection_is_unavailable(half: int) -> None:
         far.sendall(bytes(half))
         far.close()
         with pytest.raises(UnavailableError):
-            stream.receive(memoryview(bytearray(10)), patience())
+            stream.receive(memoryview(bytearray(10)), timeouts())
         assert not stream.open
 
 
@@ -138,7 +138,7 @@ def test_who_was_answered_a_moment_ago_does_not_look_whether_the_stream_is_idle(
     monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: now[0])
     with plain() as (stream, far):
         far.sendall(b"answer")
-        assert stream.ask(b"question", memoryview(bytearray(6)), 5.0) == 6
+        assert stream.request(b"question", memoryview(bytearray(6)), 5.0) == 6
         far.sendall(b"x")
         assert stream.idle()
         now[0] += 1.0
@@ -156,7 +156,7 @@ def test_a_stream_with_something_to_read_is_not_idle() -> None:
     ("count", "left"), [(0, b"abcdef"), (1, b"bcdef"), (2, b"cdef"), (5, b"f"), (6, b"")]
 )
 def test_what_is_left_of_pieces(count: int, left: bytes) -> None:
-    assert b"".join(behind([b"ab", b"", b"cde", b"f"], count)) == left
+    assert b"".join(skip_bytes([b"ab", b"", b"cde", b"f"], count)) == left
 
 
 @pytest.mark.parametrize("wait_s", [1.0, 0.04, 20.0])
@@ -165,7 +165,7 @@ def test_who_asks_takes_what_comes_next(kind: Kind, wait_s: float) -> None:
     with kind() as (stream, peer):
         peer.sendall(b"answer")
         into = bytearray(10)
-        got = stream.ask(b"question", memoryview(into), wait_s)
+        got = stream.request(b"question", memoryview(into), wait_s)
         assert (got, bytes(into[:got])) == (6, b"answer")
         assert peer.recv(10) == b"question"
 
@@ -176,11 +176,11 @@ def test_who_asks_in_vain_may_go_on(kind: Kind, wait_s: float) -> None:
     """Below and above the wait that the kernel itself bounds, and with a bound left from before."""
     with kind() as (stream, peer):
         into = memoryview(bytearray(4))
-        assert stream.ask(b"?", into, wait_s) == 0
-        assert stream.ask(b"?", into, wait_s) == 0
+        assert stream.request(b"?", into, wait_s) == 0
+        assert stream.request(b"?", into, wait_s) == 0
         assert stream.open
         peer.sendall(b"late")
-        stream.receive(into, patience())
+        stream.receive(into, timeouts())
         assert bytes(into) == b"late"
 
 
@@ -189,7 +189,7 @@ def test_an_answer_may_come_after_the_kernels_bound_and_before_the_callers() -> 
         stream._set_timeout(socket.SO_RCVTIMEO, 0.06)
         timer = threading.Timer(0.3, peer.sendall, (b"late",))
         timer.start()
-        assert stream.ask(b"?", memoryview(bytearray(4)), 20.0) == 4
+        assert stream.request(b"?", memoryview(bytearray(4)), 20.0) == 4
         timer.join()
 
 
@@ -198,7 +198,7 @@ def test_who_asks_a_peer_that_is_gone_is_told(kind: Kind) -> None:
     with kind() as (stream, peer):
         peer.close()
         with pytest.raises(UnavailableError):
-            stream.ask(b"?", memoryview(bytearray(4)), 5.0)
+            stream.request(b"?", memoryview(bytearray(4)), 5.0)
         assert not stream.open
 
 
@@ -207,16 +207,16 @@ def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
 ) -> None:
     with encrypted() as (stream, theirs):
         monkeypatch.setattr(socket.socket, "shutdown", lambda *_: stream.send_short(b"a secret"))
-        stream.give_up()
+        stream.abort()
         assert theirs.recv(100) == b"a secret"
 
 
 def test_the_rest_of_a_send_that_was_given_up_never_arrives() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        stream = Stream(socket.create_connection(listener.getsockname()), "n")
+        stream = SocketStream(socket.create_connection(listener.getsockname()), "n")
         theirs, _ = listener.accept()
     with pytest.raises(DeadlineError):
-        stream.send([bytes(64 * MIB)], patience(0.1))
+        stream.send([bytes(64 * MIB)], timeouts(0.1))
     stream.close()
     theirs.settimeout(20)
     with theirs, theirs.makefile("rb") as received, pytest.raises(ConnectionResetError):
