@@ -114,11 +114,11 @@ class Cache:
             present[row] = 0
             policy.remove(row)
             policy.drop(row)
-            above = self._parent[row]
-            if above >= 0:
-                children[above] -= 1
-                if not children[above]:
-                    policy.insert(above, self._start[above] + present[above])
+            parent_row = self._parent[row]
+            if parent_row >= 0:
+                children[parent_row] -= 1
+                if not children[parent_row]:
+                    policy.insert(parent_row, self._start[parent_row] + present[parent_row])
             if not spare:
                 break
         self.used = self._capacity + spare

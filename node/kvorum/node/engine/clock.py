@@ -55,7 +55,7 @@ class Clock:
         """The largest HLC timestamp that is accepted now."""
         return (self.now_ms + self.skew_ms + self._ahead_ms_max + 1 << COUNTER_BITS) - 1
 
-    def trust(self, hybrid: int) -> None:
+    def advance_past(self, hybrid: int) -> None:
         """Advance the HLC past a timestamp from local storage, without checking it."""
         self._last = max(self._last, hybrid)
 

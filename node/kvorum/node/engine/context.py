@@ -21,4 +21,4 @@ class EngineContext:
     namespaces: Namespaces
     clock: Clock
     counters: Counters
-    lifespans: AdaptiveTtl
+    adaptive_ttl: AdaptiveTtl

@@ -52,19 +52,19 @@ class Engine:
         self._state = state = State(settings)
         self._clock = state.clock
         self._effects = state.effects
-        self._afterwards = state.afterwards
+        self._access_buffer = state.access_buffer
         self._reads = ReadHandler(state)
         self._writes = WriteHandler(state)
         self._replicas = ReplicaHandler(state)
-        self._tiering = ColdTierHandler(state, self._reads, self._replicas)
-        self._recoding = RecodeHandler(state, self._reads)
-        self._scrubbing = reads.ScrubHandler(state, self._reads)
-        self._restoring = ColdRestoreHandler(state, self._replicas, self._tiering)
-        self._restamping = ClockSkewHandler(state)
-        self._batching = BatchWriteHandler(state, self._writes)
+        self._cold_tier = ColdTierHandler(state, self._reads, self._replicas)
+        self._recode = RecodeHandler(state, self._reads)
+        self._scrub = reads.ScrubHandler(state, self._reads)
+        self._cold_restore = ColdRestoreHandler(state, self._replicas, self._cold_tier)
+        self._clock_skew = ClockSkewHandler(state)
+        self._batch_writes = BatchWriteHandler(state, self._writes)
         self._filters = FilterBuilder(state.rows, state.clock)
         self._lookups = LookupHandler(state)
-        self._handlers = self._connect(
+        self._handlers = self._build_handlers(
             self._lookups, AdminHandler(state), AntiEntropyHandler(state), MigrationHandler(state)
         )
 
@@ -75,8 +75,8 @@ class Engine:
             KvorumError: the event was rejected and nothing changed. Events whose reply type
                 includes errors return them instead.
         """
-        if self._afterwards.waits:
-            self._afterwards.catch_up()
+        if self._access_buffer.pending:
+            self._access_buffer.flush()
         self._clock.advance(now_ms)
         handler = self._handlers.get(type(event))
         if handler is None:
@@ -93,8 +93,8 @@ class Engine:
 
     def catch_up(self) -> None:
         """Apply the policy updates that the last event deferred; see `AccessBuffer`."""
-        if self._afterwards.waits:
-            self._afterwards.catch_up()
+        if self._access_buffer.pending:
+            self._access_buffer.flush()
 
     def find(
         self, namespace: NamespaceId, digest: bytes, key: bytes, lease_ms: int, now_ms: int
@@ -103,10 +103,10 @@ class Engine:
 
         Returns the block's location and lease expiry, or None if the caller must use `handle`.
         """
-        if self._afterwards.waits:
-            self._afterwards.catch_up()
+        if self._access_buffer.pending:
+            self._access_buffer.flush()
         self._clock.advance(now_ms)
-        return self._lookups.one(namespace, digest, key, lease_ms)
+        return self._lookups.lookup_one(namespace, digest, key, lease_ms)
 
     def read(
         self, namespace: NamespaceId, digest: bytes, item: tuple[bytes, int, int], now_ms: int
@@ -115,10 +115,10 @@ class Engine:
 
         Returns the grant id and the block's location, or None if the caller must use `handle`.
         """
-        if self._afterwards.waits:
-            self._afterwards.catch_up()
+        if self._access_buffer.pending:
+            self._access_buffer.flush()
         self._clock.advance(now_ms)
-        return self._reads.one(namespace, digest, item)
+        return self._reads.read_one(namespace, digest, item)
 
     def count_read(self, slot: int) -> None:
         """Count a shared-memory read of a block located by `find`, which sends no read event."""
@@ -126,7 +126,7 @@ class Engine:
 
     def end_writes(self) -> None:
         """Reject all further write commits, including those of open grants."""
-        ending = Ending(self._writes, self._batching)
+        ending = Ending(self._writes, self._batch_writes)
         self._handlers[events.CommitWrite] = ending.commit
         self._handlers[events.CommitWriteBatch] = ending.commit_batch
 
@@ -162,18 +162,18 @@ class Engine:
             used_bytes=state.parts.allocator.used_bytes,
             largest_free_bytes=state.parts.allocator.largest_free_bytes,
             pinned_bytes=state.retention.pinned_bytes,
-            staged_bytes=state.room.staged_bytes,
+            staged_bytes=state.reservations.staged_bytes,
             draining_bytes=store.draining_bytes,
-            index_bytes=state.room.index_bytes_total,
+            index_bytes=state.reservations.index_bytes_total,
             blocks=sum(len(one.rows) for one in namespaces),
             cold_blocks=store.copies.cold_blocks,
             candidates=state.retention.candidates,
             open_reads=len(self._reads),
             open_writes=len(self._writes)
             + len(self._replicas)
-            + len(self._tiering)
-            + len(self._recoding)
-            + len(self._batching),
+            + len(self._cold_tier)
+            + len(self._recode)
+            + len(self._batch_writes),
             history_blocks=len(state.history),
             tombstones=len(state.tombstones),
             tombstones_overflowed=state.tombstones.overflowed,
@@ -187,16 +187,16 @@ class Engine:
             namespaces=tuple(_usage(one) for one in namespaces),
         )
 
-    def _connect(
+    def _build_handlers(
         self,
         lookups: LookupHandler,
-        keeping: AdminHandler,
-        comparing: AntiEntropyHandler,
-        departing: MigrationHandler,
+        admin: AdminHandler,
+        anti_entropy: AntiEntropyHandler,
+        migration: MigrationHandler,
     ) -> dict[type[Event[Any]], Callable[[Any], Any]]:
         return {
             events.ApplyNamespace: self._apply_namespace,
-            events.SetQuota: self._state.room.quotas.set,
+            events.SetQuota: self._state.reservations.quotas.set,
             events.Lookup: lookups.lookup,
             events.BeginRead: self._reads.begin,
             events.EndRead: self._reads.end,
@@ -208,44 +208,44 @@ class Engine:
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,
-            events.Pin: keeping.pin,
-            events.Delete: keeping.delete,
-            events.Prune: keeping.prune,
-            events.ApplyTombstone: keeping.apply_tombstone,
-            tombstones.RestoreTombstones: keeping.recall_tombstones,
-            events.Stat: keeping.stat,
+            events.Pin: admin.pin,
+            events.Delete: admin.delete,
+            events.Prune: admin.prune,
+            events.ApplyTombstone: admin.apply_tombstone,
+            tombstones.RestoreTombstones: admin.restore_tombstones,
+            events.Stat: admin.stat,
             events.BeginReadBatch: self._reads.begin_batch,
             events.CorruptPart: self._reads.corrupt_part,
-            events.BeginWriteBatch: self._batching.begin,
-            events.EvictAhead: self._batching.make_room,
-            events.CommitWriteBatch: self._batching.commit,
-            events.AbortWriteBatch: self._batching.abort,
-            events.BeginDemote: self._tiering.demotable,
-            events.SetCold: self._tiering.set_cold,
-            events.BeginPromote: self._tiering.begin_promote,
-            events.CommitPromote: self._tiering.commit_promote,
-            events.AbortPromote: self._tiering.abort_promote,
-            events.RestoreCold: self._tiering.restore,
-            events.RestoreColdBatch: self._restoring.restore,
-            events.ForgetCold: self._tiering.forget,
-            events.BeginRecode: self._recoding.begin,
-            events.StageRecode: self._recoding.stage,
-            events.CommitRecode: self._recoding.commit,
-            events.AbortRecode: self._recoding.abort,
-            reads.BeginScrub: self._scrubbing.begin,
-            reads.EndScrub: self._scrubbing.end,
+            events.BeginWriteBatch: self._batch_writes.begin,
+            events.EvictAhead: self._batch_writes.make_room,
+            events.CommitWriteBatch: self._batch_writes.commit,
+            events.AbortWriteBatch: self._batch_writes.abort,
+            events.BeginDemote: self._cold_tier.demotable,
+            events.SetCold: self._cold_tier.set_cold,
+            events.BeginPromote: self._cold_tier.begin_promote,
+            events.CommitPromote: self._cold_tier.commit_promote,
+            events.AbortPromote: self._cold_tier.abort_promote,
+            events.RestoreCold: self._cold_tier.restore,
+            events.RestoreColdBatch: self._cold_restore.restore,
+            events.ForgetCold: self._cold_tier.forget,
+            events.BeginRecode: self._recode.begin,
+            events.StageRecode: self._recode.stage,
+            events.CommitRecode: self._recode.commit,
+            events.AbortRecode: self._recode.abort,
+            reads.BeginScrub: self._scrub.begin,
+            reads.EndScrub: self._scrub.end,
             events.GetFilter: self._ask_filter,
-            events.GetDigest: comparing.digest,
-            events.GetSketch: comparing.outline,
-            events.FindMissing: comparing.compare,
-            events.ListBlocks: comparing.page,
-            events.CheckClaims: comparing.check,
-            events.ListTombstones: departing.deletes,
-            events.ListOccupiedSlots: departing.held,
-            events.DropSlots: departing.drop,
-            events.DropBlocks: departing.drop_blocks,
-            events.SetSkew: self._restamping.set_skew,
-            SetHotSlots: self._state.demand.set_hot,
+            events.GetDigest: anti_entropy.digest,
+            events.GetSketch: anti_entropy.outline,
+            events.FindMissing: anti_entropy.compare,
+            events.ListBlocks: anti_entropy.page,
+            events.CheckClaims: anti_entropy.check,
+            events.ListTombstones: migration.list_tombstones,
+            events.ListOccupiedSlots: migration.occupied_slots,
+            events.DropSlots: migration.drop,
+            events.DropBlocks: migration.drop_blocks,
+            events.SetSkew: self._clock_skew.set_skew,
+            SetHotSlots: self._state.hot_misses.set_hot,
             events.Tick: self._tick,
         }
 
@@ -254,9 +254,9 @@ class Engine:
         news, ended = state.namespaces.apply(event.record)
         if ended is not None:
             state.staging.end_namespace(ended)
-            state.sweeps.bury(ended)
+            state.sweeper.add_deleted(ended)
         elif news and (namespace := state.namespaces.find(event.record.id)) is not None:
-            state.sweeps.recheck(namespace)
+            state.sweeper.recheck(namespace)
         return news
 
     def _ask_filter(self, event: events.GetFilter) -> events.FilterView:
@@ -265,18 +265,18 @@ class Engine:
 
     def _tick(self, _: events.Tick) -> None:
         state = self._state
-        sweeps = (
+        sweeper = (
             state.staging.expire,
-            state.sweeps.expire,
-            state.retention.end_leases,
+            state.sweeper.expire,
+            state.retention.expire_leases,
             state.tombstones.expire,
-            state.sweeps.reclaim,
-            self._restamping.step,
+            state.sweeper.reclaim,
+            self._clock_skew.step,
             self._filters.step,
         )
-        for sweep in sweeps:
+        for sweep in sweeper:
             sweep(self.settings.tick_items_max)
-        state.slot_reads.fade(state.clock.now_ms)
+        state.slot_reads.decay(state.clock.now_ms)
 
 
 def _usage(namespace: Namespace) -> NamespaceUsage:

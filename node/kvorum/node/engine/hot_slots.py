@@ -15,7 +15,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 
 HALF_LIFE_MS: Final = 60_000
 """Half-life of the read counts, which therefore cover about the last two minutes."""
-_FADES_MAX: Final = 32
+_HALVINGS_MAX: Final = 32
 _ONE: Final = np.uint32(1)  # seven times as fast as an operand of another dtype
 MISSED_MAX: Final = 8_192
 """Blocks whose first miss is remembered, at 150 bytes each; the oldest is dropped first."""
@@ -30,7 +30,7 @@ class SlotReadCounter:
     def __init__(self) -> None:
         self._counts = np.zeros(limits.SLOTS, np.uint32)
         self._view = self._counts.data  # four times as fast as NumPy for one element
-        self._faded_ms = 0
+        self._decayed_ms = 0
 
     def add(self, slot: int) -> None:
         """Count one read."""
@@ -40,14 +40,14 @@ class SlotReadCounter:
         """Count one read per entry of `slots`."""
         np.add.at(self._counts, slots.astype(np.intp), _ONE)
 
-    def fade(self, now_ms: int) -> None:
+    def decay(self, now_ms: int) -> None:
         """Halve all counts once per elapsed half-life."""
-        if not self._faded_ms:
-            self._faded_ms = now_ms
-        times = (now_ms - self._faded_ms) // HALF_LIFE_MS
+        if not self._decayed_ms:
+            self._decayed_ms = now_ms
+        times = (now_ms - self._decayed_ms) // HALF_LIFE_MS
         if times > 0:
-            self._faded_ms += times * HALF_LIFE_MS
-            self._counts >>= min(times, _FADES_MAX - 1)
+            self._decayed_ms += times * HALF_LIFE_MS
+            self._counts >>= min(times, _HALVINGS_MAX - 1)
 
     def total(self) -> tuple[int, int]:
         """Return the sum of all counts and the number of slots with reads."""
@@ -78,7 +78,7 @@ class HotMissTracker:
         if not self.slots:
             self._missed.clear()
 
-    def hear(
+    def record_lookup(
         self,
         namespace: Namespace,
         keys: Sequence[bytes],

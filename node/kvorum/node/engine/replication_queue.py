@@ -152,9 +152,9 @@ class ReplicationQueue:
         while self._waiting and next(iter(self._waiting)) <= sequence:
             gone.append(next(iter(self._waiting.values())))
             self._remove(gone[-1].sequence)
-        unkept = [entry.effect for entry in gone if entry.sequence in refused]
-        self.refused += len(unkept)
-        self.refusals += unkept
+        rejected = [entry.effect for entry in gone if entry.sequence in refused]
+        self.refused += len(rejected)
+        self.refusals += rejected
         self.acknowledged = max(self.acknowledged, sequence)
         return len(gone)
 

@@ -34,7 +34,7 @@ class AccessBuffer:
     the update runs first and at the original event's time, so the outcome is the same.
     """
 
-    __slots__ = ("_new", "_read", "_retention", "_store", "_used", "waits")
+    __slots__ = ("_new", "_read", "_retention", "_store", "_used", "pending")
 
     def __init__(self, retention: Retention, store: BlockStore) -> None:
         self._retention = retention
@@ -42,32 +42,32 @@ class AccessBuffer:
         self._new: int | None = None
         self._used: Sequence[int] = ()
         self._read: Sequence[int] = ()
-        self.waits = False
+        self.pending = False
 
     def use(self, rows: Sequence[int]) -> None:
         """Defer a lookup's access to `rows`."""
         self._used = rows
-        self.waits = True
+        self.pending = True
 
     def read(self, rows: Sequence[int]) -> None:
         """Defer a read's access to `rows`."""
         self._read = rows
-        self.waits = True
+        self.pending = True
 
-    def settle(self, row: int) -> None:
+    def track(self, row: int) -> None:
         """Defer `BlockStore.track` for the only block that the event added."""
         self._new = row
-        self.waits = True
+        self.pending = True
 
-    def catch_up(self) -> None:
+    def flush(self) -> None:
         """Apply the deferred updates; call before advancing the clock."""
-        self.waits = False
+        self.pending = False
         used, self._used = self._used, ()
         read, self._read = self._read, ()
         new, self._new = self._new, None
         retention = self._retention
         if new is not None:
-            self._store.settle(new)
+            self._store.track(new)
         # Deepest first, because an access to a row covers its ancestors.
         for row in reversed(used):
             retention.use(row, is_end=True)
@@ -85,17 +85,17 @@ class State:
     namespaces: Namespaces = field(init=False)
     rows: BlockTable = field(init=False)
     slot_reads: SlotReadCounter = field(init=False)
-    demand: HotMissTracker = field(init=False)
+    hot_misses: HotMissTracker = field(init=False)
     parts: PartTable = field(init=False)
-    ground: EngineContext = field(init=False)
+    context: EngineContext = field(init=False)
     history: MissHistory = field(init=False)
     tombstones: Tombstones = field(init=False)
     retention: Retention = field(init=False)
     store: BlockStore = field(init=False)
-    damage: CorruptionHandler = field(init=False)
-    afterwards: AccessBuffer = field(init=False)
-    sweeps: Sweeper = field(init=False)
-    room: Reservations = field(init=False)
+    corruption: CorruptionHandler = field(init=False)
+    access_buffer: AccessBuffer = field(init=False)
+    sweeper: Sweeper = field(init=False)
+    reservations: Reservations = field(init=False)
     staging: StagingArea = field(init=False)
     grant_ids: Iterator[int] = field(init=False)
     effects: list[Effect] = field(init=False)
@@ -108,24 +108,26 @@ class State:
         self.rows = BlockTable()
         self.slot_reads = SlotReadCounter()
         self.parts = PartTable(Allocator(settings.capacity_bytes))
-        self.ground = ground = EngineContext(
+        self.context = context = EngineContext(
             self.rows, self.parts, self.namespaces, clock, self.counters, AdaptiveTtl(self.rows)
         )
         self.history = MissHistory(settings.history_blocks_max)
         self.effects = []
-        self.demand = HotMissTracker(self.effects)
+        self.hot_misses = HotMissTracker(self.effects)
         self.tombstones = Tombstones(
             settings.tombstones_max, settings.tombstone_ttl_ms, clock, self.effects
         )
         policy = POLICIES[settings.eviction]()
-        self.retention = Retention(ground, policy, settings.pinned_bytes_max)
-        self.store = BlockStore(ground, self.retention, self.history, self.effects)
-        self.damage = CorruptionHandler(ground, self.retention, self.store, self.effects)
-        self.afterwards = AccessBuffer(self.retention, self.store)
-        self.sweeps = Sweeper(self.store, self.namespaces, clock)
-        turnover = RunReuse(ground, self.retention, self.history, self.store)
-        self.room = Reservations(
-            settings, ground, self.retention, self.store, self.sweeps, turnover
+        self.retention = Retention(context, policy, settings.pinned_bytes_max)
+        self.store = BlockStore(context, self.retention, self.history, self.effects)
+        self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
+        self.access_buffer = AccessBuffer(self.retention, self.store)
+        self.sweeper = Sweeper(self.store, self.namespaces, clock)
+        run_reuse = RunReuse(context, self.retention, self.history, self.store)
+        self.reservations = Reservations(
+            settings, context, self.retention, self.store, self.sweeper, run_reuse
         )
-        self.staging = StagingArea(ground, self.room, self.retention, settings.staged_ttl_ms)
+        self.staging = StagingArea(
+            context, self.reservations, self.retention, settings.staged_ttl_ms
+        )
         self.grant_ids = itertools.count(1)

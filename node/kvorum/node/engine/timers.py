@@ -48,7 +48,7 @@ class TimerHeap(Generic[MemberT]):
 
     def discard(self, member: MemberT) -> None:
         """Remove `member` if present."""
-        if self._due.pop(member, None) is not None and len(self._heap) > self._room():
+        if self._due.pop(member, None) is not None and len(self._heap) > self._reservations():
             self._rebuild()
 
     def first(self) -> tuple[MemberT, int] | None:
@@ -81,10 +81,10 @@ class TimerHeap(Generic[MemberT]):
         item = (due, self._serial, member)
         self._items[member] = item
         heapq.heappush(self._heap, item)
-        if len(self._heap) > self._room():
+        if len(self._heap) > self._reservations():
             self._rebuild()
 
-    def _room(self) -> int:
+    def _reservations(self) -> int:
         return 2 * len(self._due) + _SLACK
 
     def _rebuild(self) -> None:

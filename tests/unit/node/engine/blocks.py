@@ -71,7 +71,7 @@ class Block:
 
     @property
     def namespace(self) -> Namespace:
-        return self.state.namespaces.numbered(self.state.rows.space[self.row])
+        return self.state.namespaces.numbered(self.state.rows.ns_id[self.row])
 
     @property
     def key(self) -> bytes:
@@ -90,9 +90,9 @@ class Block:
         return self.index % self.namespace.blocks_per_segment
 
     @property
-    def above(self) -> Block | None:
-        above = self.state.rows.above[self.row]
-        return None if above == NO_ROW else Block(self.state, above)
+    def parent_row(self) -> Block | None:
+        parent_row = self.state.rows.parent_row[self.row]
+        return None if parent_row == NO_ROW else Block(self.state, parent_row)
 
     @property
     def children(self) -> list[Block]:
@@ -100,7 +100,7 @@ class Block:
 
     @property
     def line(self) -> list[Block]:
-        return [Block(self.state, one) for one in self.state.rows.line(self.row)]
+        return [Block(self.state, one) for one in self.state.rows.ancestry(self.row)]
 
     @property
     def group(self) -> int:
@@ -108,7 +108,7 @@ class Block:
 
     @property
     def runs(self) -> list[int]:
-        return list(self.state.parts.of(self.state.rows.run[self.row]))
+        return list(self.state.parts.runs_of(self.state.rows.run[self.row]))
 
     @property
     def extents(self) -> list[Extent]:

@@ -27,19 +27,19 @@ def check_invariants(engine: Engine) -> None:
 def _blocks(engine: Engine) -> list[Block]:
     """Return all visible blocks, those of deleted namespaces included."""
     state = engine._state
-    spaces = [*state.namespaces.live(), *state.sweeps._graves]
-    blocks = [Block(state, row) for space in spaces for row in space.rows.values()]
+    spaces = [*state.namespaces.live(), *state.sweeper._deleted]
+    blocks = [Block(state, row) for ns_id in spaces for row in ns_id.rows.values()]
     assert len(set(blocks)) == len(blocks) == state.store.blocks
-    for space in spaces:
-        for key, row in space.rows.items():
+    for ns_id in spaces:
+        for key, row in ns_id.rows.items():
             block = Block(state, row)
             assert block.live
             assert block.key == key
-            assert block.namespace is space
+            assert block.namespace is ns_id
     held = {row for group in state.staging for row in group.held}
-    held |= {row for ticket in engine._replicas._tickets.values() for row in ticket.held}
-    held |= {ticket.row for ticket in engine._tiering._tickets.values()}
-    held |= set(engine._batching.held())
+    held |= {row for grant in engine._replicas._grants.values() for row in grant.held}
+    held |= {grant.row for grant in engine._cold_tier._grants.values()}
+    held |= set(engine._batch_writes.held())
     assert len(state.rows) == len({block.row for block in blocks} | held)
     return blocks
 
@@ -48,18 +48,18 @@ def _check_places(engine: Engine, blocks: list[Block]) -> None:
     """The trees: links go both ways, stay inside the segment, and no orphan has a parent here."""
     rows = engine._state.rows
     for block in blocks:
-        assert all(child.live and child.above == block for child in block.children)
+        assert all(child.live and child.parent_row == block for child in block.children)
         assert rows.hot[block.row] == sum(not child.cold for child in block.children)
-        above = block.above
-        if above is not None:
-            assert above.live
-            assert block in above.children
-            assert above.key == block.parent
-            assert above.index == block.index - 1
+        parent_row = block.parent_row
+        if parent_row is not None:
+            assert parent_row.live
+            assert block in parent_row.children
+            assert parent_row.key == block.parent
+            assert parent_row.index == block.index - 1
             assert not block.namespace.first_in_segment(block.index)
-            assert rows.used_ms[block.row] <= rows.used_ms[above.row]
+            assert rows.used_ms[block.row] <= rows.used_ms[parent_row.row]
         assert block.reachable == (block.line[-1].depth == 0)
-        orphan = above is None and block.depth > 0
+        orphan = parent_row is None and block.depth > 0
         assert (block.row in block.namespace.orphans.get(block.parent, ())) == orphan
         assert not orphan or block.parent not in block.namespace.rows
     for namespace in engine._state.namespaces.live():
@@ -72,7 +72,7 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
     """Every taken run has one owner; sums agree; bounds hold."""
     state = engine._state
     runs, parts = state.parts.runs, state.parts
-    drains = {run: list(parts.of(run)) for run in state.store._drains}
+    drains = {run: list(parts.runs_of(run)) for run in state.store._drains}
     draining = [run for chain in drains.values() for run in chain]
     staged = _staged(engine)
     hot = [run for block in blocks if not block.cold for run in block.runs]
@@ -85,12 +85,14 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
     drained = {run: one.arena_bytes for run, one in state.store._drains.items()}
     assert state.store.draining_bytes == sum(drained.values())
     assert drained == {run: parts.arena_bytes(run) for run in drained}
-    assert state.room.staged_bytes == sum(runs.size[run] for run in staged) * GRANULE_BYTES
-    assert state.room.staged_bytes <= engine.settings.staged_bytes_max
-    assert state.room.index_bytes == sum(parts.cost_of(run) for run in staged)
-    described = [run for block in blocks for run in block.runs] + draining
-    assert state.store.index_bytes == sum(parts.cost_of(run) for run in described)
-    assert state.store.index_bytes + state.room.index_bytes <= engine.settings.index_bytes_max
+    assert state.reservations.staged_bytes == sum(runs.size[run] for run in staged) * GRANULE_BYTES
+    assert state.reservations.staged_bytes <= engine.settings.staged_bytes_max
+    assert state.reservations.index_bytes == sum(parts.cost_of(run) for run in staged)
+    index_cost = [run for block in blocks for run in block.runs] + draining
+    assert state.store.index_bytes == sum(parts.cost_of(run) for run in index_cost)
+    assert (
+        state.store.index_bytes + state.reservations.index_bytes <= engine.settings.index_bytes_max
+    )
     for namespace in state.namespaces.live():
         used = sum(Block(state, row).arena_bytes for row in namespace.rows.values())
         assert namespace.used_bytes == used
@@ -117,12 +119,12 @@ def _staged(engine: Engine) -> list[int]:
         assert group.parts or group.open, "a group of nothing"
         assert set(group.parts) < set(range(group.item.parts)), "a complete group that waits"
     staged = [run for group in groups for run in group.parts.values()]
-    staged += [ticket.run for ticket in engine._writes._tickets.values()]
-    staged += [run for ticket in engine._replicas._tickets.values() for run in ticket.runs]
-    staged += [run for ticket in engine._tiering._tickets.values() for run in ticket.runs]
-    staged += engine._batching.staged()
-    staged += engine._recoding.staged()
-    opened = Counter(ticket.group for ticket in engine._writes._tickets.values())
+    staged += [grant.run for grant in engine._writes._grants.values()]
+    staged += [run for grant in engine._replicas._grants.values() for run in grant.runs]
+    staged += [run for grant in engine._cold_tier._grants.values() for run in grant.runs]
+    staged += engine._batch_writes.staged()
+    staged += engine._recode.staged()
+    opened = Counter(grant.group for grant in engine._writes._grants.values())
     assert {group: group.open for group in groups if group.open} == dict(opened)
     assert set(engine._state.staging._waiting) == set(groups)
     return staged
@@ -168,8 +170,8 @@ def _check_candidates(engine: Engine, blocks: list[Block]) -> None:
 def _check_readers(engine: Engine, blocks: list[Block]) -> None:
     state = engine._state
     read: Counter[int] = Counter()
-    for ticket in engine._reads._tickets.values():
-        read.update(ticket.runs)
+    for grant in engine._reads._grants.values():
+        read.update(grant.runs)
     for block in blocks:
         assert state.rows.readers[block.row] == read[state.rows.run[block.row]]
     for run, drain in state.store._drains.items():
@@ -180,10 +182,10 @@ def _holds(engine: Engine) -> Counter[int]:
     holds: Counter[int] = Counter()
     for group in engine._state.staging:
         holds.update(group.held)
-    for replica in engine._replicas._tickets.values():
+    for replica in engine._replicas._grants.values():
         holds.update(replica.held)
-    holds.update(ticket.row for ticket in engine._tiering._tickets.values())
-    holds.update(engine._batching.held())
+    holds.update(grant.row for grant in engine._cold_tier._grants.values())
+    holds.update(engine._batch_writes.held())
     holds.update(engine._state.retention.links.anchors.values())
     return holds
 

@@ -200,7 +200,7 @@ class WriteRules(Machine):
             (name, key)
             for name in self.models
             for key, block in blocks_of(self.engine, NamespaceId("t", name)).items()
-            if self.engine._state.retention.is_free(block.row)
+            if self.engine._state.retention.is_evictable(block.row)
         }
 
 

@@ -228,7 +228,7 @@ class EndRead(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Corrupt(Event[None]):
-    """The bytes under a read grant fail their checksum; see `engine.damage`."""
+    """The bytes under a read grant fail their checksum; see `engine.corruption`."""
 
     grant_id: int
 

@@ -59,33 +59,35 @@ class TtlPredictor:
         self._used = [_PRIOR / 2] * STATES
         self._seen = [_PRIOR] * STATES
 
-    def used(self, habit: AccessPattern, pause_ms: int, bounds: TtlBounds) -> AccessPattern:
+    def used(self, pattern: AccessPattern, pause_ms: int, bounds: TtlBounds) -> AccessPattern:
         """Record a reuse after `pause_ms`; return the block's updated pattern."""
         if pause_ms * _SAME_SHARE < bounds.idle_ms:
-            return habit
-        self._count(habit.state, 1.0)
-        return AccessPattern(_state(pause_ms, bounds.idle_ms), habit.uses + 1, habit.related)
+            return pattern
+        self._count(pattern.state, 1.0)
+        return AccessPattern(_state(pause_ms, bounds.idle_ms), pattern.uses + 1, pattern.related)
 
-    def ended(self, habit: AccessPattern) -> None:
+    def ended(self, pattern: AccessPattern) -> None:
         """Record that a block expired without reuse."""
-        self._count(habit.state, 0.0)
+        self._count(pattern.state, 0.0)
 
-    def idle_ms(self, habit: AccessPattern, bounds: TtlBounds) -> int:
+    def idle_ms(self, pattern: AccessPattern, bounds: TtlBounds) -> int:
         """Return the predicted idle TTL, 0 for none.
 
         The state's reuse probability is raised for frequent use and for recently used ancestors.
         """
         if not bounds.idle_ms:
             return 0
-        chance = self._used[habit.state] / self._seen[habit.state]
-        chance += (1.0 - chance) * (1.0 - 1.0 / (1.0 + habit.uses / 2.0)) / 2.0
-        chance += (1.0 - chance) * min(max(habit.related, 0.0), 1.0) / 2.0
+        chance = self._used[pattern.state] / self._seen[pattern.state]
+        chance += (1.0 - chance) * (1.0 - 1.0 / (1.0 + pattern.uses / 2.0)) / 2.0
+        chance += (1.0 - chance) * min(max(pattern.related, 0.0), 1.0) / 2.0
         more = max(bounds.absolute_ms - bounds.idle_ms, 0)
         return bounds.idle_ms + int(more * min(1.0, chance))
 
-    def ends_ms(self, habit: AccessPattern, bounds: TtlBounds, stored_ms: int, used_ms: int) -> int:
+    def ends_ms(
+        self, pattern: AccessPattern, bounds: TtlBounds, stored_ms: int, used_ms: int
+    ) -> int:
         """Return the expiry time if the block is not used again; 0 for never."""
-        idle_ms = self.idle_ms(habit, bounds)
+        idle_ms = self.idle_ms(pattern, bounds)
         ends = []
         if idle_ms:
             ends.append(used_ms + idle_ms)
@@ -112,68 +114,68 @@ class AdaptiveTtl:
 
     def __init__(self, rows: BlockTable) -> None:
         self._rows = rows
-        self._habits = bytearray()
+        self._patterns = bytearray()
         self._spans_ms = array("I")
-        self.spaces: dict[int, tuple[Namespace, TtlPredictor]] = {}
+        self.namespaces: dict[int, tuple[Namespace, TtlPredictor]] = {}
 
     def ends_ms(self, namespace: Namespace, row: int) -> int:
         """Return the expiry time if the block is not used again."""
         bounds, rows = _bounds(namespace), self._rows
         span_ms = self._spans_ms[row] if row < len(self._spans_ms) else 0
         if not span_ms:
-            span_ms = self._choose(namespace, row, self._habit(row), bounds)
+            span_ms = self._choose(namespace, row, self._pattern(row), bounds)
         # Clamp, because the namespace policy may have changed since the prediction.
         idle_ms = min(max(span_ms, bounds.idle_ms), bounds.absolute_ms)
         return min(rows.used_ms[row] + idle_ms, rows.stored_ms[row] + bounds.absolute_ms)
 
     def use(self, row: int, now_ms: int) -> None:
         """Record an access; call before updating the row's `used_ms`."""
-        namespace, lifetimes = self.spaces[self._rows.space[row]]
+        namespace, predictor = self.namespaces[self._rows.ns_id[row]]
         if not namespace.adaptive:
             return
         bounds, used_ms = _bounds(namespace), self._rows.used_ms
-        above = self._rows.above[row]
-        related = float(above != NO_ROW and used_ms[above] > used_ms[row])
-        habit = lifetimes.used(self._habit(row), now_ms - used_ms[row], bounds)
-        self._choose(namespace, row, AccessPattern(habit.state, habit.uses, related), bounds)
+        parent_row = self._rows.parent_row[row]
+        related = float(parent_row != NO_ROW and used_ms[parent_row] > used_ms[row])
+        pattern = predictor.used(self._pattern(row), now_ms - used_ms[row], bounds)
+        self._choose(namespace, row, AccessPattern(pattern.state, pattern.uses, related), bounds)
 
     def end(self, row: int, now_ms: int, *, is_over: bool) -> None:
         """Reset the row of a dropped block; `is_over` if it expired."""
         if row >= len(self._spans_ms) or not self._spans_ms[row]:
             return
         if is_over and now_ms - self._rows.used_ms[row] >= self._spans_ms[row]:
-            known = self.spaces.get(self._rows.space[row])
+            known = self.namespaces.get(self._rows.ns_id[row])
             if known is not None:
-                known[1].ended(self._habit(row))
-        self._spans_ms[row] = self._habits[row] = 0
+                known[1].ended(self._pattern(row))
+        self._spans_ms[row] = self._patterns[row] = 0
 
-    def _habit(self, row: int) -> AccessPattern:
-        packed = self._habits[row] if row < len(self._habits) else 0
+    def _pattern(self, row: int) -> AccessPattern:
+        packed = self._patterns[row] if row < len(self._patterns) else 0
         return AccessPattern(packed & _STATE_MASK, packed >> _STATE_BITS)
 
     def _choose(
-        self, namespace: Namespace, row: int, habit: AccessPattern, bounds: TtlBounds
+        self, namespace: Namespace, row: int, pattern: AccessPattern, bounds: TtlBounds
     ) -> int:
-        if row >= len(self._habits):
-            more = max(row + 1 - len(self._habits), row >> 4, 256)
-            self._habits.extend(bytes(more))
+        if row >= len(self._patterns):
+            more = max(row + 1 - len(self._patterns), row >> 4, 256)
+            self._patterns.extend(bytes(more))
             self._spans_ms.frombytes(bytes(more * self._spans_ms.itemsize))
-        self._habits[row] = habit.state | min(habit.uses, _USES_MAX) << _STATE_BITS
-        span_ms = min(self._predictor(namespace).idle_ms(habit, bounds), _SPAN_MS_MAX)
+        self._patterns[row] = pattern.state | min(pattern.uses, _USES_MAX) << _STATE_BITS
+        span_ms = min(self._predictor(namespace).idle_ms(pattern, bounds), _SPAN_MS_MAX)
         self._spans_ms[row] = span_ms
         return span_ms
 
     def _predictor(self, namespace: Namespace) -> TtlPredictor:
-        known = self.spaces.get(namespace.number)
+        known = self.namespaces.get(namespace.number)
         if known is None:
             self._forget_gone()
-            known = self.spaces[namespace.number] = namespace, TtlPredictor()
+            known = self.namespaces[namespace.number] = namespace, TtlPredictor()
         return known[1]
 
     def _forget_gone(self) -> None:
-        if len(self.spaces) >= _NAMESPACES_MIN:
-            for number in [n for n, (one, _) in self.spaces.items() if one.gone]:
-                del self.spaces[number]
+        if len(self.namespaces) >= _NAMESPACES_MIN:
+            for number in [n for n, (one, _) in self.namespaces.items() if one.deleted]:
+                del self.namespaces[number]
 
 
 def _bounds(namespace: Namespace) -> TtlBounds:

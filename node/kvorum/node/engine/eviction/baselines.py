@@ -28,7 +28,7 @@ class OrderedPolicy(ABC):
     """
 
     def __init__(self) -> None:
-        self.lineage = UsageTree()
+        self.usage = UsageTree()
         self._orders: dict[int, Order] = {}
         self._heap: list[tuple[Order, int]] = []
 
@@ -49,21 +49,21 @@ class OrderedPolicy(ABC):
     def store(
         self,
         now_ms: int,
-        space: int,
-        above: int,
+        ns_id: int,
+        parent_row: int,
         rows: Sequence[int],
         keys: Sequence[int],  # noqa: ARG002  # interface
     ) -> None:
         """Record new rows."""
-        self.lineage.store(now_ms, space, above, rows)
+        self.usage.store(now_ms, ns_id, parent_row, rows)
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Attach or detach a segment."""
-        self.lineage.link(row, above)
+        self.usage.link(row, parent_row)
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
         """Record an access."""
-        self.lineage.use(now_ms, row)
+        self.usage.use(now_ms, row)
 
     def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
         """Queue a candidate."""
@@ -79,12 +79,12 @@ class OrderedPolicy(ABC):
 
     def drop(self, row: int) -> None:
         """Pass the row's usage to its parent."""
-        self.lineage.drop(row)
+        self.usage.drop(row)
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:  # noqa: ARG002
         """Yield candidates by ascending sort key."""
         while self._orders:
-            row = self._first() if space is None else self._first_of(space)
+            row = self._first() if ns_id is None else self._first_of(ns_id)
             if row is None:
                 return
             yield row
@@ -96,8 +96,8 @@ class OrderedPolicy(ABC):
                 return row
             heapq.heappop(self._heap)
 
-    def _first_of(self, space: int) -> int | None:
-        mine = (row for row in self._orders if self.lineage.space[row] == space)
+    def _first_of(self, ns_id: int) -> int | None:
+        mine = (row for row in self._orders if self.usage.ns_id[row] == ns_id)
         return min(mine, key=lambda row: (self._orders[row], row), default=None)
 
 
@@ -106,7 +106,7 @@ class Lfu(OrderedPolicy):
 
     def order(self, row: int) -> Order:
         """By uses, then by age."""
-        return self.lineage.uses[row], self.lineage.stamp[row]
+        return self.usage.uses[row], self.usage.stamp[row]
 
 
 class LruK(OrderedPolicy):
@@ -121,33 +121,33 @@ class LruK(OrderedPolicy):
         self._before = array("q")
 
     def store(
-        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+        self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         """Record new rows."""
-        is_longer = above >= 0 and self.lineage.heir[above] < 0
-        before = self._before[above] if is_longer else 0
-        super().store(now_ms, space, above, rows, keys)
-        self._reach(len(self.lineage.stamp))
+        is_longer = parent_row >= 0 and self.usage.last_child[parent_row] < 0
+        before = self._before[parent_row] if is_longer else 0
+        super().store(now_ms, ns_id, parent_row, rows, keys)
+        self._reach(len(self.usage.stamp))
         for row in rows:
             self._before[row] = before
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
         """Record an access."""
-        self._before[row] = self.lineage.stamp[row]
+        self._before[row] = self.usage.stamp[row]
         super().use(now_ms, row, is_end=is_end)
 
     def drop(self, row: int) -> None:
         """Give the parent the two most recent accesses of both rows."""
-        above = self.lineage.above[row]
-        if above >= 0:
-            stamp = self.lineage.stamp
-            uses = {stamp[row], stamp[above], self._before[row], self._before[above]}
-            self._before[above] = sorted(uses)[-2] if len(uses) > 1 else 0
+        parent_row = self.usage.parent_row[row]
+        if parent_row >= 0:
+            stamp = self.usage.stamp
+            uses = {stamp[row], stamp[parent_row], self._before[row], self._before[parent_row]}
+            self._before[parent_row] = sorted(uses)[-2] if len(uses) > 1 else 0
         super().drop(row)
 
     def order(self, row: int) -> Order:
         """By the second-to-last access, then by the last."""
-        return self._before[row], self.lineage.stamp[row]
+        return self._before[row], self.usage.stamp[row]
 
     def _reach(self, rows: int) -> None:
         more = rows - len(self._before)
@@ -162,9 +162,9 @@ class Hybrid(OrderedPolicy):
 
     def order(self, row: int) -> Order:
         """By the last access plus the frequency bonus."""
-        lineage = self.lineage
-        bonus = (lineage.uses[row].bit_length() - 1) * _REQUESTS_PER_DOUBLING
-        return lineage.stamp[row] + bonus, lineage.stamp[row]
+        usage = self.usage
+        bonus = (usage.uses[row].bit_length() - 1) * _REQUESTS_PER_DOUBLING
+        return usage.stamp[row] + bonus, usage.stamp[row]
 
 
 class S3Fifo:
@@ -176,7 +176,7 @@ class S3Fifo:
     """
 
     def __init__(self) -> None:
-        self._lineage = UsageTree()
+        self._usage = UsageTree()
         self._key = array("Q")
         self._frequency = bytearray()
         self._is_main = bytearray()
@@ -195,28 +195,28 @@ class S3Fifo:
         return True
 
     def store(
-        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+        self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         """Record new rows; ghosts and children of main-queue rows enter the main queue."""
-        self._lineage.store(now_ms, space, above, rows)
-        more = len(self._lineage.above) - len(self._key)
+        self._usage.store(now_ms, ns_id, parent_row, rows)
+        more = len(self._usage.parent_row) - len(self._key)
         self._key.frombytes(bytes(more * self._key.itemsize))
         self._frequency.extend(bytes(more))
         self._is_main.extend(bytes(more))
-        is_main = above != NO_ROW and bool(self._is_main[above])
+        is_main = parent_row != NO_ROW and bool(self._is_main[parent_row])
         for row, key in zip(rows, keys, strict=True):
             self._key[row] = key
             self._frequency[row] = 0
             self._is_main[row] = key in self._ghosts or is_main
             self._ghosts.pop(key, None)
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Attach or detach a segment."""
-        self._lineage.link(row, above)
+        self._usage.link(row, parent_row)
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
         """Record an access."""
-        self._lineage.use(now_ms, row)
+        self._usage.use(now_ms, row)
         self._frequency[row] = min(_FREQUENCY_MAX, self._frequency[row] + 1)
 
     def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
@@ -236,15 +236,15 @@ class S3Fifo:
             self._ghosts[self._key[row]] = None
             while len(self._ghosts) > max(_GHOSTS_MIN, len(self)):
                 self._ghosts.popitem(last=False)
-        above = self._lineage.above[row]
-        if above != NO_ROW:
-            self._frequency[above] = max(self._frequency[above], self._frequency[row])
-        self._lineage.drop(row)
+        parent_row = self._usage.parent_row[row]
+        if parent_row != NO_ROW:
+            self._frequency[parent_row] = max(self._frequency[parent_row], self._frequency[row])
+        self._usage.drop(row)
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:  # noqa: ARG002
         """Yield unused rows from the queue heads."""
         while len(self):
-            row = self._next() if space is None else self._next_of(space)
+            row = self._next() if ns_id is None else self._next_of(ns_id)
             if row is None:
                 return
             yield row
@@ -268,9 +268,9 @@ class S3Fifo:
                 return next(iter(self._small))
             self._main[row] = None
 
-    def _next_of(self, space: int) -> int | None:
+    def _next_of(self, ns_id: int) -> int | None:
         for queue in (self._small, self._main):
             for row in queue:
-                if self._lineage.space[row] == space:
+                if self._usage.ns_id[row] == ns_id:
                     return row
         return None

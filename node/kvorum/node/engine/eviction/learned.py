@@ -81,17 +81,17 @@ class Conversations:
         self._forks = bytearray()
         self._tips = array("i")
         # Length of the shared prefix, for root conversations where it extends past the root.
-        self._opening: dict[int, int] = {}
+        self._shared_prefix: dict[int, int] = {}
 
-    def store(self, above: int, rows: Sequence[int]) -> int:
+    def store(self, parent_row: int, rows: Sequence[int]) -> int:
         """Record a chain of new rows below `parent_row`; return the abandoned row or `NO_ROW`."""
         places = self._place
-        if above == NO_ROW:
+        if parent_row == NO_ROW:
             number, place, tip = rows[0], 0, NO_ROW
         else:
-            number, place = self._of[above], places[above]
+            number, place = self._of[parent_row], places[parent_row]
             tip = self._tips[number]
-            if tip != above and self._is_opening(number, above):
+            if tip != parent_row and self._is_shared_prefix(number, parent_row):
                 number, tip = rows[0], NO_ROW
             place += 1
         for row in rows:
@@ -102,37 +102,37 @@ class Conversations:
             places[row] = place
             place += 1
         self._tips[number] = rows[-1]
-        return NO_ROW if tip == above else tip
+        return NO_ROW if tip == parent_row else tip
 
     def use(self, row: int) -> int:
         """Record that a prompt ended at `row`; return the abandoned row or `NO_ROW`."""
         number = self._of[row]
         tip = self._tips[number]
-        if tip == row or self._place[row] <= self._opening.get(number, 0):
+        if tip == row or self._place[row] <= self._shared_prefix.get(number, 0):
             return NO_ROW
         self._tips[number] = row
         return tip
 
-    def drop(self, row: int, above: int) -> bool:
+    def drop(self, row: int, parent_row: int) -> bool:
         """Forget a row; return whether its parent is in the same conversation."""
         number = self._of[row]
-        is_same = above != NO_ROW and self._of[above] == number
+        is_same = parent_row != NO_ROW and self._of[parent_row] == number
         if self._tips[number] == row:
-            self._tips[number] = above if is_same else NO_ROW
-        if above == NO_ROW:
-            self._opening.pop(number, None)
+            self._tips[number] = parent_row if is_same else NO_ROW
+        if parent_row == NO_ROW:
+            self._shared_prefix.pop(number, None)
         return is_same
 
-    def _is_opening(self, number: int, row: int) -> bool:
+    def _is_shared_prefix(self, number: int, row: int) -> bool:
         """Count a fork at `row`; return whether `row` is within the shared prefix."""
         if self._place[number]:  # not a root conversation
             return False
-        if self._place[row] <= self._opening.get(number, 0):
+        if self._place[row] <= self._shared_prefix.get(number, 0):
             return True
         self._forks[row] += 1
         if self._forks[row] < _SHARED_PREFIX_FORKS:
             return False
-        self._opening[number] = self._place[row]
+        self._shared_prefix[number] = self._place[row]
         return True
 
     def _grow(self, rows: int) -> None:
@@ -153,25 +153,25 @@ class _Queue:
         cursor: where the next sample starts.
     """
 
-    __slots__ = ("at", "bar", "places", "until_ms", "until_request")
+    __slots__ = ("cursor", "entries", "threshold", "until_ms", "until_request")
 
     def __init__(self) -> None:
-        self.places: list[_Entry] = []
-        self.bar = _BEFORE_ALL
+        self.entries: list[_Entry] = []
+        self.threshold = _BEFORE_ALL
         self.until_request = 0
         self.until_ms = 0
-        self.at = 0
+        self.cursor = 0
 
     def join(self, place: _Entry) -> None:
         """Add an entry; reset the queue if it grows without evictions."""
-        heappush(self.places, place)
-        if len(self.places) > _WINDOW_MAX:
+        heappush(self.entries, place)
+        if len(self.entries) > _WINDOW_MAX:
             self.clear()
 
     def clear(self) -> None:
         """Empty the queue until the next sample."""
-        self.places.clear()
-        self.bar = _BEFORE_ALL
+        self.entries.clear()
+        self.threshold = _BEFORE_ALL
 
 
 class CandidatePool:
@@ -182,11 +182,11 @@ class CandidatePool:
     independent of the number of candidates.
     """
 
-    def __init__(self, lineage: UsageTree, worths: array[float]) -> None:
-        self._lineage = lineage
-        self._used_ms = lineage.used_ms
-        self._space = lineage.space
-        self._worths = worths
+    def __init__(self, usage: UsageTree, worths: array[float]) -> None:
+        self._usage = usage
+        self._used_ms = usage.used_ms
+        self._ns_id = usage.ns_id
+        self._indices = worths
         self._first = array("I")  # offset of the row's state in the index table
         self._at = array("i")
         self._rows: dict[int, array[int]] = {}
@@ -204,96 +204,96 @@ class CandidatePool:
         self._at += array("i", [NO_ROW]) * more
         self._first.frombytes(bytes(more * self._first.itemsize))
 
-    def put(self, row: int, state: int, now_ms: int) -> None:
+    def add(self, row: int, state: int, now_ms: int) -> None:
         """Add a candidate, and queue it if it sorts before a queued row."""
-        space, used_ms = self._space[row], self._used_ms[row]
-        if space not in self._rows:
-            self._rows[space] = array("I")
-        rows = self._rows[space]
+        ns_id, used_ms = self._ns_id[row], self._used_ms[row]
+        if ns_id not in self._rows:
+            self._rows[ns_id] = array("I")
+        rows = self._rows[ns_id]
         self._at[row] = len(rows)
         rows.append(row)
         first = self._first[row] = state * AGES
-        place = self._worths[first + bisect_right(FINE_AFTER, now_ms - used_ms)], used_ms, row
-        if place < self._all.bar:
+        place = self._indices[first + bisect_right(FINE_AFTER, now_ms - used_ms)], used_ms, row
+        if place < self._all.threshold:
             self._all.join(place)
-        if space in self._queues and place < self._queues[space].bar:
-            self._queues[space].join(place)
+        if ns_id in self._queues and place < self._queues[ns_id].threshold:
+            self._queues[ns_id].join(place)
 
-    def take(self, row: int) -> None:
+    def remove(self, row: int) -> None:
         """Remove a candidate."""
-        space, at = self._space[row], self._at
-        rows = self._rows[space]
+        ns_id, at = self._ns_id[row], self._at
+        rows = self._rows[ns_id]
         last = rows.pop()
         if last != row:
             place = at[last] = at[row]
             rows[place] = last
         elif not rows:
-            del self._rows[space]
-            self._queues.pop(space, None)
+            del self._rows[ns_id]
+            self._queues.pop(ns_id, None)
         at[row] = NO_ROW
 
-    def reconsider(self) -> None:
+    def invalidate(self) -> None:
         """Clear the queues after the index table changed."""
         for queue in (self._all, *self._queues.values()):
             queue.clear()
 
-    def least(self, space: int | None, now_ms: int) -> int | None:
+    def lowest(self, ns_id: int | None, now_ms: int) -> int | None:
         """Return the candidate with the lowest index in one namespace, or in all."""
-        if space is None and self._rows:
+        if ns_id is None and self._rows:
             queue = self._all
-        elif space in self._rows:
-            queue = self._queues.get(space) or self._queues.setdefault(space, _Queue())
+        elif ns_id in self._rows:
+            queue = self._queues.get(ns_id) or self._queues.setdefault(ns_id, _Queue())
         else:
             return None
-        if now_ms < queue.until_ms or self._lineage.now < queue.until_request:
-            places = queue.places
+        if now_ms < queue.until_ms or self._usage.now < queue.until_request:
+            places = queue.entries
             while places:
                 _, used_ms, row = places[0]
                 # The row may have been dropped and reused by another namespace.
                 is_there = self._at[row] >= 0 and self._used_ms[row] == used_ms
-                if is_there and (space is None or self._space[row] == space):
+                if is_there and (ns_id is None or self._ns_id[row] == ns_id):
                     return row
                 heappop(places)
-        self._refill(queue, self._look(space, queue), now_ms)
-        return queue.places[0][2]
+        self._refill(queue, self._sample(ns_id, queue), now_ms)
+        return queue.entries[0][2]
 
-    def _look(self, space: int | None, queue: _Queue) -> array[int]:
+    def _sample(self, ns_id: int | None, queue: _Queue) -> array[int]:
         """Return the next window of candidates."""
-        if space is not None:
-            rows = self._rows[space]
+        if ns_id is not None:
+            rows = self._rows[ns_id]
         elif len(self._rows) == 1:
             (rows,) = self._rows.values()
         else:
             rows = array("I", b"".join(self._rows.values()))
         if len(rows) <= _WINDOW_MAX:
             return rows
-        start = queue.at % len(rows)
-        queue.at = start + _WINDOW_MAX
-        return rows[start : queue.at]
+        start = queue.cursor % len(rows)
+        queue.cursor = start + _WINDOW_MAX
+        return rows[start : queue.cursor]
 
     def _refill(self, queue: _Queue, rows: array[int], now_ms: int) -> None:
         is_few = len(rows) <= _FEW
-        places = self._places(rows, now_ms) if is_few else self._least_places(rows, now_ms)
+        places = self._entries(rows, now_ms) if is_few else self._lowest_entries(rows, now_ms)
         places.sort()
-        queue.places, queue.bar = places, places[-1]
-        queue.until_request = self._lineage.now + 1 + (len(rows) >> _STALE_SHIFT)
+        queue.entries, queue.threshold = places, places[-1]
+        queue.until_request = self._usage.now + 1 + (len(rows) >> _STALE_SHIFT)
         queue.until_ms = now_ms + ((now_ms - places[0][1]) >> _OLDER_SHIFT)
 
-    def _places(self, rows: array[int], now_ms: int) -> list[_Entry]:
+    def _entries(self, rows: array[int], now_ms: int) -> list[_Entry]:
         """Return the queue entries of all `rows`."""
-        used, first, worths = self._used_ms, self._first, self._worths
+        used, first, worths = self._used_ms, self._first, self._indices
         return [
             (worths[first[row] + bisect_right(FINE_AFTER, now_ms - used[row])], used[row], row)
             for row in rows
         ]
 
-    def _least_places(self, many: array[int], now_ms: int) -> list[_Entry]:
+    def _lowest_entries(self, many: array[int], now_ms: int) -> list[_Entry]:
         """Return the queue entries of the rows with the lowest index."""
         rows = np.array(many, np.int64)
         count = max(_QUEUE_MIN, len(rows) >> _QUEUE_SHIFT)
         used = np.frombuffer(self._used_ms, np.int64)[rows]
         cells = fine_ages(now_ms - used) + np.frombuffer(self._first, np.uint32)[rows]
-        worth = np.frombuffer(self._worths)[cells]
+        worth = np.frombuffer(self._indices)[cells]
         (chosen,) = (worth <= np.partition(worth, count - 1)[count - 1]).nonzero()
         if len(chosen) > count << _EQUALS_SHIFT:
             chosen = _least(worth, used, rows, count)
@@ -319,22 +319,22 @@ class LearnedPolicy:
     """The `EvictionPolicy` described in the module docstring."""
 
     def __init__(self) -> None:
-        self._lineage = UsageTree()
+        self._usage = UsageTree()
         self._conversations = Conversations()
-        self._returns = ReuseSampler(0, _SAMPLE_MAX)
-        self._worths = GittinsTable(self._returns)
-        self._states = StateRegistry(self._worths.add)
+        self._sampler = ReuseSampler(0, _SAMPLE_MAX)
+        self._indices = GittinsTable(self._sampler)
+        self._states = StateRegistry(self._indices.add)
         self._key = array("Q")
-        self._passed = bytearray()
+        self._abandoned = bytearray()
         self._pace = array("H")
         self._depth = array("I")
         # Ghost tables: last access, use count and pace of dropped rows, by key.
-        self._memory: dict[int, tuple[int, int, int]] = {}
-        self._faded: dict[int, tuple[int, int, int]] = {}
+        self._ghosts: dict[int, tuple[int, int, int]] = {}
+        self._old_ghosts: dict[int, tuple[int, int, int]] = {}
         self._fresh: OrderedDict[int, int] = OrderedDict()
         self._fresh_blocks = 0
         self._blocks = 0
-        self._pool = CandidatePool(self._lineage, self._worths.values)
+        self._pool = CandidatePool(self._usage, self._indices.values)
         self._learn_at = _LEARN_FIRST
         self._learning: Iterator[bool] | None = None
 
@@ -349,71 +349,71 @@ class LearnedPolicy:
         return not is_partial
 
     def store(
-        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+        self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         """Record new rows, restoring the state of any found in the ghost tables."""
-        lineage, pace = self._lineage, NO_PACE
-        if above != NO_ROW and lineage.heir[above] == NO_ROW:
-            pace = self._pace[above]
-            self._returns.cancel(self._key[above])
-        lineage.store(now_ms, space, above, rows)
-        if len(self._key) < len(lineage.above):
-            self._grow(len(lineage.above) - len(self._key))
-        if above == NO_ROW and lineage.now >= self._learn_at:
+        usage, pace = self._usage, NO_PACE
+        if parent_row != NO_ROW and usage.last_child[parent_row] == NO_ROW:
+            pace = self._pace[parent_row]
+            self._sampler.cancel(self._key[parent_row])
+        usage.store(now_ms, ns_id, parent_row, rows)
+        if len(self._key) < len(usage.parent_row):
+            self._grow(len(usage.parent_row) - len(self._key))
+        if parent_row == NO_ROW and usage.now >= self._learn_at:
             self._learn(now_ms)
-        over = self._conversations.store(above, rows)
+        over = self._conversations.store(parent_row, rows)
         if over != NO_ROW:
-            self._pass_over(over)
+            self._abandon(over)
         for at, row in enumerate(rows):
             key = self._key[row] = keys[at]
-            self._returns.use(key, now_ms)
-            if remembered := self._memory.pop(key, None) or self._faded.pop(key, None):
+            self._sampler.use(key, now_ms)
+            if remembered := self._ghosts.pop(key, None) or self._old_ghosts.pop(key, None):
                 used_ms, uses, pace = remembered
                 pace = update_pace(pace, now_ms - used_ms)
-                lineage.uses[row] = lineage.known[row] = uses + 1 if uses < USES_MAX else uses
+                usage.uses[row] = usage.known[row] = uses + 1 if uses < USES_MAX else uses
             self._pace[row] = pace
-            self._passed[row] = False
+            self._abandoned[row] = False
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Attach a segment, which joins the conversation before it, or detach it."""
-        lineage = self._lineage
-        chain = lineage.chain(row)
-        if above != NO_ROW and lineage.heir[above] == NO_ROW:
-            self._returns.cancel(self._key[above])
+        usage = self._usage
+        chain = usage.chain(row)
+        if parent_row != NO_ROW and usage.last_child[parent_row] == NO_ROW:
+            self._sampler.cancel(self._key[parent_row])
             for one in chain:
-                self._pace[one] = self._pace[above] or self._pace[one]
-        lineage.link(row, above)
-        over = self._conversations.store(above, chain)
+                self._pace[one] = self._pace[parent_row] or self._pace[one]
+        usage.link(row, parent_row)
+        over = self._conversations.store(parent_row, chain)
         if over != NO_ROW:
-            self._pass_over(over)
+            self._abandon(over)
         if chain[-1] in self._pool:
-            self._returns.cancel(self._key[chain[-1]])
-            self._pool.take(chain[-1])
-            self._shelve(chain[-1])
+            self._sampler.cancel(self._key[chain[-1]])
+            self._pool.remove(chain[-1])
+            self._add_to_pool(chain[-1])
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
         """Record an access; a different previous tip of its conversation becomes abandoned."""
-        lineage = self._lineage
-        self._returns.use(self._key[row], now_ms)
-        is_tip = lineage.heir[row] == NO_ROW
+        usage = self._usage
+        self._sampler.use(self._key[row], now_ms)
+        is_tip = usage.last_child[row] == NO_ROW
         if is_tip:
-            self._pace[row] = update_pace(self._pace[row], now_ms - lineage.used_ms[row])
-        lineage.use(now_ms, row)
-        if lineage.now >= self._learn_at:
+            self._pace[row] = update_pace(self._pace[row], now_ms - usage.used_ms[row])
+        usage.use(now_ms, row)
+        if usage.now >= self._learn_at:
             self._learn(now_ms)
-        self._passed[row] = False
+        self._abandoned[row] = False
         if is_end or is_tip:
             over = self._conversations.use(row)
             if over != NO_ROW:
-                self._pass_over(over)
+                self._abandon(over)
 
     def insert(self, row: int, depth: int) -> None:
         """Add a candidate; one used by the current request is protected for a while."""
-        lineage = self._lineage
+        usage = self._usage
         self._depth[row] = depth
         self._blocks += depth
-        if lineage.stamp[row] != lineage.now:
-            self._shelve(row)
+        if usage.stamp[row] != usage.now:
+            self._add_to_pool(row)
             return
         fresh = self._fresh
         fresh[row] = depth
@@ -423,7 +423,7 @@ class LearnedPolicy:
                 break
             oldest, blocks = fresh.popitem(last=False)
             self._fresh_blocks -= blocks
-            self._shelve(oldest)
+            self._add_to_pool(oldest)
 
     def remove(self, row: int) -> None:
         """Remove a candidate."""
@@ -431,62 +431,65 @@ class LearnedPolicy:
         if row in self._fresh:
             self._fresh_blocks -= self._fresh.pop(row)
         else:
-            self._pool.take(row)
+            self._pool.remove(row)
 
     def drop(self, row: int) -> None:
         """Add the row to the ghost table and pass its state to its parent."""
-        lineage = self._lineage
-        self._memory[self._key[row]] = lineage.used_ms[row], lineage.uses[row], self._pace[row]
-        if len(self._memory) >= _GHOSTS_MAX:
-            self._faded, self._memory = self._memory, {}
-        above = lineage.above[row]
-        if self._conversations.drop(row, above) and lineage.stamp[row] >= lineage.stamp[above]:
-            self._pace[above] = self._pace[row] or self._pace[above]
-            self._passed[above] = self._passed[row]
-        lineage.drop(row)
+        usage = self._usage
+        self._ghosts[self._key[row]] = usage.used_ms[row], usage.uses[row], self._pace[row]
+        if len(self._ghosts) >= _GHOSTS_MAX:
+            self._old_ghosts, self._ghosts = self._ghosts, {}
+        parent_row = usage.parent_row[row]
+        if (
+            self._conversations.drop(row, parent_row)
+            and usage.stamp[row] >= usage.stamp[parent_row]
+        ):
+            self._pace[parent_row] = self._pace[row] or self._pace[parent_row]
+            self._abandoned[parent_row] = self._abandoned[row]
+        usage.drop(row)
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:
         """Yield candidates by ascending index, and the protected recent rows last."""
-        self._lineage.now_ms = now_ms
+        self._usage.now_ms = now_ms
         while True:
-            row = self._pool.least(space, now_ms)
-            if row is None and (row := self._oldest_fresh(space)) is None:
+            row = self._pool.lowest(ns_id, now_ms)
+            if row is None and (row := self._oldest_fresh(ns_id)) is None:
                 return
             yield row
 
-    def _oldest_fresh(self, space: int | None) -> int | None:
-        spaces = self._lineage.space
-        return next((row for row in self._fresh if space is None or spaces[row] == space), None)
+    def _oldest_fresh(self, ns_id: int | None) -> int | None:
+        spaces = self._usage.ns_id
+        return next((row for row in self._fresh if ns_id is None or spaces[row] == ns_id), None)
 
-    def _shelve(self, row: int) -> None:
-        lineage = self._lineage
+    def _add_to_pool(self, row: int) -> None:
+        usage = self._usage
         state = self._states.of(
-            self._passed[row], lineage.uses[row], self._pace[row], self._depth[row]
+            self._abandoned[row], usage.uses[row], self._pace[row], self._depth[row]
         )
-        self._returns.enter(self._key[row], state, lineage.used_ms[row], lineage.now_ms)
-        self._pool.put(row, state, lineage.now_ms)
+        self._sampler.enter(self._key[row], state, usage.used_ms[row], usage.now_ms)
+        self._pool.add(row, state, usage.now_ms)
 
-    def _pass_over(self, row: int) -> None:
-        if self._passed[row]:
+    def _abandon(self, row: int) -> None:
+        if self._abandoned[row]:
             return
-        self._passed[row] = True
+        self._abandoned[row] = True
         if row in self._pool:
-            self._pool.take(row)
-            self._shelve(row)
+            self._pool.remove(row)
+            self._add_to_pool(row)
 
     def _learn(self, now_ms: int) -> None:
         """Run one training step; after the last step, schedule the next round."""
         if self._learning is None:
-            self._learning = self._worths.learn(now_ms)
+            self._learning = self._indices.learn(now_ms)
         if not next(self._learning, False):
             self._learning = None
             requests = min(self._learn_at, max(_LEARN_EVERY, self._learn_at // 4), _LEARN_EVERY_MAX)
             self._learn_at += requests
-            self._returns.fade(0.5 ** (requests / _HALF_LIFE_REQUESTS))
-            self._pool.reconsider()
+            self._sampler.decay(0.5 ** (requests / _HALF_LIFE_REQUESTS))
+            self._pool.invalidate()
 
     def _grow(self, more: int) -> None:
         self._pool.grow(more)
-        self._passed.extend(bytes(more))
+        self._abandoned.extend(bytes(more))
         for column in (self._key, self._pace, self._depth):
             column.frombytes(bytes(more * column.itemsize))

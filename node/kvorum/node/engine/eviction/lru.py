@@ -41,11 +41,9 @@ class RadixLru:
     Only the deepest row of an access is updated; its parent inherits the time when it is dropped.
     """
 
-    numbers: Final = {"_above": "i", "_space": "i", "_stamp": "q", "_older": "i", "_newer": "i"}
-
     def __init__(self) -> None:
-        self._above = array("i")
-        self._space = array("i")
+        self._parent_row = array("i")
+        self._ns_id = array("i")
         self._stamp = array("q")
         self._older = array("i")
         self._newer = array("i")
@@ -68,8 +66,8 @@ class RadixLru:
     def store(
         self,
         now_ms: int,  # noqa: ARG002  # interface
-        space: int,
-        above: int,
+        ns_id: int,
+        parent_row: int,
         rows: Sequence[int],
         keys: Sequence[int],  # noqa: ARG002  # interface
     ) -> None:
@@ -79,14 +77,14 @@ class RadixLru:
         if top >= len(self._where):
             self._grow(top + 1)
         for row in rows:
-            self._above[row] = above
-            self._space[row] = space
+            self._parent_row[row] = parent_row
+            self._ns_id[row] = ns_id
             self._stamp[row] = self._now
-            above = row
+            parent_row = row
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Attach or detach a segment."""
-        self._above[row] = above
+        self._parent_row[row] = parent_row
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:  # noqa: ARG002  # interface
         """Record an access."""
@@ -95,10 +93,10 @@ class RadixLru:
 
     def insert(self, row: int, depth: int) -> None:  # noqa: ARG002  # interface
         """Queue a candidate by its last use."""
-        space, stamp = self._space[row], self._stamp[row]
-        queue = self._queues.get(space)
+        ns_id, stamp = self._ns_id[row], self._stamp[row]
+        queue = self._queues.get(ns_id)
         if queue is None:
-            queue = self._queues[space] = _Queue()
+            queue = self._queues[ns_id] = _Queue()
         tail = queue.tail
         queue.count += 1
         self._count += 1
@@ -107,23 +105,23 @@ class RadixLru:
             queue.late += 1
             heapq.heappush(queue.heap, stamp << _ROW_BITS | row)
             if len(queue.heap) > 2 * queue.late + _SLACK:
-                self._tidy(queue)
+                self._compact(queue)
             if self._first(queue) == row:
-                self._heads.set(space, stamp)
+                self._heads.set(ns_id, stamp)
         else:
             self._where[row] = _LISTED
             self._older[row], self._newer[row] = tail, NO_ROW
             queue.tail = row
             if tail == NO_ROW:
                 queue.head = row
-                self._heads.set(space, self._stamp[self._first(queue)])
+                self._heads.set(ns_id, self._stamp[self._first(queue)])
             else:
                 self._newer[tail] = row
 
     def remove(self, row: int) -> None:
         """Remove a candidate."""
-        space = self._space[row]
-        queue = self._queues[space]
+        ns_id = self._ns_id[row]
+        queue = self._queues[ns_id]
         queue.count -= 1
         self._count -= 1
         if self._where[row] == _LATE:
@@ -140,22 +138,22 @@ class RadixLru:
                 self._older[newer] = older
         self._where[row] = _OUT
         if not queue.count:
-            del self._queues[space]
-            self._heads.discard(space)
+            del self._queues[ns_id]
+            self._heads.discard(ns_id)
 
     def drop(self, row: int) -> None:
         """Pass the row's access time to its parent."""
-        above = self._above[row]
-        if above != NO_ROW and self._stamp[row] > self._stamp[above]:
-            self._stamp[above] = self._stamp[row]
+        parent_row = self._parent_row[row]
+        if parent_row != NO_ROW and self._stamp[row] > self._stamp[parent_row]:
+            self._stamp[parent_row] = self._stamp[row]
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:  # noqa: ARG002
         """Yield candidates, least recently used first."""
         while True:
-            if space is None and len(self._queues) == 1:
+            if ns_id is None and len(self._queues) == 1:
                 chosen: int | None = next(iter(self._queues))
             else:
-                chosen = self._oldest() if space is None else space
+                chosen = self._oldest() if ns_id is None else ns_id
             queue = None if chosen is None else self._queues.get(chosen)
             if queue is None:
                 return
@@ -164,11 +162,11 @@ class RadixLru:
     def _oldest(self) -> int | None:
         """Return the namespace with the oldest candidate."""
         while (head := self._heads.first()) is not None:
-            space, recorded = head
-            stamp = self._stamp[self._first(self._queues[space])]
+            ns_id, recorded = head
+            stamp = self._stamp[self._first(self._queues[ns_id])]
             if stamp == recorded:
-                return space
-            self._heads.set(space, stamp)
+                return ns_id
+            self._heads.set(ns_id, stamp)
         return None
 
     def _first(self, queue: _Queue) -> int:
@@ -183,7 +181,7 @@ class RadixLru:
             heapq.heappop(heap)
         return head
 
-    def _tidy(self, queue: _Queue) -> None:
+    def _compact(self, queue: _Queue) -> None:
         queue.heap = sorted(
             {
                 one
@@ -195,6 +193,6 @@ class RadixLru:
 
     def _grow(self, rows: int) -> None:
         more = max(rows, len(self._where) + (len(self._where) >> 4), 256) - len(self._where)
-        for column in (self._above, self._space, self._stamp, self._older, self._newer):
+        for column in (self._parent_row, self._ns_id, self._stamp, self._older, self._newer):
             column.frombytes(bytes(more * column.itemsize))
         self._where.extend(bytes(more))

@@ -37,7 +37,7 @@ class EvictionPolicy(Protocol):
         """
 
     def store(
-        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+        self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         """Record a chain of new rows below `parent_row`; they are not candidates yet.
 
@@ -45,7 +45,7 @@ class EvictionPolicy(Protocol):
         first 8 bytes of each block key. `now_ms` never decreases.
         """
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Attach the root `row` below a non-candidate row, or detach it with `NO_ROW`."""
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
@@ -64,7 +64,7 @@ class EvictionPolicy(Protocol):
     def drop(self, row: int) -> None:
         """Forget a leaf that is not a candidate; its row number may be reused."""
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:
         """Yield the candidates of one namespace, or of all, in eviction order.
 
         Before advancing, the caller evicts the yielded row (`remove`, `drop`, and possibly `insert`
@@ -86,55 +86,55 @@ class UsageTree:
     """
 
     def __init__(self) -> None:
-        self.above = array("i")
-        self.space = array("I")
+        self.parent_row = array("i")
+        self.ns_id = array("I")
         self.used_ms = array("q")
         self.stamp = array("Q")
         self.uses = array("H")
         self.known = array("H")
-        self.heir = array("i")
+        self.last_child = array("i")
         self.now = 0
         self.now_ms = 0
 
-    def store(self, now_ms: int, space: int, above: int, rows: Sequence[int]) -> None:
+    def store(self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int]) -> None:
         """Record new rows."""
         self.now_ms = now_ms
         uses = 1
-        if above == NO_ROW:
+        if parent_row == NO_ROW:
             self.now += 1
-        elif self.heir[above] == NO_ROW:
-            uses = self.uses[above]
+        elif self.last_child[parent_row] == NO_ROW:
+            uses = self.uses[parent_row]
         for row in rows:
-            if row >= len(self.above):
+            if row >= len(self.parent_row):
                 self._grow(row + 1)
-            self.above[row] = above
-            self.space[row] = space
+            self.parent_row[row] = parent_row
+            self.ns_id[row] = ns_id
             self.used_ms[row] = now_ms
             self.stamp[row] = self.now
             self.uses[row] = self.known[row] = uses
-            self.heir[row] = NO_ROW
-            if above != NO_ROW:
-                self.heir[above] = row
-            above = row
+            self.last_child[row] = NO_ROW
+            if parent_row != NO_ROW:
+                self.last_child[parent_row] = row
+            parent_row = row
 
-    def link(self, row: int, above: int) -> None:
-        """Attach the root `row` below `above`; detach it with `NO_ROW`."""
-        if above == NO_ROW:
+    def link(self, row: int, parent_row: int) -> None:
+        """Attach the root `row` below `parent_row`; detach it with `NO_ROW`."""
+        if parent_row == NO_ROW:
             for one in reversed(self.chain(row)):
                 self._pass_up(one)
-            if self.heir[self.above[row]] == row:
-                self.heir[self.above[row]] = NO_ROW
+            if self.last_child[self.parent_row[row]] == row:
+                self.last_child[self.parent_row[row]] = NO_ROW
         else:
-            if self.heir[above] == NO_ROW:
+            if self.last_child[parent_row] == NO_ROW:
                 for one in self.chain(row):
-                    self.uses[one] = self.known[one] = max(self.uses[one], self.uses[above])
-            self.heir[above] = row
-        self.above[row] = above
+                    self.uses[one] = self.known[one] = max(self.uses[one], self.uses[parent_row])
+            self.last_child[parent_row] = row
+        self.parent_row[row] = parent_row
 
     def chain(self, row: int) -> list[int]:
         """Return `row` and its youngest descendants, down to a leaf."""
         rows = [row]
-        while (row := self.heir[row]) != NO_ROW:
+        while (row := self.last_child[row]) != NO_ROW:
             rows.append(row)
         return rows
 
@@ -149,31 +149,33 @@ class UsageTree:
 
     def drop(self, row: int) -> None:
         """Pass the row's usage to its parent."""
-        above = self.above[row]
-        if above == NO_ROW:
+        parent_row = self.parent_row[row]
+        if parent_row == NO_ROW:
             return
         self._pass_up(row)
-        if self.heir[above] == row:
-            self.heir[above] = NO_ROW
+        if self.last_child[parent_row] == row:
+            self.last_child[parent_row] = NO_ROW
 
     def _pass_up(self, row: int) -> None:
-        above = self.above[row]
-        if self.stamp[row] > self.stamp[above]:
-            self.stamp[above] = self.stamp[row]
-            self.used_ms[above] = self.used_ms[row]
+        parent_row = self.parent_row[row]
+        if self.stamp[row] > self.stamp[parent_row]:
+            self.stamp[parent_row] = self.stamp[row]
+            self.used_ms[parent_row] = self.used_ms[row]
         if more := self.uses[row] - self.known[row]:
-            self.uses[above] = min(USES_MAX, self.uses[above] + more)
+            self.uses[parent_row] = min(USES_MAX, self.uses[parent_row] + more)
             self.known[row] = self.uses[row]
 
     def _grow(self, rows: int) -> None:
-        more = max(rows, len(self.above) + (len(self.above) >> 4), 256) - len(self.above)
+        more = max(rows, len(self.parent_row) + (len(self.parent_row) >> 4), 256) - len(
+            self.parent_row
+        )
         for column in (
-            self.above,
-            self.space,
+            self.parent_row,
+            self.ns_id,
             self.used_ms,
             self.stamp,
             self.uses,
             self.known,
-            self.heir,
+            self.last_child,
         ):
             column.frombytes(bytes(more * column.itemsize))

@@ -115,20 +115,20 @@ class Retention:
     """
 
     def __init__(
-        self, ground: EngineContext, policy: EvictionPolicy, pinned_bytes_max: int
+        self, context: EngineContext, policy: EvictionPolicy, pinned_bytes_max: int
     ) -> None:
-        self._rows = ground.rows
-        self._parts = ground.parts
-        self._namespaces = ground.namespaces
-        self._clock = ground.clock
-        self._lifespans = ground.lifespans
-        self._counters = ground.counters
+        self._rows = context.rows
+        self._parts = context.parts
+        self._namespaces = context.namespaces
+        self._clock = context.clock
+        self._adaptive_ttl = context.adaptive_ttl
+        self._counters = context.counters
         self.policy = policy
         self._pinned_bytes_max = pinned_bytes_max
-        self.leases = Leases(ground.rows, ground.clock)
-        self.links = SegmentLinks(ground.rows, policy, self.hold, self.release)
+        self.leases = Leases(context.rows, context.clock)
+        self.links = SegmentLinks(context.rows, policy, self.hold, self.release)
         self._parked = RowTimerHeap()
-        self._loose: dict[int, Namespace] = {}
+        self._with_orphans: dict[int, Namespace] = {}
         self.orphans = 0
         self.pinned_bytes = 0
 
@@ -143,43 +143,43 @@ class Retention:
         """Stamp `row` and its ancestors as used; return False if this event already did."""
         rows = self._rows
         stamp, now_ms = self._clock.stamp & _STAMP_MASK, self._clock.now_ms
-        stamps, used_ms, above = rows.stamp, rows.used_ms, rows.above
+        stamps, used_ms, parent_row = rows.stamp, rows.used_ms, rows.parent_row
         if stamps[row] == stamp:
             return False
-        spans = self._lifespans if rows.space[row] in self._lifespans.spaces else None
+        spans = self._adaptive_ttl if rows.ns_id[row] in self._adaptive_ttl.namespaces else None
         # The ancestors of a row stamped in this event are stamped already.
         while row != NO_ROW and stamps[row] != stamp:
             stamps[row] = stamp
             if spans is not None:
                 spans.use(row, now_ms)
             used_ms[row] = now_ms
-            row = above[row]
+            row = parent_row[row]
         return True
 
     def use(self, row: int, *, is_end: bool) -> None:
         """Count an access to `row` and its ancestors, at most once per event."""
         if self.touch(row):
-            self.tell(row, is_end=is_end)
+            self.report_use(row, is_end=is_end)
 
     def use_many(self, rows: NDArray[np.int64], *, is_end: bool, is_read: bool = False) -> None:
         """Vectorised `use`, or vectorised `read` if `is_read`."""
         table, stamp, now_ms = self._rows, self._clock.stamp & _STAMP_MASK, self._clock.now_ms
-        above = table.all_above[rows]
+        parent_row = table.all_parent_row[rows]
         # Only the last row of each chain is reported to the policy.
         tips = np.ones(len(rows), np.bool_)
-        np.not_equal(above[1:], rows[:-1], out=tips[:-1])
+        np.not_equal(parent_row[1:], rows[:-1], out=tips[:-1])
         heads = np.ones(len(rows), np.bool_)
         heads[1:] = tips[:-1]
         is_fresh = tips & (table.all_stamp[rows] != stamp)
         if is_read:
             is_fresh &= self.leases.are_over(rows)
-        for row in above[heads].tolist():
+        for row in parent_row[heads].tolist():
             if row != NO_ROW:
                 self.touch(row)
-        spaces = self._lifespans.spaces
-        if spaces and len(rows) and table.space[rows[0]] in spaces:
+        spaces = self._adaptive_ttl.namespaces
+        if spaces and len(rows) and table.ns_id[rows[0]] in spaces:
             for row in rows[table.all_stamp[rows] != stamp].tolist():
-                self._lifespans.use(row, now_ms)
+                self._adaptive_ttl.use(row, now_ms)
         table.all_stamp[rows] = stamp
         table.all_used_ms[rows] = now_ms
         used = rows[is_fresh].tolist()
@@ -191,18 +191,18 @@ class Retention:
                 else {*map(self.links.anchors.get, rows[heads].tolist())}
             )
             used = [row for row in used if row not in inner]
-        self._tell_many(used, is_end=is_end)
+        self._report_uses(used, is_end=is_end)
 
     def read(self, row: int) -> None:
         """Count a read; a read under a lease belongs to the lookup and is not reported again."""
         if self.touch(row) and self.leases.is_over(row) and row not in self.links.heads:
-            self.tell(row, is_end=True)
+            self.report_use(row, is_end=True)
 
     def lease_many(self, rows: NDArray[np.int64], until_ms: int) -> None:
         """Extend the leases of `rows` to at least `until_ms`."""
         self.leases.extend_many(rows, until_ms)
 
-    def _tell_many(self, rows: list[int], *, is_end: bool) -> None:
+    def _report_uses(self, rows: list[int], *, is_end: bool) -> None:
         """Inlined `report_use` for many rows."""
         flags, index, now_ms = self._rows.flags, self._rows.index, self._clock.now_ms
         remove, use, insert = self.policy.remove, self.policy.use, self.policy.insert
@@ -216,7 +216,7 @@ class Retention:
                 else:
                     use(now_ms, row, is_end=is_end)
 
-    def tell(self, row: int, *, is_end: bool) -> None:
+    def report_use(self, row: int, *, is_end: bool) -> None:
         """Report an access to the policy, reinserting a candidate so that it is reordered."""
         flags = self._rows.flags[row]
         if not flags & TRACKED:
@@ -229,27 +229,27 @@ class Retention:
         else:
             policy.use(self._clock.now_ms, row, is_end=is_end)
 
-    def meet(self, row: int) -> None:
+    def track(self, row: int) -> None:
         """Register a newly reachable block with the policy."""
-        self.meet_chain(self._namespaces.numbered(self._rows.space[row]), [row])
+        self.track_chain(self._namespaces.numbered(self._rows.ns_id[row]), [row])
 
     def adopt(self, row: int) -> None:
         """Move a newly reachable block from the orphan queue to the policy."""
-        self._withdraw(row)
-        self.meet(row)
-        self.settle(row)
+        self._remove_candidate(row)
+        self.track(row)
+        self.refresh(row)
 
-    def meet_chain(self, namespace: Namespace, chain: Sequence[int]) -> None:
+    def track_chain(self, namespace: Namespace, chain: Sequence[int]) -> None:
         """Register a chain of blocks with the policy."""
         rows = self._rows
-        above = rows.above[chain[0]]
-        if above != NO_ROW and not rows.flags[above] & TRACKED:
-            above = NO_ROW
+        parent_row = rows.parent_row[chain[0]]
+        if parent_row != NO_ROW and not rows.flags[parent_row] & TRACKED:
+            parent_row = NO_ROW
         key = rows.key
         names = [int.from_bytes(key[row][:_NAME_BYTES], "little") for row in chain]
         for row in chain:
             rows.flags[row] |= TRACKED
-        self.policy.store(self._clock.now_ms, namespace.number, above, chain, names)
+        self.policy.store(self._clock.now_ms, namespace.number, parent_row, chain, names)
         self.links.arrived(namespace, chain)
 
     # Holds and leases
@@ -262,13 +262,13 @@ class Retention:
     def hold(self, row: int) -> None:
         """Protect `row` from eviction until `release`."""
         self._rows.holds[row] += 1
-        self._withdraw(row)
+        self._remove_candidate(row)
 
     def prefix_of(self, namespace: Namespace, key: bytes, parent: bytes) -> list[int]:
         """Return the blocks to hold while block `key` is stored, so that its prefix stays."""
         rows = self.links.ancestors(namespace, key)
-        if (above := namespace.rows.get(parent)) is not None:
-            rows.append(above)
+        if (parent_row := namespace.rows.get(parent)) is not None:
+            rows.append(parent_row)
         return rows
 
     def release(self, row: int) -> None:
@@ -278,21 +278,21 @@ class Retention:
         if rows.holds[row]:
             return
         if rows.flags[row] & LIVE:
-            self.settle(row)
+            self.refresh(row)
         else:
             rows.close(row)
 
-    def settle(self, row: int) -> None:
+    def refresh(self, row: int) -> None:
         """Re-evaluate whether `row` is a candidate."""
         rows = self._rows
         flags = rows.flags[row]
         if not flags & LIVE or flags & COLD or rows.hot[row] or rows.holds[row] or rows.pins[row]:
             if flags & CANDIDATE:
-                self._withdraw(row)
+                self._remove_candidate(row)
         elif not flags & (CANDIDATE | PARKED):
-            self._offer(row)
+            self._add_candidate(row)
 
-    def end_leases(self, count_max: int) -> int:
+    def expire_leases(self, count_max: int) -> int:
         """Re-evaluate up to `count_max` parked blocks whose lease was due; return how many."""
         count = 0
         while count < count_max:
@@ -303,7 +303,7 @@ class Retention:
             if not self.leases.is_over(row):
                 self._park(row)
             else:
-                self.settle(row)
+                self.refresh(row)
             count += 1
         return count
 
@@ -311,12 +311,12 @@ class Retention:
 
     def victims(self, namespace: Namespace | None) -> Iterator[int]:
         """Yield victims of one namespace or of all; the caller evicts each before advancing."""
-        yield from self._loose_ones(namespace)
-        space = None if namespace is None else namespace.number
+        yield from self._orphan_victims(namespace)
+        ns_id = None if namespace is None else namespace.number
         flags, readers = self._rows.flags, self._rows.readers
-        for row in self.policy.victims(self._clock.now_ms, space):
-            if flags[row] & CANDIDATE and not self._may_go(row):
-                self._withdraw(row)
+        for row in self.policy.victims(self._clock.now_ms, ns_id):
+            if flags[row] & CANDIDATE and not self._is_unused(row):
+                self._remove_candidate(row)
                 if not readers[row]:
                     self._park(row)
             else:
@@ -330,39 +330,39 @@ class Retention:
                 break
             if not self._rows.flags[row] & CANDIDATE:
                 raise InternalError(f"eviction policy returned row {row}, which is not a candidate")
-            self._withdraw(row)
+            self._remove_candidate(row)
             found.append(row)
         for row in found:
-            self.settle(row)
+            self.refresh(row)
         ends = (end for row in found for end in (row, *self.links.exclusive_anchors(row)))
         return list(islice(ends, count_max))
 
-    def is_free(self, row: int) -> bool:
+    def is_evictable(self, row: int) -> bool:
         """Whether a block may be evicted now."""
-        return bool(self._rows.flags[row] & CANDIDATE) and self._may_go(row)
+        return bool(self._rows.flags[row] & CANDIDATE) and self._is_unused(row)
 
-    def _may_go(self, row: int) -> bool:
+    def _is_unused(self, row: int) -> bool:
         return not self._rows.readers[row] and self.leases.is_over(row)
 
-    def _loose_ones(self, namespace: Namespace | None) -> Iterator[int]:
-        for one in tuple(self._loose.values()) if namespace is None else (namespace,):
+    def _orphan_victims(self, namespace: Namespace | None) -> Iterator[int]:
+        for one in tuple(self._with_orphans.values()) if namespace is None else (namespace,):
             kept = []
-            while one.loose:
-                row = one.loose.popleft()
-                if not self._is_loose(one, row):
+            while one.orphan_queue:
+                row = one.orphan_queue.popleft()
+                if not self._is_queued_orphan(one, row):
                     continue
-                if self._may_go(row):
-                    one.loose.appendleft(row)
+                if self._is_unused(row):
+                    one.orphan_queue.appendleft(row)
                     yield row
                 else:
                     kept.append(row)
-            one.loose.extend(kept)
-            if not one.loose:
-                self._loose.pop(one.number, None)
+            one.orphan_queue.extend(kept)
+            if not one.orphan_queue:
+                self._with_orphans.pop(one.number, None)
 
-    def _is_loose(self, namespace: Namespace, row: int) -> bool:
+    def _is_queued_orphan(self, namespace: Namespace, row: int) -> bool:
         rows = self._rows
-        return bool(rows.flags[row] & ORPHANED) and rows.space[row] == namespace.number
+        return bool(rows.flags[row] & ORPHANED) and rows.ns_id[row] == namespace.number
 
     def _park(self, row: int) -> None:
         rows = self._rows
@@ -370,22 +370,24 @@ class Retention:
             rows.flags[row] |= PARKED
             self._parked.set(row, self.leases.end_ms(row))
 
-    def _offer(self, row: int) -> None:
+    def _add_candidate(self, row: int) -> None:
         rows = self._rows
         if rows.flags[row] & TRACKED:
             rows.flags[row] |= CANDIDATE
             self.policy.insert(row, rows.index[row] + 1)
             return
         rows.flags[row] |= CANDIDATE | ORPHANED
-        namespace = self._namespaces.numbered(rows.space[row])
-        self._loose[namespace.number] = namespace
-        namespace.loose.append(row)
+        namespace = self._namespaces.numbered(rows.ns_id[row])
+        self._with_orphans[namespace.number] = namespace
+        namespace.orphan_queue.append(row)
         self.orphans += 1
-        if len(namespace.loose) > 2 * self.orphans + _SLACK:
-            still = dict.fromkeys(one for one in namespace.loose if self._is_loose(namespace, one))
-            namespace.loose = deque(still)
+        if len(namespace.orphan_queue) > 2 * self.orphans + _SLACK:
+            still = dict.fromkeys(
+                one for one in namespace.orphan_queue if self._is_queued_orphan(namespace, one)
+            )
+            namespace.orphan_queue = deque(still)
 
-    def _withdraw(self, row: int) -> None:
+    def _remove_candidate(self, row: int) -> None:
         flags = self._rows.flags[row]
         if not flags & CANDIDATE:
             return
@@ -406,7 +408,7 @@ class Retention:
         rows = self._rows
         fresh: set[int] = set()
         for row in pinned:
-            for one in rows.line(row):
+            for one in rows.ancestry(row):
                 if rows.pins[one] or one in fresh:
                     break
                 fresh.add(one)
@@ -415,7 +417,7 @@ class Retention:
             if not rows.flags[row] & PINNED:
                 rows.flags[row] |= PINNED
                 self._weigh(row, 1)
-                self.links.unlink(rows.top(row))
+                self.links.unlink(rows.root_of(row))
 
     def unpin(self, row: int) -> None:
         """Unpin a block if it is pinned."""
@@ -433,19 +435,19 @@ class Retention:
         if self._rows.pins[row]:
             self.pinned_bytes += arena_bytes
 
-    def forget(self, row: int) -> None:
+    def remove(self, row: int) -> None:
         """Remove all state of a leaf that is being dropped."""
         rows = self._rows
         self.unpin(row)
-        self.chill(row)
+        self.untrack(row)
         flags = rows.flags[row]
         if flags & PARKED:
             self._parked.discard(row)
         rows.flags[row] = flags & ~(LIVE | TRACKED | PARKED | REACHABLE)
 
-    def chill(self, row: int) -> None:
+    def untrack(self, row: int) -> None:
         """Remove a block from the eviction policy; it stays visible."""
-        self._withdraw(row)
+        self._remove_candidate(row)
         rows = self._rows
         flags = rows.flags[row]
         if not flags & TRACKED:
@@ -469,10 +471,10 @@ class Retention:
 
     def _weigh(self, row: int, pins: int) -> None:
         rows = self._rows
-        for one in rows.line(row):
+        for one in rows.ancestry(row):
             was_pinned = rows.pins[one] > 0
             rows.pins[one] += pins
             if was_pinned != (rows.pins[one] > 0):
                 arena_bytes = self._parts.arena_bytes(rows.run[one])
                 self.pinned_bytes += arena_bytes if rows.pins[one] else -arena_bytes
-                self.settle(one)
+                self.refresh(one)

@@ -121,13 +121,13 @@ def _between() -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     return OLD + at, (ages - starts[at]) / np.diff(starts)[at]
 
 
-_CLASS, _WAY = _between()
+_COARSE_BIN, _FRACTION = _between()
 
 
 def refine(index: NDArray[np.float64]) -> NDArray[np.float64]:
     """Interpolate an index log-log to fine bins, float64 [states, AGES]."""
     log = np.log(index)
-    fine = np.exp(log[:, _CLASS] + np.diff(log)[:, _CLASS] * _WAY)
+    fine = np.exp(log[:, _COARSE_BIN] + np.diff(log)[:, _COARSE_BIN] * _FRACTION)
     return np.concatenate([index[:, :OLD], fine], axis=1)
 
 
@@ -422,11 +422,11 @@ class ReuseSampler:
         # Rounding can make the sum slightly negative.
         return np.maximum(exposed + self._at_risk(waiting, now_ms), 0.0), used.copy()
 
-    def fade(self, factor: float) -> None:
+    def decay(self, factor: float) -> None:
         """Decay the counts of closed observations by `factor`."""
         self._counted *= factor
 
-    def reach(self, states: int) -> None:
+    def grow(self, states: int) -> None:
         """Extend the counts to `states` states."""
         self._states = max(self._states, states)
 
@@ -499,7 +499,7 @@ class GittinsTable:
     """The Gittins index in reuses per millisecond, at `values[state * AGES + fine_age]`."""
 
     def __init__(self, returns: ReuseSampler) -> None:
-        self._returns = returns
+        self._sampler = returns
         self._levels = array("q")
         self._learned = np.empty((0, len(_DISTANCE)), np.int64)
         blank = np.zeros((1, BINS))
@@ -515,7 +515,7 @@ class GittinsTable:
             values = self.values[nearest * AGES : (nearest + 1) * AGES]
         self.values.extend(values)
         self._levels.extend(levels)
-        self._returns.reach(number + 1)
+        self._sampler.grow(number + 1)
         return number
 
     def learn(self, now_ms: int) -> Iterator[bool]:
@@ -531,8 +531,8 @@ class GittinsTable:
         """Retrain, yielding the cost of each piece in cells before running it."""
         if not self._levels:
             return
-        yield _COUNTING + (len(self._returns) >> _SAMPLES_SHIFT)
-        exposed, used = self._returns.counts(now_ms)
+        yield _COUNTING + (len(self._sampler) >> _SAMPLES_SHIFT)
+        exposed, used = self._sampler.counts(now_ms)
         levels = np.array(self._levels).reshape(len(exposed), -1)
         passed, uses, pace, depth = levels.T
         features = (

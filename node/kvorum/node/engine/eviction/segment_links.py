@@ -132,7 +132,7 @@ class SegmentLinks:
     def exclusive_anchors(self, row: int) -> Iterator[int]:
         """Yield the anchors before `row` that were not used since and that no other prompt has."""
         table = self._rows
-        while (anchor := self.anchors.get(table.top(row))) is not None:
+        while (anchor := self.anchors.get(table.root_of(row))) is not None:
             if len(self.heads[anchor]) > 1 or table.used_ms[anchor] > table.used_ms[row]:
                 return
             yield anchor
@@ -164,7 +164,7 @@ class SegmentLinks:
         table, current = self._rows, self.anchors.get(head)
         # Strictly increasing positions rule out cycles, whatever keys a client sends.
         after = -1 if current is None else table.index[current]
-        if not after < table.index[anchor] < table.index[head] or table.above[head] != NO_ROW:
+        if not after < table.index[anchor] < table.index[head] or table.parent_row[head] != NO_ROW:
             return
         # A pinned segment would keep its anchors in the arena beyond `pinned_bytes_max`.
         if not table.flags[head] & table.flags[anchor] & TRACKED or table.pins[head]:

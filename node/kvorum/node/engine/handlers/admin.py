@@ -95,18 +95,18 @@ class AdminHandler:
         check_keys((event.key,), 1)
         check_range("block.slot", event.slot, limits.SLOTS)
         self._clock.observe(event.clock)
-        self._tombstones.learn(namespace, event.key, event.slot, event.clock)
+        self._tombstones.record_remote(namespace, event.key, event.slot, event.clock)
         row = namespace.rows.get(event.key)
-        doomed = self._store.waiting_for(namespace, event.key) if row is None else (row,)
-        for one in doomed:
+        targets = self._store.orphans_of(namespace, event.key) if row is None else (row,)
+        for one in targets:
             # Newer descendants are dropped too: they would be unreachable, and their origin has
             # them.
             if self._rows.clock[one] <= event.clock:
                 self._store.drop(one, Miss.INVALIDATED)
 
-    def recall_tombstones(self, event: RestoreTombstones) -> None:
+    def restore_tombstones(self, event: RestoreTombstones) -> None:
         """Load tombstones persisted before the restart."""
-        self._tombstones.recall(self._namespaces.get(event.namespace), event)
+        self._tombstones.restore(self._namespaces.get(event.namespace), event)
 
     def stat(self, event: Stat) -> tuple[BlockInfo, ...]:
         """Return the metadata of blocks."""
@@ -122,24 +122,24 @@ class AdminHandler:
             return self._history.reason(namespace, key)
         if self._store.is_reachable(row):
             return row
-        return self._history.reason(namespace, self._rows.parent[self._rows.top(row)])
+        return self._history.reason(namespace, self._rows.parent[self._rows.root_of(row)])
 
     def _delete(self, namespace: Namespace, key: bytes, slot: int) -> int:
         hybrid = self._clock.tick()
         row = self._store.find(namespace, key)
-        doomed = self._store.waiting_for(namespace, key) if row is None else (row,)
+        targets = self._store.orphans_of(namespace, key) if row is None else (row,)
         gone: list[tuple[bytes, int]] = []
-        for one in doomed:
-            gone += self._store.names(one)
+        for one in targets:
+            gone += self._store.subtree_keys(one)
             self._store.drop(one, Miss.INVALIDATED)
         # Write a tombstone even if the block is absent here: a peer may have it.
-        self._bury(namespace, key, slot, hybrid)
+        self._add_tombstone(namespace, key, slot, hybrid)
         for name, its_slot in gone:
             if name != key:
-                self._bury(namespace, name, its_slot, hybrid)
+                self._add_tombstone(namespace, name, its_slot, hybrid)
         return len(gone)
 
-    def _bury(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+    def _add_tombstone(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
         self._tombstones.record(namespace, key, slot, hybrid)
         record = namespace.record
         self._effects.append(

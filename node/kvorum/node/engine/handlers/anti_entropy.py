@@ -54,7 +54,7 @@ class MigrationHandler:
         self._tombstones = state.tombstones
         self._leases = state.retention.leases
 
-    def deletes(self, event: ListTombstones) -> tuple[ReplicateTombstone, ...]:
+    def list_tombstones(self, event: ListTombstones) -> tuple[ReplicateTombstone, ...]:
         """Return the tombstones of some slots."""
         found = []
         for number, key, slot, hybrid in self._tombstones.of_slots(frozenset(event.slots)):
@@ -81,15 +81,15 @@ class MigrationHandler:
         self._history.forget(namespace, gone)
         return len(gone)
 
-    def held(self, event: ListOccupiedSlots) -> tuple[int, ...]:
+    def occupied_slots(self, event: ListOccupiedSlots) -> tuple[int, ...]:
         """Return the slots that have blocks."""
         return tuple(np.unique(self._rows.all_slot[self._find(event.slots)]).tolist())
 
     def _find(self, slots: Sequence[int]) -> NDArray[np.int64]:
         """Return the rows of all blocks of some slots."""
-        is_meant = slot_mask(slots)[self._rows.all_slot]
-        is_meant &= (self._rows.all_flags & LIVE).astype(np.bool_)
-        return np.flatnonzero(is_meant)
+        selected = slot_mask(slots)[self._rows.all_slot]
+        selected &= (self._rows.all_flags & LIVE).astype(np.bool_)
+        return np.flatnonzero(selected)
 
     def drop(self, event: DropSlots) -> int:
         """Drop a bounded number of blocks of some slots."""
@@ -99,8 +99,8 @@ class MigrationHandler:
                 break
             if not rows.flags[row] & LIVE:
                 continue  # dropped with its parent
-            namespace = self._namespaces.numbered(rows.space[row])
-            names = [key for key, _ in self._store.names(row)]
+            namespace = self._namespaces.numbered(rows.ns_id[row])
+            names = [key for key, _ in self._store.subtree_keys(row)]
             count += len(self._store.drop(row, Miss.STALE_EPOCH))
             self._history.forget(namespace, names)
         return count
@@ -204,10 +204,10 @@ class AntiEntropyHandler:
     def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
         """Return the offsets within `rows` of the blocks in `slots`."""
         table = self._rows
-        is_meant = slot_mask(slots)[table.all_slot[rows]]
-        is_meant &= table.all_space[rows] == namespace.number
-        is_meant &= (table.all_flags[rows] & LIVE).astype(np.bool_)
-        return np.flatnonzero(is_meant)
+        selected = slot_mask(slots)[table.all_slot[rows]]
+        selected &= table.all_ns_id[rows] == namespace.number
+        selected &= (table.all_flags[rows] & LIVE).astype(np.bool_)
+        return np.flatnonzero(selected)
 
     def _find(
         self, namespace: Namespace, slots: Sequence[int]

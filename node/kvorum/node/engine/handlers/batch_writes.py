@@ -47,7 +47,7 @@ from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.state import State
 
 # From this many items on, NumPy is faster than a loop.
-_MANY: Final = 8
+_VECTORIZE_MIN: Final = 8
 # Twice as fast as calling the class.
 _NEW_SPAN: Final = partial(tuple.__new__, WriteSpan)
 _NEW_EFFECT: Final = partial(tuple.__new__, Replicate)
@@ -78,13 +78,13 @@ class BatchWriteHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._retention = state.retention
-        self._room = state.room
+        self._reservations = state.reservations
         self._staging = state.staging
         self._clock = state.clock
         self._counters = state.counters
         self._effects = state.effects
         self._grant_ids = state.grant_ids
-        self._arrivals = BatchInserter(state.ground, state.retention, state.history, state.store)
+        self._inserter = BatchInserter(state.context, state.retention, state.history, state.store)
         self._writes = writes
         self._batches: dict[int, _Batch] = {}
 
@@ -97,19 +97,19 @@ class BatchWriteHandler:
         namespace = self._namespaces.find(event.namespace)
         is_group = event.condition is Condition.IF_GROUP
         if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
-            return self._begin_single(event)
+            return self._begin_general(event)
         if namespace.record.policy.tier != EVENTUAL:
-            return self._begin_single(event)  # produces the errors
+            return self._begin_general(event)  # produces the errors
         if len(items) == 1:
-            return self._begin_one(namespace, event) or self._begin_single(event)
-        if len(items) < _MANY:
-            return self._begin_few(namespace, event) or self._begin_single(event)
+            return self._begin_one(namespace, event) or self._begin_general(event)
+        if len(items) < _VECTORIZE_MIN:
+            return self._begin_few(namespace, event) or self._begin_general(event)
         columns = tuple(zip(*items, strict=True))
         checksums = tuple(map(packed, columns[7]))
         columns = (*columns[:7], checksums, *columns[8:])
         if are_valid_single_parts(namespace, columns):
             return self._begin_direct(namespace, event, columns)
-        return self._begin_single(event)
+        return self._begin_general(event)
 
     def make_room(self, event: EvictAhead) -> int | None:
         """Evict one step ahead of a large write."""
@@ -121,7 +121,7 @@ class BatchWriteHandler:
             return None
         held = self._hold(namespace, event.parts[-1][0], ())
         try:
-            return self._room.prepare(sizes, event.freed_bytes)
+            return self._reservations.evict_ahead(sizes, event.freed_bytes)
         finally:
             for row in held:
                 self._retention.release(row)
@@ -164,7 +164,7 @@ class BatchWriteHandler:
 
     # Begin
 
-    def _begin_single(self, event: BeginWriteBatch) -> WriteBatch:
+    def _begin_general(self, event: BeginWriteBatch) -> WriteBatch:
         begin = BeginWrite(
             event.namespace,
             event.fingerprint_digest,
@@ -197,7 +197,7 @@ class BatchWriteHandler:
         for row in held:
             self._retention.hold(row)
         try:
-            run = self._room.stage(namespace, sizes, packed(checksums), codec)
+            run = self._reservations.stage(namespace, sizes, packed(checksums), codec)
         except KvorumError as error:
             for row in held:
                 self._retention.release(row)
@@ -226,7 +226,7 @@ class BatchWriteHandler:
         held = self._hold(namespace, keys[-1], [one.parent for one in items])
         answers: list[WriteSpan | WriteReply | KvorumError] = []
         runs: dict[int, int] = {}
-        table, stage = self._parts.runs, self._room.stage
+        table, stage = self._parts.runs, self._reservations.stage
         for position, item in enumerate(items):
             checksums = packed(item.frame_crc32c)
             try:
@@ -247,11 +247,11 @@ class BatchWriteHandler:
         keys = columns[0]
         rows = list(map(namespace.rows.get, keys))
         here = [position for position, row in enumerate(rows) if row is not None]
-        if here and (namespace.mortal or event.condition is Condition.OVERWRITE):
-            return self._begin_single(event)
+        if here and (namespace.has_ttl or event.condition is Condition.OVERWRITE):
+            return self._begin_general(event)
         answers: list[WriteSpan | WriteReply | KvorumError | None] = [None] * len(keys)
         for position in here:
-            answers[position] = self._writes.already(namespace, rows[position] or 0)
+            answers[position] = self._writes.already_stored(namespace, rows[position] or 0)
         wanted = [position for position, row in enumerate(rows) if row is None]
         if not wanted:
             return WriteBatch(0, [one for one in answers if one is not None])
@@ -259,7 +259,7 @@ class BatchWriteHandler:
         told: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
         if here:
             told = [[column[position] for position in wanted] for column in told]
-        staged = self._room.stage_many(namespace, *told)
+        staged = self._reservations.stage_many(namespace, *told)
         runs = {
             position: run
             for position, run in zip(wanted, staged, strict=True)
@@ -297,7 +297,12 @@ class BatchWriteHandler:
     ) -> list[WriteReply | KvorumError] | None:
         """Vectorised commit of direct items that are still absent; None if it does not apply."""
         namespace = batch.namespace
-        if namespace is None or namespace.gone or namespace.orphans or len(positions) < _MANY:
+        if (
+            namespace is None
+            or namespace.deleted
+            or namespace.orphans
+            or len(positions) < _VECTORIZE_MIN
+        ):
             return None
         if len(set(positions)) < len(positions) or not batch.runs.keys() >= set(positions):
             return None
@@ -309,34 +314,34 @@ class BatchWriteHandler:
         groups = groups_of(keys, batch.writer, frames, map(packed, checksums))
         first_clock = self._clock.tick_many(len(keys))
         overwrite = batch.condition is not Condition.IF_ABSENT
-        cost = self._room.unstage_many(namespace, runs)
-        arrival = InsertBatch(
+        cost = self._reservations.unstage_many(namespace, runs)
+        insert = InsertBatch(
             keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite
         )
-        self._arrivals.add(namespace, arrival)
+        self._inserter.add(namespace, insert)
         self._counters.stored_blocks += len(keys)
         if self._staging:
             for key in keys:
-                self._staging.end_losers(namespace, key)
-        self._replicate(namespace, arrival)
+                self._staging.end_if_absent_groups(namespace, key)
+        self._replicate(namespace, insert)
         replicas = namespace.record.policy.replicas
         told = zip(repeat(Outcome.STORED), groups, repeat(replicas))
         return list(map(_NEW_REPLY, told))
 
-    def _replicate(self, namespace: Namespace, arrival: InsertBatch) -> None:
-        record, count = namespace.record, len(arrival.keys)
-        lengths = self._parts.runs.all_length[np.array(arrival.runs)].tolist()
-        clocks = range(arrival.first_clock, arrival.first_clock + count)
+    def _replicate(self, namespace: Namespace, insert: InsertBatch) -> None:
+        record, count = namespace.record, len(insert.keys)
+        lengths = self._parts.runs.all_length[np.array(insert.runs)].tolist()
+        clocks = range(insert.first_clock, insert.first_clock + count)
         self._effects += map(
             _NEW_EFFECT,
             zip(
                 (record.id,) * count,
-                arrival.keys,
-                arrival.slots,
+                insert.keys,
+                insert.slots,
                 (record.policy.replicas,) * count,
                 clocks,
                 lengths,
-                (arrival.overwrite,) * count,
+                (insert.overwrite,) * count,
                 strict=True,
             ),
         )
@@ -351,17 +356,17 @@ class BatchWriteHandler:
         if run == NO_ROW or batch.namespace is None:
             return InternalError(f"batch position {position} is not open")
         namespace, item = batch.namespace, batch.items[position]
-        if namespace.gone:
-            self._room.give_back(namespace, (run,))
+        if namespace.deleted:
+            self._reservations.release(namespace, (run,))
             return NamespaceNotFoundError(
                 "namespace was deleted during the write", field="namespace.name"
             )
         try:
-            return self._writes.finish(
+            return self._writes.commit_direct(
                 namespace, item, batch.writer, batch.condition, run, is_alone=is_alone
             )
         except KvorumError as error:
-            self._room.give_back(namespace, (run,))
+            self._reservations.release(namespace, (run,))
             return error
 
     def _abort_one(self, batch: _Batch, position: int, *, is_corrupt: bool) -> None:
@@ -374,7 +379,7 @@ class BatchWriteHandler:
             raise InternalError(f"batch position {position} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += is_corrupt
-        self._room.give_back(batch.namespace, (run,))
+        self._reservations.release(batch.namespace, (run,))
 
     def _grant(self, batch: _Batch) -> int:
         if not batch:
@@ -406,9 +411,9 @@ class Ending:
     Replication stops with the node, so a block committed now would be acknowledged and then lost.
     """
 
-    def __init__(self, writes: WriteHandler, batching: BatchWriteHandler) -> None:
+    def __init__(self, writes: WriteHandler, batch_writes: BatchWriteHandler) -> None:
         self._writes = writes
-        self._batching = batching
+        self._batch_writes = batch_writes
 
     def commit(self, event: CommitWrite) -> DrainingError:
         """Abort the part and return an error."""
@@ -417,7 +422,7 @@ class Ending:
 
     def commit_batch(self, event: CommitWriteBatch) -> list[DrainingError]:
         """Abort the parts and return an error for each."""
-        self._batching.abort(AbortWriteBatch(event.grant_id, event.positions))
+        self._batch_writes.abort(AbortWriteBatch(event.grant_id, event.positions))
         return [_refusal()] * len(event.positions)
 
 

@@ -35,7 +35,7 @@ _ABSENT: Final = {reason: BlockView(reason) for reason in Miss}
 _NOT_OWNED: Final = _ABSENT[Miss.STALE_EPOCH]
 _NEW_VIEW: Final = partial(tuple.__new__, BlockView)
 # From this many rows on, NumPy is faster than a loop.
-_MANY: Final = 12
+_VECTORIZE_MIN: Final = 12
 _PEEK: Final = LookupMode.PEEK
 FILTERS_MAX: Final = 64
 """Namespaces with a filter at one time; the least recently requested is discarded."""
@@ -59,12 +59,12 @@ class LookupHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
-        self._afterwards = state.afterwards
+        self._access_buffer = state.access_buffer
         self._history = state.history
         self._clock = state.clock
         self._counters = state.counters
         self._slot_reads = state.slot_reads
-        self._demand = state.demand
+        self._hot_misses = state.hot_misses
 
     def lookup(self, event: Lookup) -> LookupReply:
         """Look up a prompt's blocks, segment by segment."""
@@ -83,13 +83,13 @@ class LookupHandler:
             self._count(namespace, 0, views, event.owned)
             return LookupReply(0, tuple(views), None)
         found: list[int | None] = list(map(namespace.rows.get, event.keys))
-        if namespace.mortal or None in found or not all(event.owned):
+        if namespace.has_ttl or None in found or not all(event.owned):
             return self._walk(namespace, event, found)
         rows = [row for row in found if row is not None]
         count = len(rows)
         used = [] if event.mode == _PEEK else rows
-        if count < _MANY:
-            self._afterwards.use(used)
+        if count < _VECTORIZE_MIN:
+            self._access_buffer.use(used)
         else:
             self._use(used, is_end=True)
         self._counters.lookup_hits += count
@@ -101,7 +101,7 @@ class LookupHandler:
             self._count_reads(rows)
         return LookupReply(count, tuple(views), until_ms, spans)
 
-    def one(
+    def lookup_one(
         self, name: NamespaceId, fingerprint_digest: bytes, key: bytes, lease_ms: int
     ) -> tuple[PartSpan, int] | None:
         """Fast path for one resident block: return its location and lease expiry (0 for none).
@@ -109,12 +109,16 @@ class LookupHandler:
         Returns None, without side effects, if the caller must use `lookup`.
         """
         namespace = self._namespaces.find(name)
-        if namespace is None or not namespace.plain or namespace.digest != fingerprint_digest:
+        if (
+            namespace is None
+            or not namespace.has_fast_path
+            or namespace.digest != fingerprint_digest
+        ):
             return None
         row, table = namespace.rows.get(key), self._rows
         if row is None or table.flags[row] & COLD:
             return None
-        self._afterwards.use((row,))
+        self._access_buffer.use((row,))
         self._counters.lookup_hits += 1
         namespace.lookup_hits += 1
         until_ms = 0
@@ -153,7 +157,7 @@ class LookupHandler:
         if event.mode == LookupMode.ANNOUNCE:
             self._retention.links.announce(path)
             return LookupReply(0, (), None)
-        if namespace.mortal:
+        if namespace.has_ttl:
             for key in keys:
                 self._store.find(namespace, key)  # drops it if it has expired
         self._retention.links.connect(path)
@@ -173,7 +177,7 @@ class LookupHandler:
                 views.append(_NOT_OWNED)
                 continue
             row = known
-            if row is not None and namespace.mortal:
+            if row is not None and namespace.has_ttl:
                 row = self._store.find(namespace, event.keys[index])
             if row is None:
                 view = _ABSENT[self._history.reason(namespace, event.keys[index])]
@@ -187,8 +191,8 @@ class LookupHandler:
         used = [] if event.mode == _PEEK else found
         self._use(used, is_end=broken is None)
         self._count(namespace, len(found), views, event.owned)
-        if self._demand.slots:
-            self._demand.hear(namespace, event.keys, event.owned, rows)
+        if self._hot_misses.slots:
+            self._hot_misses.record_lookup(namespace, event.keys, event.owned, rows)
         present = 0
         while present < len(views) and views[present].miss is None:
             present += 1
@@ -197,7 +201,7 @@ class LookupHandler:
     def _views(self, namespace: Namespace, rows: list[int]) -> list[BlockView]:
         if namespace.parts > 1:
             return [self._store.view(namespace, row) for row in rows]
-        if len(rows) < _MANY:
+        if len(rows) < _VECTORIZE_MIN:
             lengths, run, group = self._parts.runs.length, self._rows.run, self._rows.group
             return [_NEW_VIEW((None, lengths[run[row]], 1, group[row])) for row in rows]
         many = np.array(rows)
@@ -210,7 +214,7 @@ class LookupHandler:
         table, parts = self._rows, self._parts
         if namespace.parts > 1:
             return ()
-        if len(rows) >= _MANY:
+        if len(rows) >= _VECTORIZE_MIN:
             many = np.array(rows)
             if (table.all_flags[many] & COLD).any():
                 return ()
@@ -224,7 +228,7 @@ class LookupHandler:
 
     def _count_reads(self, rows: list[int]) -> None:
         """Count a read of each row: clients read located blocks without another request."""
-        if len(rows) >= _MANY:
+        if len(rows) >= _VECTORIZE_MIN:
             self._slot_reads.add_many(self._rows.all_slot[np.array(rows)])
             return
         for row in rows:
@@ -250,7 +254,7 @@ class LookupHandler:
                 self._counters.misses[view.miss] += 1
 
     def _use(self, rows: list[int], *, is_end: bool) -> None:
-        if len(rows) >= _MANY:
+        if len(rows) >= _VECTORIZE_MIN:
             self._retention.use_many(np.array(rows), is_end=is_end)
             return
         for row in reversed(rows):
@@ -261,12 +265,12 @@ class LookupHandler:
         if not lease_ms or not rows:
             return None
         until_ms = self._clock.now_ms + lease_ms
-        if len(rows) >= _MANY:
+        if len(rows) >= _VECTORIZE_MIN:
             self._retention.lease_many(np.array(rows), until_ms)
         else:
             self._retention.lease(rows, until_ms)
         # A lease does not extend a block's TTL.
-        if namespace.mortal:
+        if namespace.has_ttl:
             ends = (self._store.expires_ms(namespace, row) for row in rows)
             until_ms = min([until_ms, *(end for end in ends if end)])
         return until_ms
@@ -274,7 +278,7 @@ class LookupHandler:
 
 @dataclass(slots=True)
 class _Subscription:
-    asked_ms: int
+    requested_ms: int
     view: FilterView = _NO_FILTER
 
 
@@ -292,12 +296,12 @@ class FilterBuilder:
         self._building: dict[int, Bloom] = {}
         self._next_row = 0
         self._began_ms = 0
-        self._rests_until_ms = 0
+        self._paused_until_ms = 0
 
     def ask(self, namespace: Namespace, version: int) -> FilterView:
         """Return a namespace's filter and schedule rebuilds for it."""
         wanted = self._wanted.pop(namespace.number, None) or _Subscription(0)
-        wanted.asked_ms = self._clock.now_ms
+        wanted.requested_ms = self._clock.now_ms
         self._wanted[namespace.number] = wanted
         while len(self._wanted) > FILTERS_MAX:
             del self._wanted[next(iter(self._wanted))]
@@ -312,14 +316,14 @@ class FilterBuilder:
             return 0
         rows = self._rows
         start, stop = self._next_row, min(self._next_row + rows_max, len(rows.flags))
-        found: dict[int, list[bytes]] = {space: [] for space in self._building}
+        found: dict[int, list[bytes]] = {ns_id: [] for ns_id in self._building}
         for row in range(start, stop):
             if rows.flags[row] & _VISIBLE == _VISIBLE:
-                keys = found.get(rows.space[row])
+                keys = found.get(rows.ns_id[row])
                 if keys is not None:
                     keys.append(rows.key[row])
-        for space, keys in found.items():
-            self._building[space].add(keys)
+        for ns_id, keys in found.items():
+            self._building[ns_id].add(keys)
         self._next_row = stop
         if stop == len(rows.flags):
             self._finish()
@@ -327,26 +331,26 @@ class FilterBuilder:
 
     def _begin(self) -> bool:
         now_ms = self._clock.now_ms
-        if now_ms < self._rests_until_ms:
+        if now_ms < self._paused_until_ms:
             return False
-        for space, one in tuple(self._wanted.items()):
-            if one.asked_ms + FILTER_IDLE_MS <= now_ms:
-                del self._wanted[space]
+        for ns_id, one in tuple(self._wanted.items()):
+            if one.requested_ms + FILTER_IDLE_MS <= now_ms:
+                del self._wanted[ns_id]
         if not self._wanted:
             return False
         # Size for the whole table plus headroom, so that writes during the scan do not overfill it.
         keys = (len(self._rows) + 1) * _HEADROOM_PERCENT // 100
         keys = min(keys, FILTER_BYTES_MAX * 8 // BITS_PER_KEY)
-        self._building = {space: Bloom.for_keys(keys) for space in self._wanted}
+        self._building = {ns_id: Bloom.for_keys(keys) for ns_id in self._wanted}
         self._next_row = 0
         self._began_ms = now_ms
         return True
 
     def _finish(self) -> None:
-        for space, bloom in self._building.items():
-            wanted = self._wanted.get(space)
+        for ns_id, bloom in self._building.items():
+            wanted = self._wanted.get(ns_id)
             if wanted is not None:
                 version = wanted.view.version + 1
                 wanted.view = FilterView(version, bloom.hashes, bytes(bloom.bits), self._began_ms)
         self._building = {}
-        self._rests_until_ms = self._clock.now_ms + REBUILD_PAUSE_MS
+        self._paused_until_ms = self._clock.now_ms + REBUILD_PAUSE_MS

@@ -32,13 +32,13 @@ from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, OVER
 from kvorum.node.engine.state import State
 
 # From this many rows on, NumPy is faster than a loop.
-_MANY: Final = 12
-_LOOKED_AT_MAX: Final = 4_096
+_VECTORIZE_MIN: Final = 12
+_SCAN_MAX: Final = 4_096
 _HELD_MAX: Final = 64
 
 
 @dataclass(slots=True)
-class _Ticket:
+class _Grant:
     rows: list[int]
     runs: list[int]  # first run of each block when the read began
     hits: int  # added to `read_hits` at the end; 0 for internal reads
@@ -52,19 +52,19 @@ class ReadHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
-        self._damage = state.damage
+        self._corruption = state.corruption
         self._retention = state.retention
-        self._afterwards = state.afterwards
+        self._access_buffer = state.access_buffer
         self._history = state.history
         self._clock = state.clock
         self._counters = state.counters
         self._slot_reads = state.slot_reads
         self._grant_ids = state.grant_ids
         self._open_max = state.settings.open_reads_max
-        self._tickets: dict[int, _Ticket] = {}
+        self._grants: dict[int, _Grant] = {}
 
     def __len__(self) -> int:
-        return len(self._tickets)
+        return len(self._grants)
 
     def begin(self, event: BeginRead) -> tuple[ReadGrant | Miss, ...]:
         """Grant reads of parts.
@@ -101,9 +101,9 @@ class ReadHandler:
         self._check_open(1)
         items = event.items
         if len(items) == 1:
-            one = self.one(event.namespace, event.fingerprint_digest, items[0])
+            one = self.read_one(event.namespace, event.fingerprint_digest, items[0])
             return ReadBatch(one[0], [one[1]]) if one else self._begin_mixed(namespace, event)
-        is_plain = namespace.parts == 1 and not namespace.mortal and len(items) >= _MANY
+        is_plain = namespace.parts == 1 and not namespace.has_ttl and len(items) >= _VECTORIZE_MIN
         if not is_plain or namespace.digest != event.fingerprint_digest:
             return self._begin_mixed(namespace, event)
         keys, numbers, groups = zip(*items, strict=True)
@@ -119,10 +119,10 @@ class ReadHandler:
         answers: list[PartSpan | Miss | Cold] = [*self._parts.spans(runs, stored)]
         self._read_many(many)
         grant_id = next(self._grant_ids)
-        self._tickets[grant_id] = _Ticket(many.tolist(), runs.tolist(), len(items))
+        self._grants[grant_id] = _Grant(many.tolist(), runs.tolist(), len(items))
         return ReadBatch(grant_id, answers)
 
-    def one(
+    def read_one(
         self, name: NamespaceId, fingerprint_digest: bytes, item: tuple[bytes, int, int]
     ) -> tuple[int, PartSpan] | None:
         """Fast path for one resident single-part block; None if it does not apply.
@@ -130,51 +130,51 @@ class ReadHandler:
         Three times as fast as `_begin_mixed`.
         """
         (key, part, group), namespace = item, self._namespaces.find(name)
-        if namespace is None or part or not namespace.plain:
+        if namespace is None or part or not namespace.has_fast_path:
             return None
         row, rows = namespace.rows.get(key), self._rows
         if row is None or namespace.digest != fingerprint_digest or rows.flags[row] & COLD:
             return None
         stored = rows.group[row]
-        if group not in (0, stored) or len(self._tickets) >= self._open_max:
+        if group not in (0, stored) or len(self._grants) >= self._open_max:
             return None
         run = rows.run[row]
         rows.readers[row] += 1
         grant_id = next(self._grant_ids)
-        self._tickets[grant_id] = _Ticket([row], [run], 1)
-        self._afterwards.read((row,))
+        self._grants[grant_id] = _Grant([row], [run], 1)
+        self._access_buffer.read((row,))
         return grant_id, self._parts.span(run, stored)
 
     def end(self, event: EndRead) -> None:
         """Release a read grant."""
-        ticket = self._tickets.pop(event.grant_id, None)
-        if ticket is None:
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
             raise InternalError(f"read grant {event.grant_id} is not open")
-        self._counters.read_hits += ticket.hits
-        if len(ticket.rows) >= _MANY:
-            self._end_many(ticket)
+        self._counters.read_hits += grant.hits
+        if len(grant.rows) >= _VECTORIZE_MIN:
+            self._end_many(grant)
         else:
-            for row, run in zip(ticket.rows, ticket.runs, strict=True):
-                if ticket.hits:
+            for row, run in zip(grant.rows, grant.runs, strict=True):
+                if grant.hits:
                     self._slot_reads.add(self._rows.slot[row])
                 self._store.end_read(row, run)
 
     def corrupt(self, event: Corrupt) -> None:
-        """Take a block's wrong bytes out of use, see `damage`; raises as `end` does.
+        """Take a block's wrong bytes out of use, see `corruption`; raises as `end` does.
 
         The grant stays open until its `EndRead`, and its read counts as a miss. A block that has
         another payload by now stays.
         """
-        ticket = self._tickets.get(event.grant_id)
-        if ticket is None or len(ticket.rows) != 1:
+        grant = self._grants.get(event.grant_id)
+        if grant is None or len(grant.rows) != 1:
             raise InternalError(f"no read grant {event.grant_id} of one part is open")
-        if ticket.hits:
-            ticket.hits = 0
+        if grant.hits:
+            grant.hits = 0
             self._counters.read_misses += 1
             self._counters.misses[Miss.CHECKSUM] += 1
-        row, run = ticket.rows[0], ticket.runs[0]
+        row, run = grant.rows[0], grant.runs[0]
         if self._rows.run[row] == run:
-            self._damage.spoil(row)
+            self._corruption.discard_arena_bytes(row)
 
     def corrupt_part(self, event: CorruptPart) -> bool:
         """Discard a corrupt part, unless the block has changed since it was read."""
@@ -189,7 +189,7 @@ class ReadHandler:
             return False
         self._counters.read_misses += 1
         self._counters.misses[Miss.CHECKSUM] += 1
-        self._damage.spoil(row)
+        self._corruption.discard_arena_bytes(row)
         return True
 
     def snapshot(self, name: NamespaceId, key: bytes) -> Snapshot | Miss:
@@ -203,14 +203,14 @@ class ReadHandler:
         if self._rows.flags[row] & COLD:
             return Miss.OFFLOADED
         self._check_open(1)
-        runs = tuple(self._parts.of(self._rows.run[row]))
+        runs = tuple(self._parts.runs_of(self._rows.run[row]))
         extents = tuple(map(self._parts.extent, runs))
         return Snapshot(self._open([row], hits=0), self.block(namespace, row), extents)
 
     def block(self, namespace: Namespace, row: int) -> ReplicaBlock:
         """Return a block's metadata for a peer or the cold tier."""
         rows = self._rows
-        extents = tuple(map(self._parts.extent, self._parts.of(rows.run[row])))
+        extents = tuple(map(self._parts.extent, self._parts.runs_of(rows.run[row])))
         return ReplicaBlock(
             namespace=namespace.record.id,
             fingerprint_digest=namespace.digest,
@@ -228,19 +228,19 @@ class ReadHandler:
             created=namespace.record.created,
         )
 
-    def open_held(self, rows: list[int]) -> int:
+    def open_internal(self, rows: list[int]) -> int:
         """Open a read of whole blocks that counts as no access; return its grant id."""
         self._check_open(1)
         return self._open(rows, hits=0)
 
-    def end_held(self, grant_id: int, wrong: Sequence[int]) -> None:
+    def end_internal(self, grant_id: int, wrong: Sequence[int]) -> None:
         """End an `open_internal` read; the blocks at positions `wrong` are corrupt."""
-        ticket = self._tickets.get(grant_id)
-        if ticket is not None:
+        grant = self._grants.get(grant_id)
+        if grant is not None:
             for at in wrong:
-                row = ticket.rows[at]
-                if self._rows.run[row] == ticket.runs[at]:
-                    self._damage.spoil(row)
+                row = grant.rows[at]
+                if self._rows.run[row] == grant.runs[at]:
+                    self._corruption.discard_arena_bytes(row)
         self.end(EndRead(grant_id))
 
     def _begin_mixed(self, namespace: Namespace, event: BeginReadBatch) -> ReadBatch:
@@ -271,20 +271,20 @@ class ReadHandler:
         np.add.at(readers, rows, 1)
         self._retention.use_many(rows, is_end=True, is_read=True)
 
-    def _end_many(self, ticket: _Ticket) -> None:
+    def _end_many(self, grant: _Grant) -> None:
         table = self._rows
-        rows, runs = np.array(ticket.rows), np.array(ticket.runs)
-        if ticket.hits:
+        rows, runs = np.array(grant.rows), np.array(grant.runs)
+        if grant.hits:
             self._slot_reads.add_many(table.all_slot[rows])
         if (table.all_run[rows] != runs).any():  # a block was dropped or replaced meanwhile
-            for row, run in zip(ticket.rows, ticket.runs, strict=True):
+            for row, run in zip(grant.rows, grant.runs, strict=True):
                 self._store.end_read(row, run)
             return
         np.subtract.at(table.all_readers, rows, 1)
         idle = (table.all_readers[rows] == 0) & (table.all_hot[rows] == 0)
         idle &= table.all_flags[rows] & (CANDIDATE | PARKED) == 0
         for row in rows[idle].tolist():
-            self._retention.settle(row)
+            self._retention.refresh(row)
 
     def _find(self, namespace: Namespace, fingerprint_digest: bytes, key: bytes) -> int | Miss:
         if namespace.digest != fingerprint_digest:
@@ -306,10 +306,10 @@ class ReadHandler:
         return row
 
     def _check_open(self, more: int) -> None:
-        if len(self._tickets) + more > self._open_max:
+        if len(self._grants) + more > self._open_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
-                f"too many open reads: {len(self._tickets)}",
+                f"too many open reads: {len(self._grants)}",
                 field="engine.open_reads_max",
                 limit=f"{self._open_max} reads",
             )
@@ -317,7 +317,7 @@ class ReadHandler:
     def _open(self, rows: list[int], *, hits: int) -> int:
         grant_id = next(self._grant_ids)
         runs = list(map(self._store.begin_read, rows))
-        self._tickets[grant_id] = _Ticket(rows, runs, hits)
+        self._grants[grant_id] = _Grant(rows, runs, hits)
         return grant_id
 
 
@@ -382,21 +382,21 @@ class ScrubHandler:
         flags = self._rows.flags
         hot = [row for row in rows if not flags[row] & COLD]
         extents = tuple(
-            tuple(map(self._parts.extent, self._parts.of(self._rows.run[row]))) for row in hot
+            tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row]))) for row in hot
         )
         copies = tuple(self._copy(row) for row in rows if flags[row] & HAS_COPY)
-        return ScrubBatch(self._reads.open_held(hot) if hot else 0, position, extents, copies)
+        return ScrubBatch(self._reads.open_internal(hot) if hot else 0, position, extents, copies)
 
     def end(self, event: EndScrub) -> None:
         """Discard corrupt blocks and release the grant."""
-        self._reads.end_held(event.grant_id, event.wrong)
+        self._reads.end_internal(event.grant_id, event.wrong)
 
     def _next(self, event: BeginScrub) -> tuple[list[int], int]:
         flags, left = self._rows.flags, event.bytes_max
-        end = min(event.position + _LOOKED_AT_MAX, len(flags))
+        end = min(event.position + _SCAN_MAX, len(flags))
         chosen: list[int] = []
         for row in range(event.position, end):
-            if not flags[row] & LIVE or self._namespaces.numbered(self._rows.space[row]).gone:
+            if not flags[row] & LIVE or self._namespaces.numbered(self._rows.ns_id[row]).deleted:
                 continue
             size = self._parts.size_bytes(self._rows.run[row])
             if len(chosen) == _HELD_MAX or (chosen and size > left):
@@ -406,5 +406,5 @@ class ScrubHandler:
         return chosen, end if end < len(flags) else 0
 
     def _copy(self, row: int) -> ColdCopy:
-        namespace = self._namespaces.numbered(self._rows.space[row])
+        namespace = self._namespaces.numbered(self._rows.ns_id[row])
         return ColdCopy(self._copies.handle(row), self._reads.block(namespace, row))

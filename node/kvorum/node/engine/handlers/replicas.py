@@ -27,7 +27,7 @@ from kvorum.node.engine.state import State
 
 
 @dataclass(frozen=True, slots=True)
-class _Ticket:
+class _Grant:
     namespace: Namespace
     block: ReplicaBlock
     runs: tuple[int, ...]
@@ -43,17 +43,17 @@ class ReplicaHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
-        self._room = state.room
+        self._reservations = state.reservations
         self._staging = state.staging
         self._tombstones = state.tombstones
         self._clock = state.clock
         self._counters = state.counters
         self._effects = state.effects
         self._grant_ids = state.grant_ids
-        self._tickets: dict[int, _Ticket] = {}
+        self._grants: dict[int, _Grant] = {}
 
     def __len__(self) -> int:
-        return len(self._tickets)
+        return len(self._grants)
 
     def begin(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
         """Reserve memory for a peer's block unless it is obsolete."""
@@ -62,9 +62,9 @@ class ReplicaHandler:
             namespace = self._namespaces.for_writing(block.namespace, block.fingerprint_digest)
             check_replica(namespace, block)
             self._clock.observe(block.clock)
-            if self.is_settled(namespace, block) or self._is_doubtful(block):
+            if self.is_obsolete(namespace, block) or self._may_be_deleted(block):
                 self._counters.replica_kept += 1
-                self._tell_of_delete(namespace, block)
+                self._resend_tombstone(namespace, block)
                 return Outcome.ALREADY_STORED
             return self._grant(namespace, block)
         except KvorumError as error:
@@ -73,36 +73,36 @@ class ReplicaHandler:
 
     def commit(self, event: CommitReplica) -> Outcome | KvorumError:
         """Make a peer's block visible unless it became obsolete meanwhile."""
-        ticket = self._tickets.pop(event.grant_id, None)
-        if ticket is None:
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
             return InternalError(f"replica grant {event.grant_id} is not open")
-        namespace, block = ticket.namespace, ticket.block
+        namespace, block = grant.namespace, grant.block
         try:
-            if namespace.gone:
+            if namespace.deleted:
                 raise NamespaceNotFoundError(
                     "namespace was deleted during the write", field="namespace.name"
                 )
-            if self.is_settled(namespace, block) or self._is_doubtful(block):
+            if self.is_obsolete(namespace, block) or self._may_be_deleted(block):
                 self._counters.replica_kept += 1
-                self._give_back(ticket)
+                self._discard(grant)
                 return Outcome.ALREADY_STORED
-            self._place(ticket)
+            self._place(grant)
         except KvorumError as error:
             self._counters.replica_refused += 1
-            self._give_back(ticket)
+            self._discard(grant)
             return error
         return Outcome.STORED
 
     def abort(self, event: AbortReplica) -> None:
         """Release the memory of an aborted transfer."""
-        ticket = self._tickets.pop(event.grant_id, None)
-        if ticket is None:
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
             raise InternalError(f"replica grant {event.grant_id} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += event.is_corrupt
-        self._give_back(ticket)
+        self._discard(grant)
 
-    def is_settled(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+    def is_obsolete(self, namespace: Namespace, block: ReplicaBlock) -> bool:
         """Whether the block loses to the local copy, was deleted or has expired.
 
         If both copies have the same group, the local one adopts the winning timestamp.
@@ -137,10 +137,10 @@ class ReplicaHandler:
         before = self._tombstones.latest(namespace, block.parent)
         if before < block.clock:
             return False
-        self._tombstones.learn(namespace, block.key, block.slot, before)
+        self._tombstones.record_remote(namespace, block.key, block.slot, before)
         return True
 
-    def _tell_of_delete(self, namespace: Namespace, block: ReplicaBlock) -> None:
+    def _resend_tombstone(self, namespace: Namespace, block: ReplicaBlock) -> None:
         """Replicate a tombstone again, because the peer that sent the block may have missed it."""
         deleted = self._tombstones.latest(namespace, block.key)
         if deleted >= block.clock:
@@ -151,7 +151,7 @@ class ReplicaHandler:
                 )
             )
 
-    def _is_doubtful(self, block: ReplicaBlock) -> bool:
+    def _may_be_deleted(self, block: ReplicaBlock) -> bool:
         """Whether an expired tombstone may have covered the block."""
         is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
         self._counters.replica_doubtful += is_doubtful
@@ -172,28 +172,28 @@ class ReplicaHandler:
             for sizes, checksums, codec in zip(
                 block.frame_sizes, block.frame_crc32c, codecs, strict=True
             ):
-                runs.append(self._room.stage(namespace, sizes, packed(checksums), codec))
+                runs.append(self._reservations.stage(namespace, sizes, packed(checksums), codec))
         except KvorumError:
-            self._give_back(_Ticket(namespace, block, tuple(runs), held))
+            self._discard(_Grant(namespace, block, tuple(runs), held))
             raise
         grant_id = next(self._grant_ids)
-        self._tickets[grant_id] = _Ticket(namespace, block, tuple(runs), held)
+        self._grants[grant_id] = _Grant(namespace, block, tuple(runs), held)
         return ReplicaGrant(grant_id, tuple(map(self._parts.extent, runs)))
 
-    def _place(self, ticket: _Ticket) -> None:
-        namespace, block = ticket.namespace, ticket.block
+    def _place(self, grant: _Grant) -> None:
+        namespace, block = grant.namespace, grant.block
         payload = Payload(
             block.group,
             block.clock,
             overwrite=block.overwrite,
             stored_ms=min(block.stored_ms, self._clock.now_ms),
-            runs=ticket.runs,
+            runs=grant.runs,
         )
         row = self._store.find(namespace, block.key)
         if row is not None:
-            growth = sum(map(self._parts.arena_bytes, ticket.runs)) - self._store.arena_bytes(row)
+            growth = sum(map(self._parts.arena_bytes, grant.runs)) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
-        self._room.unstage(namespace, ticket.runs)
+        self._reservations.unstage(namespace, grant.runs)
         if row is None:
             self._counters.replica_blocks += 1
             place = (block.parent, block.index, block.slot)
@@ -201,15 +201,15 @@ class ReplicaHandler:
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)
-        self._release(ticket)
-        self._staging.end_losers(namespace, block.key)
+        self._release(grant)
+        self._staging.end_if_absent_groups(namespace, block.key)
 
-    def _give_back(self, ticket: _Ticket) -> None:
-        self._room.give_back(ticket.namespace, ticket.runs)
-        self._release(ticket)
+    def _discard(self, grant: _Grant) -> None:
+        self._reservations.release(grant.namespace, grant.runs)
+        self._release(grant)
 
-    def _release(self, ticket: _Ticket) -> None:
-        for row in ticket.held:
+    def _release(self, grant: _Grant) -> None:
+        for row in grant.held:
             self._retention.release(row)
 
 
@@ -262,9 +262,9 @@ class ClockSkewHandler:
         is_ahead = (rows.all_clock > self._clock.limit) & (rows.all_flags & LIVE > 0)
         found: list[int] = np.nonzero(is_ahead)[0][:count_max].tolist()
         for row in found:
-            namespace = self._namespaces.numbered(rows.space[row])
+            namespace = self._namespaces.numbered(rows.ns_id[row])
             rows.clock[row] = hybrid = self._clock.tick()
-            if not namespace.gone:
+            if not namespace.deleted:
                 record, size = namespace.record, self._parts.size_bytes(rows.run[row])
                 overwrite = bool(rows.flags[row] & OVERWRITE)
                 self._effects.append(

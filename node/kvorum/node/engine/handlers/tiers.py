@@ -55,15 +55,15 @@ HANDLE_END: Final = 1 << 63
 
 # Candidates examined per event. This bounds its duration, and later candidates are likely to be
 # used again before they are evicted.
-_LOOKED_AT_MAX: Final = 1_024
-_ZEROS: Final = ("hot", "pins", "holds", "readers", "leased")
-_NOTHINGS: Final = ("above", "child", "next", "before")
+_SCAN_MAX: Final = 1_024
+_COUNT_COLUMNS: Final = ("hot", "pins", "holds", "readers", "leased")
+_LINK_COLUMNS: Final = ("parent_row", "child", "next", "prev")
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _GROUP_END: Final = 1 << 64
 
 
 @dataclass(frozen=True, slots=True)
-class _Ticket:
+class _Grant:
     namespace: Namespace
     row: int
     handle: int
@@ -78,29 +78,29 @@ class ColdTierHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
-        self._damage = state.damage
+        self._corruption = state.corruption
         self._copies = state.store.copies
         self._retention = state.retention
-        self._room = state.room
+        self._reservations = state.reservations
         self._clock = state.clock
         self._counters = state.counters
         self._grant_ids = state.grant_ids
         self._reads = reads
         self._replicas = replicas
-        self._tickets: dict[int, _Ticket] = {}
+        self._grants: dict[int, _Grant] = {}
         self._promoting: set[int] = set()
 
     def __len__(self) -> int:
-        return len(self._tickets)
+        return len(self._grants)
 
     def demotable(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
         rows = self._rows
         chosen: dict[int, None] = {}
         left = event.bytes_max
-        for leaf in self._retention.coldest(_LOOKED_AT_MAX):
+        for leaf in self._retention.coldest(_SCAN_MAX):
             # Ancestors first: a block is lost if its parent is evicted without a copy.
-            for row in reversed(tuple(rows.line(leaf))):
+            for row in reversed(tuple(rows.ancestry(leaf))):
                 if rows.flags[row] & (COLD | HAS_COPY) or row in chosen:
                     continue
                 arena_bytes = self._store.arena_bytes(row)
@@ -120,7 +120,7 @@ class ColdTierHandler:
         if self._copies.handle(row) != event.replaces:
             return False
         if event.replaces:
-            self._copies.lose(row)
+            self._copies.remove(row)
         self._copies.set(row, event.handle)
         return True
 
@@ -134,39 +134,39 @@ class ColdTierHandler:
         runs: list[int] = []
         self._retention.hold(row)
         try:
-            for part in tuple(self._parts.of(self._rows.run[row])):
+            for part in tuple(self._parts.runs_of(self._rows.run[row])):
                 sizes, checksums = self._parts.frame_sizes(part), self._parts.checksums(part)
                 codec = self._parts.runs.codec[part]
-                runs.append(self._room.stage(namespace, sizes, checksums, codec))
-            ticket = _Ticket(namespace, row, handle, tuple(runs))
+                runs.append(self._reservations.stage(namespace, sizes, checksums, codec))
+            grant = _Grant(namespace, row, handle, tuple(runs))
             needed = sum(map(self._parts.arena_bytes, runs))
             self._retention.check_growth(row, needed)
         except KvorumError:
-            self._give_back(_Ticket(namespace, row, handle, tuple(runs)))
+            self._discard(_Grant(namespace, row, handle, tuple(runs)))
             raise
-        if not self._is_same(ticket):  # eviction dropped the block itself
-            self._give_back(ticket)
+        if not self._is_same(grant):  # eviction dropped the block itself
+            self._discard(grant)
             return None
         grant_id = next(self._grant_ids)
-        self._tickets[grant_id] = ticket
+        self._grants[grant_id] = grant
         self._promoting.add(row)
         return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, runs)))
 
     def commit_promote(self, event: CommitPromote) -> bool:
         """Make a cold block resident, unless it was dropped or replaced meanwhile."""
-        ticket = self._close(event.grant_id)
-        if not self._is_same(ticket):
-            self._give_back(ticket)
+        grant = self._close(event.grant_id)
+        if not self._is_same(grant):
+            self._discard(grant)
             return False
-        self._room.unstage(ticket.namespace, ticket.runs)
-        self._store.warm(ticket.row, ticket.runs)
+        self._reservations.unstage(grant.namespace, grant.runs)
+        self._store.promote(grant.row, grant.runs)
         self._counters.promoted_blocks += 1
-        self._retention.release(ticket.row)
+        self._retention.release(grant.row)
         return True
 
     def abort_promote(self, event: AbortPromote) -> None:
         """Cancel a promotion."""
-        self._give_back(self._close(event.grant_id))
+        self._discard(self._close(event.grant_id))
 
     def restore(self, event: RestoreCold) -> bool:
         """Register a cold block found at startup."""
@@ -176,17 +176,19 @@ class ColdTierHandler:
         if namespace is None or namespace.digest != block.fingerprint_digest:
             return False
         check_replica(namespace, block)
-        self._clock.trust(block.clock)
-        if self._replicas.is_settled(namespace, block) or block.key in namespace.rows:
+        self._clock.advance_past(block.clock)
+        if self._replicas.is_obsolete(namespace, block) or block.key in namespace.rows:
             return False
-        self._room.check_index(sum(map(self._parts.cost, block.frame_sizes)))
+        self._reservations.check_index(sum(map(self._parts.cost, block.frame_sizes)))
         codecs = block.codecs or (0,) * len(block.frame_sizes)
         payload = Payload(
             block.group,
             block.clock,
             overwrite=block.overwrite,
             stored_ms=min(block.stored_ms, self._clock.now_ms),
-            runs=self._parts.away(block.frame_sizes, list(map(packed, block.frame_crc32c)), codecs),
+            runs=self._parts.new_offloaded(
+                block.frame_sizes, list(map(packed, block.frame_crc32c)), codecs
+            ),
         )
         place = (block.parent, block.index, block.slot)
         self._store.add(namespace, block.key, place, payload, handle=event.handle)
@@ -200,11 +202,11 @@ class ColdTierHandler:
             row = self._copies.row(handle)
             if row is None:
                 continue
-            self._copies.lose(row)
+            self._copies.remove(row)
             if not self._rows.flags[row] & COLD:
                 continue
             if event.is_corrupt:
-                self._damage.lose(row)
+                self._corruption.drop_corrupt(row)
                 gone += 1
             else:
                 gone += len(self._store.drop(row, Miss.EVICTED))
@@ -213,12 +215,12 @@ class ColdTierHandler:
     def _hold(self, chosen: dict[int, None]) -> DemotionBatch:
         if not chosen:
             return DemotionBatch(0, ())
-        grant_id = self._reads.open_held(list(chosen))
+        grant_id = self._reads.open_internal(list(chosen))
         return DemotionBatch(grant_id, tuple(map(self._demotion, chosen)))
 
     def _demotion(self, row: int) -> Demotion:
-        namespace = self._namespaces.numbered(self._rows.space[row])
-        extents = tuple(map(self._parts.extent, self._parts.of(self._rows.run[row])))
+        namespace = self._namespaces.numbered(self._rows.ns_id[row])
+        extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
         return Demotion(self._reads.block(namespace, row), extents)
 
     def _check_handle(self, handle: int) -> None:
@@ -229,27 +231,27 @@ class ColdTierHandler:
                 limit=f"1 to {HANDLE_END - 1}",
             )
 
-    def _is_same(self, ticket: _Ticket) -> bool:
+    def _is_same(self, grant: _Grant) -> bool:
         """Whether the block is still cold and has the same copy."""
-        is_cold = self._rows.flags[ticket.row] & COLD
-        return bool(is_cold) and self._copies.handle(ticket.row) == ticket.handle
+        is_cold = self._rows.flags[grant.row] & COLD
+        return bool(is_cold) and self._copies.handle(grant.row) == grant.handle
 
-    def _close(self, grant_id: int) -> _Ticket:
-        ticket = self._tickets.pop(grant_id, None)
-        if ticket is None:
+    def _close(self, grant_id: int) -> _Grant:
+        grant = self._grants.pop(grant_id, None)
+        if grant is None:
             raise InternalError(f"promotion {grant_id} is not open")
-        self._promoting.discard(ticket.row)
-        return ticket
+        self._promoting.discard(grant.row)
+        return grant
 
-    def _give_back(self, ticket: _Ticket) -> None:
-        self._room.give_back(ticket.namespace, ticket.runs)
-        self._retention.release(ticket.row)
+    def _discard(self, grant: _Grant) -> None:
+        self._reservations.release(grant.namespace, grant.runs)
+        self._retention.release(grant.row)
 
 
 class ColdRestoreHandler:
     """Handles `RestoreColdBatch`, a vectorised `ColdTierHandler.restore`."""
 
-    def __init__(self, state: State, replicas: ReplicaHandler, tiering: ColdTierHandler) -> None:
+    def __init__(self, state: State, replicas: ReplicaHandler, cold_tier: ColdTierHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -258,11 +260,11 @@ class ColdRestoreHandler:
         self._retention = state.retention
         self._history = state.history
         self._tombstones = state.tombstones
-        self._room = state.room
+        self._reservations = state.reservations
         self._clock = state.clock
         self._counters = state.counters
         self._replicas = replicas
-        self._tiering = tiering
+        self._cold_tier = cold_tier
 
     def restore(self, event: RestoreColdBatch) -> list[bool]:
         """Register cold blocks found at startup."""
@@ -276,7 +278,7 @@ class ColdRestoreHandler:
             or rows.created not in (0, namespace.record.created)
         ):
             return [False] * count
-        if not self._are_plain(namespace, rows):
+        if not self._are_vectorizable(namespace, rows):
             return self._restore_singly(rows)
         answers = self._wanted(namespace, rows)
         wanted = rows if all(answers) else rows.selected(answers)
@@ -284,14 +286,14 @@ class ColdRestoreHandler:
             return answers
         frames = [one[0] for one in wanted.frame_sizes]
         costs = {one: self._parts.cost(one) for one in set(frames)}
-        described = sum(map(costs.__getitem__, frames))
+        index_cost = sum(map(costs.__getitem__, frames))
         try:
-            self._room.check_index(described)
+            self._reservations.check_index(index_cost)
         except KvorumError:  # restore as many as fit
             return self._restore_singly(rows)
-        self._clock.trust(max(wanted.clocks))
+        self._clock.advance_past(max(wanted.clocks))
         self._add(namespace, wanted, frames)
-        self._store.index_bytes += described
+        self._store.index_bytes += index_cost
         self._counters.restored_blocks += len(wanted.keys)
         return answers
 
@@ -300,12 +302,12 @@ class ColdRestoreHandler:
         for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
             event = RestoreCold(rows.block(position), rows.handles[position])
             try:
-                answers[position] = self._tiering.restore(event)
+                answers[position] = self._cold_tier.restore(event)
             except KvorumError:  # reported as False
                 continue
         return answers
 
-    def _are_plain(self, namespace: Namespace, rows: ColdRows) -> bool:
+    def _are_vectorizable(self, namespace: Namespace, rows: ColdRows) -> bool:
         """Whether all blocks are valid, distinct and single-part."""
         if {*map(len, rows.frame_sizes), *map(len, rows.frame_crc32c)} != {1}:
             return False
@@ -350,12 +352,12 @@ class ColdRestoreHandler:
         self, namespace: Namespace, wanted: ColdRows, frames: Sequence[tuple[int, ...]]
     ) -> None:
         table, now_ms = self._rows, self._clock.now_ms
-        rows = table.take_many(len(wanted.keys))
-        for name in _ZEROS:
+        rows = table.acquire_many(len(wanted.keys))
+        for name in _COUNT_COLUMNS:
             getattr(table, "all_" + name)[rows] = 0
-        for name in _NOTHINGS:
+        for name in _LINK_COLUMNS:
             getattr(table, "all_" + name)[rows] = NO_ROW
-        table.all_space[rows] = namespace.number
+        table.all_ns_id[rows] = namespace.number
         table.all_index[rows] = wanted.indexes
         table.all_slot[rows] = wanted.slots
         table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
@@ -365,7 +367,7 @@ class ColdRestoreHandler:
         table.all_clock[rows] = np.array(wanted.clocks, np.uint64)
         replaced = np.array(wanted.overwrites, np.bool_)
         table.all_flags[rows] = np.where(replaced, OVERWRITE, 0) | (LIVE | COLD | HAS_COPY)
-        table.all_run[rows] = self._parts.away_many(
+        table.all_run[rows] = self._parts.new_offloaded_many(
             frames,
             [one[0] for one in wanted.frame_crc32c],
             [one[0] for one in wanted.codecs],
@@ -374,12 +376,12 @@ class ColdRestoreHandler:
         chosen: list[int] = rows.tolist()
         self._store.blocks += len(chosen)
         namespace.sums.add_many(wanted.keys, wanted.slots, wanted.groups)
-        self._copies.set_chilled(chosen, wanted.handles)
+        self._copies.add_cold(chosen, wanted.handles)
         self._history.forget(namespace, wanted.keys)
         self._link(namespace, wanted, rows, chosen)
-        if namespace.mortal:
+        if namespace.has_ttl:
             for row in chosen:
-                self._store.watch(namespace, row)
+                self._store.schedule_expiry(namespace, row)
 
     def _link(
         self, namespace: Namespace, wanted: ColdRows, rows: NDArray[np.int64], chosen: list[int]
@@ -396,7 +398,7 @@ class ColdRestoreHandler:
         starts = [at for at, is_head in enumerate(heads) if is_head]
         self._name(wanted, chosen, heads)
         later = ~np.array(heads[1:], np.bool_)
-        self._rows.all_above[rows[1:][later]] = rows[:-1][later]
+        self._rows.all_parent_row[rows[1:][later]] = rows[:-1][later]
         self._rows.all_child[rows[:-1][later]] = rows[1:][later]
         known, flags = namespace.rows, self._rows.all_flags
         for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
@@ -423,20 +425,20 @@ class ColdRestoreHandler:
         """Link a chain's head to its parent; return whether it is reachable."""
         table = self._rows
         is_first = not index % namespace.blocks_per_segment
-        above = None if is_first else namespace.rows.get(parent)
-        if not is_first and (above is None or table.index[above] != index - 1):
+        parent_row = None if is_first else namespace.rows.get(parent)
+        if not is_first and (parent_row is None or table.index[parent_row] != index - 1):
             namespace.orphans.setdefault(parent, {})[row] = None
             return False
-        if above is None:
-            table.parent[row] = self._store.shared(namespace, parent, index)
+        if parent_row is None:
+            table.parent[row] = self._store.intern_parent(namespace, parent, index)
             return True
-        table.link(row, above)
-        self._retention.touch(above)
-        return bool(table.flags[above] & REACHABLE)
+        table.link(row, parent_row)
+        self._retention.touch(parent_row)
+        return bool(table.flags[parent_row] & REACHABLE)
 
 
 @dataclass(slots=True)
-class _RecodeTicket:
+class _RecodeGrant:
     namespace: Namespace
     row: int
     run: int
@@ -452,17 +454,17 @@ class RecodeHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
-        self._room = state.room
+        self._reservations = state.reservations
         self._counters = state.counters
         self._reads = reads
-        self._tickets: dict[int, _RecodeTicket] = {}
+        self._grants: dict[int, _RecodeGrant] = {}
 
     def __len__(self) -> int:
-        return len(self._tickets)
+        return len(self._grants)
 
     def staged(self) -> list[int]:
         """Return the runs reserved by open recodes."""
-        return [run for ticket in self._tickets.values() for run in ticket.runs]
+        return [run for grant in self._grants.values() for run in grant.runs]
 
     def begin(self, event: BeginRecode) -> tuple[Recodable, ...]:
         """Open reads of the next blocks to encode."""
@@ -489,30 +491,30 @@ class RecodeHandler:
 
     def stage(self, event: StageRecode) -> tuple[Extent, ...] | None:
         """Reserve memory for an encoded block."""
-        ticket = self._ticket(event.id)
-        if ticket.runs:
+        grant = self._open_grant(event.id)
+        if grant.runs:
             raise InternalError(f"recode {event.id} is already staged")
-        if not self._is_same(ticket):
+        if not self._is_same(grant):
             return None
         try:
             for sizes, checksums in event.parts:
-                run = self._room.stage(ticket.namespace, sizes, checksums, event.codec)
-                ticket.runs.append(run)
+                run = self._reservations.stage(grant.namespace, sizes, checksums, event.codec)
+                grant.runs.append(run)
         except KvorumError:  # no memory: the block stays raw
-            self._give_back(ticket)
+            self._discard(grant)
             return None
-        return tuple(map(self._parts.extent, ticket.runs))
+        return tuple(map(self._parts.extent, grant.runs))
 
     def commit(self, event: CommitRecode) -> bool:
         """Switch a block to its encoded parts, unless it changed or is being read."""
-        ticket = self._ticket(event.id)
-        if not ticket.runs or not self._is_same(ticket):
+        grant = self._open_grant(event.id)
+        if not grant.runs or not self._is_same(grant):
             self.abort(AbortRecode(event.id))
             return False
-        row, namespace, parts = ticket.row, ticket.namespace, self._parts
-        old, runs = ticket.run, tuple(ticket.runs)
-        ticket.runs.clear()
-        self._room.unstage(namespace, runs)
+        row, namespace, parts = grant.row, grant.namespace, self._parts
+        old, runs = grant.run, tuple(grant.runs)
+        grant.runs.clear()
+        self._reservations.unstage(namespace, runs)
         # Replicas are compared by the digest of the original write.
         parts.origins[runs[0]] = parts.digest(old)
         new = parts.join(runs, row)
@@ -529,58 +531,58 @@ class RecodeHandler:
 
     def abort(self, event: AbortRecode) -> None:
         """Cancel a recode."""
-        ticket = self._ticket(event.id)
-        self._give_back(ticket)
-        if event.is_futile and self._is_current(ticket):
-            self._rows.flags[ticket.row] |= NO_RECODE
+        grant = self._open_grant(event.id)
+        self._discard(grant)
+        if event.is_futile and self._is_current(grant):
+            self._rows.flags[grant.row] |= NO_RECODE
         self._close(event.id)
 
     def _candidates(self, spaces: set[int]) -> list[int]:
         rows, runs = self._rows, self._parts.runs
         found: dict[int, None] = {}
-        for leaf in self._retention.coldest(_LOOKED_AT_MAX):
-            if rows.space[leaf] not in spaces:
+        for leaf in self._retention.coldest(_SCAN_MAX):
+            if rows.ns_id[leaf] not in spaces:
                 continue
-            for row in rows.line(leaf):
+            for row in rows.ancestry(leaf):
                 is_out = rows.flags[row] & (COLD | HAS_COPY | NO_RECODE) or rows.readers[row]
                 if not is_out and not any(
-                    runs.codec[part] for part in self._parts.of(rows.run[row])
+                    runs.codec[part] for part in self._parts.runs_of(rows.run[row])
                 ):
                     found[row] = None
         return list(found)
 
     def _hold(self, row: int) -> Recodable:
-        namespace = self._namespaces.numbered(self._rows.space[row])
+        namespace = self._namespaces.numbered(self._rows.ns_id[row])
         run = self._rows.run[row]
-        extents = tuple(map(self._parts.extent, self._parts.of(run)))
-        grant_id = self._reads.open_held([row])
-        self._tickets[grant_id] = _RecodeTicket(namespace, row, run)
+        extents = tuple(map(self._parts.extent, self._parts.runs_of(run)))
+        grant_id = self._reads.open_internal([row])
+        self._grants[grant_id] = _RecodeGrant(namespace, row, run)
         key, group = self._rows.key[row], self._rows.group[row]
         return Recodable(grant_id, namespace.record.id, key, group, extents)
 
-    def _is_current(self, ticket: _RecodeTicket) -> bool:
+    def _is_current(self, grant: _RecodeGrant) -> bool:
         """Whether the block is visible and has the same payload."""
-        rows, row = self._rows, ticket.row
-        return bool(rows.flags[row] & LIVE) and rows.run[row] == ticket.run
+        rows, row = self._rows, grant.row
+        return bool(rows.flags[row] & LIVE) and rows.run[row] == grant.run
 
-    def _is_same(self, ticket: _RecodeTicket) -> bool:
+    def _is_same(self, grant: _RecodeGrant) -> bool:
         """Whether the encoded parts can still replace the block's payload."""
-        if ticket.namespace.gone or not self._is_current(ticket):
+        if grant.namespace.deleted or not self._is_current(grant):
             return False
-        is_copied = self._rows.flags[ticket.row] & HAS_COPY
-        return not is_copied and self._rows.readers[ticket.row] == 1
+        is_copied = self._rows.flags[grant.row] & HAS_COPY
+        return not is_copied and self._rows.readers[grant.row] == 1
 
-    def _ticket(self, identity: int) -> _RecodeTicket:
-        ticket = self._tickets.get(identity)
-        if ticket is None:
+    def _open_grant(self, identity: int) -> _RecodeGrant:
+        grant = self._grants.get(identity)
+        if grant is None:
             raise InternalError(f"recode {identity} is not open")
-        return ticket
+        return grant
 
-    def _give_back(self, ticket: _RecodeTicket) -> None:
-        runs = tuple(ticket.runs)
-        ticket.runs.clear()
-        self._room.give_back(ticket.namespace, runs)
+    def _discard(self, grant: _RecodeGrant) -> None:
+        runs = tuple(grant.runs)
+        grant.runs.clear()
+        self._reservations.release(grant.namespace, runs)
 
     def _close(self, identity: int) -> None:
-        del self._tickets[identity]
+        del self._grants[identity]
         self._reads.end(EndRead(identity))

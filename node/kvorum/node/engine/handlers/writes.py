@@ -33,7 +33,7 @@ from kvorum.node.engine.state import State
 
 
 @dataclass(frozen=True, slots=True)
-class _Ticket:
+class _Grant:
     group: StagedGroup
     part: int
     run: int
@@ -48,17 +48,17 @@ class WriteHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
-        self._afterwards = state.afterwards
-        self._room = state.room
+        self._access_buffer = state.access_buffer
+        self._reservations = state.reservations
         self._staging = state.staging
         self._clock = state.clock
         self._counters = state.counters
         self._grant_ids = state.grant_ids
         self._effects = state.effects
-        self._tickets: dict[int, _Ticket] = {}
+        self._grants: dict[int, _Grant] = {}
 
     def __len__(self) -> int:
-        return len(self._tickets)
+        return len(self._grants)
 
     def begin(self, event: BeginWrite) -> tuple[WriteGrant | WriteReply | KvorumError, ...]:
         """Answer each item with a grant, a reply if no transfer is needed, or an error."""
@@ -76,31 +76,31 @@ class WriteHandler:
 
     def commit(self, event: CommitWrite) -> WriteReply | KvorumError:
         """Commit a part, and make the block visible if its group is now complete."""
-        ticket = self._tickets.pop(event.grant_id, None)
-        if ticket is None:
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
             return InternalError(f"write grant {event.grant_id} is not open")
-        group = ticket.group
+        group = grant.group
         self._staging.close_part(group)
         try:
-            return self._commit_part(group, ticket)
+            return self._commit_part(group, grant)
         except KvorumError as error:
             self._staging.end(group)
             return error
 
     def run_of(self, grant_id: int) -> int:
         """Return the run of an open grant."""
-        return self._tickets[grant_id].run
+        return self._grants[grant_id].run
 
     def abort(self, event: AbortWrite) -> None:
         """Release the memory of an aborted part."""
-        ticket = self._tickets.pop(event.grant_id, None)
-        if ticket is None:
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
             raise InternalError(f"write grant {event.grant_id} is not open")
         self._counters.aborted_writes += 1
         self._counters.corrupt_writes += event.is_corrupt
-        self._room.give_back(ticket.group.namespace, (ticket.run,))
-        self._staging.close_part(ticket.group)
-        self._staging.end_if_idle(ticket.group)
+        self._reservations.release(grant.group.namespace, (grant.run,))
+        self._staging.close_part(grant.group)
+        self._staging.end_if_idle(grant.group)
 
     def _begin_part(
         self, namespace: Namespace, event: BeginWrite, item: WriteItem
@@ -120,14 +120,14 @@ class WriteHandler:
             return WriteReply(Outcome.STAGED, 0, namespace.record.policy.replicas)
         try:
             if item.parts > 1 and not group.parts and not group.open:
-                self._room.check_new_group()
-            run = self._room.stage(namespace, item.frame_sizes, checksums, item.codec)
+                self._reservations.check_new_group()
+            run = self._reservations.stage(namespace, item.frame_sizes, checksums, item.codec)
         except KvorumError:
             self._staging.end_if_idle(group)
             raise
         self._staging.open_part(group)
         grant_id = next(self._grant_ids)
-        self._tickets[grant_id] = _Ticket(group, item.part, run)
+        self._grants[grant_id] = _Grant(group, item.part, run)
         return WriteGrant(grant_id, self._parts.extent(run))
 
     def _group(
@@ -152,14 +152,14 @@ class WriteHandler:
             self._staging.add(group)
         return group
 
-    def _commit_part(self, group: StagedGroup, ticket: _Ticket) -> WriteReply:
+    def _commit_part(self, group: StagedGroup, grant: _Grant) -> WriteReply:
         namespace = group.namespace
-        if namespace.gone:
-            self._room.give_back(namespace, (ticket.run,))
+        if namespace.deleted:
+            self._reservations.release(namespace, (grant.run,))
             raise NamespaceNotFoundError(
                 "namespace was deleted during the write", field="namespace.name"
             )
-        if self._staging.keep(group, ticket.part, ticket.run):
+        if self._staging.add_part(group, grant.part, grant.run):
             self._counters.staged_restarts += 1
         row = self._store.find(namespace, group.item.key)
         stored = self._stored_already(namespace, row, group.condition, group.item.if_group)
@@ -180,7 +180,7 @@ class WriteHandler:
             InvalidArgumentError: the `IF_GROUP` condition fails.
         """
         if condition is Condition.IF_ABSENT and row is not None:
-            return self.already(namespace, row)
+            return self.already_stored(namespace, row)
         if condition is Condition.IF_GROUP:
             group = 0 if row is None else self._rows.group[row]
             if group != if_group or row is None:
@@ -191,7 +191,7 @@ class WriteHandler:
                 )
         return None
 
-    def already(self, namespace: Namespace, row: int) -> WriteReply:
+    def already_stored(self, namespace: Namespace, row: int) -> WriteReply:
         """Count a redundant write as an access and return its reply."""
         self._counters.already_stored += 1
         self._retention.use(row, is_end=True)
@@ -206,18 +206,18 @@ class WriteHandler:
         number = self._number(item, group.writer, runs)
         if row is not None and self._rows.group[row] == number:
             self._staging.end(group)
-            return self.already(namespace, row)
+            return self.already_stored(namespace, row)
         payload = self._payload(number, group.condition, runs)
         if row is not None:
             growth = sum(map(parts.arena_bytes, runs)) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
-        self._staging.hand_over(group)
+        self._staging.transfer_parts(group)
         self._place(namespace, item, row, payload)
         self._staging.end(group)
-        self._staging.end_losers(namespace, item.key)
+        self._staging.end_if_absent_groups(namespace, item.key)
         return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
 
-    def finish(
+    def commit_direct(
         self,
         namespace: Namespace,
         item: WriteItem,
@@ -243,18 +243,18 @@ class WriteHandler:
         if row is not None and (
             condition is Condition.IF_ABSENT or self._rows.group[row] == number
         ):
-            stored = self.already(namespace, row)
+            stored = self.already_stored(namespace, row)
         if stored is not None:
-            self._room.give_back(namespace, (run,))
+            self._reservations.release(namespace, (run,))
             return stored
         payload = self._payload(number, condition, [run])
         if row is not None:
             growth = self._parts.arena_bytes(run) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
-        self._room.unstage(namespace, (run,))
-        self._place(namespace, item, row, payload, self._afterwards.settle if is_alone else None)
+        self._reservations.unstage(namespace, (run,))
+        self._place(namespace, item, row, payload, self._access_buffer.track if is_alone else None)
         if self._staging:
-            self._staging.end_losers(namespace, item.key)
+            self._staging.end_if_absent_groups(namespace, item.key)
         return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
 
     def _number(self, item: WriteItem, writer: str, runs: list[int]) -> int:
@@ -282,7 +282,7 @@ class WriteHandler:
         if row is None:
             self._counters.stored_blocks += 1
             place = (item.parent, item.index, item.slot)
-            row = self._store.add(namespace, item.key, place, payload, settle=settle)
+            row = self._store.add(namespace, item.key, place, payload, track=settle)
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)

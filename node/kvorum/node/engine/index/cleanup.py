@@ -21,13 +21,13 @@ class Sweeper:
         self._store = store
         self._namespaces = namespaces
         self._clock = clock
-        self._graves: deque[Namespace] = deque()
+        self._deleted: deque[Namespace] = deque()
         self._rechecks: dict[Namespace, Iterator[int]] = {}
 
-    def bury(self, namespace: Namespace) -> None:
+    def add_deleted(self, namespace: Namespace) -> None:
         """Queue a deleted namespace, whose memory `reclaim` frees later."""
         self._rechecks.pop(namespace, None)
-        self._graves.append(namespace)
+        self._deleted.append(namespace)
 
     def recheck(self, namespace: Namespace) -> None:
         """Queue all blocks of a namespace for rescheduling after its TTLs changed."""
@@ -36,14 +36,14 @@ class Sweeper:
     def reclaim(self, count_max: int) -> int:
         """Drop about `count_max` blocks of deleted namespaces; return how many."""
         count = 0
-        while count < count_max and self._graves:
-            grave = self._graves[0]
-            if grave.rows:
-                key, row = grave.rows.popitem()
-                grave.rows[key] = row
+        while count < count_max and self._deleted:
+            namespace = self._deleted[0]
+            if namespace.rows:
+                key, row = namespace.rows.popitem()
+                namespace.rows[key] = row
                 count += len(self._store.drop(row, Miss.INVALIDATED))
             else:
-                self._namespaces.forget(self._graves.popleft())
+                self._namespaces.forget(self._deleted.popleft())
         return count
 
     def expire(self, count_max: int) -> int:
@@ -54,11 +54,11 @@ class Sweeper:
             row = store.expiry.pop_due(self._clock.now_ms)
             if row is None:
                 break
-            namespace = self._namespaces.numbered(store.rows.space[row])
+            namespace = self._namespaces.numbered(store.rows.ns_id[row])
             if store.is_expired(namespace, row):
                 count += len(store.drop(row, Miss.EXPIRED))
             else:
-                store.watch(namespace, row)
+                store.schedule_expiry(namespace, row)
                 count += 1
         return count
 
@@ -73,8 +73,8 @@ class Sweeper:
                 continue
             count += 1
             # The row may have been reused for another block since the list was made.
-            if rows.flags[row] & LIVE and rows.space[row] == namespace.number:
-                self._store.watch(namespace, row)
+            if rows.flags[row] & LIVE and rows.ns_id[row] == namespace.number:
+                self._store.schedule_expiry(namespace, row)
         return count
 
 
@@ -86,42 +86,42 @@ class CorruptionHandler:
     """
 
     def __init__(
-        self, ground: EngineContext, retention: Retention, store: BlockStore, effects: list[Effect]
+        self, context: EngineContext, retention: Retention, store: BlockStore, effects: list[Effect]
     ) -> None:
-        self._rows = ground.rows
-        self._parts = ground.parts
-        self._namespaces = ground.namespaces
-        self._counters = ground.counters
+        self._rows = context.rows
+        self._parts = context.parts
+        self._namespaces = context.namespaces
+        self._counters = context.counters
         self._retention = retention
         self._store = store
         self._effects = effects
 
-    def spoil(self, row: int) -> None:
+    def discard_arena_bytes(self, row: int) -> None:
         """Discard the corrupt arena bytes of a resident block."""
         if not self._rows.flags[row] & HAS_COPY:
-            self.lose(row)
+            self.drop_corrupt(row)
             return
         self._counters.mended_blocks += 1
-        behind = self._leave(row)[1:]
-        self._store.chill(row)
+        behind = self._untrack_subtree(row)[1:]
+        self._store.offload(row)
         for one in behind:
             flags = self._rows.flags[one]
             if flags & REACHABLE and not flags & COLD:
-                self._retention.meet(one)
-            self._retention.settle(one)
+                self._retention.track(one)
+            self._retention.refresh(one)
 
-    def lose(self, row: int) -> None:
+    def drop_corrupt(self, row: int) -> None:
         """Drop a block that has no intact copy, and emit `Refetch` if it is replicated."""
         rows = self._rows
-        namespace = self._namespaces.numbered(rows.space[row])
-        if namespace.gone:
+        namespace = self._namespaces.numbered(rows.ns_id[row])
+        if namespace.deleted:
             self._store.drop(row, Miss.CHECKSUM)
             return
         record, replicas = namespace.record, namespace.record.policy.replicas
         if replicas > 1:
             size = self._parts.size_bytes(rows.run[row])
             self._effects.append(Refetch(record.id, rows.key[row], rows.slot[row], replicas, size))
-        behind = self._leave(row)[1:]
+        behind = self._untrack_subtree(row)[1:]
         for one in reversed(behind):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
@@ -129,7 +129,7 @@ class CorruptionHandler:
         self._store.drop(row, Miss.CHECKSUM)
         for one in behind:
             rows.flags[one] &= ~REACHABLE
-            self._retention.settle(one)
+            self._retention.refresh(one)
 
     def _part(self, namespace: Namespace, row: int) -> None:
         """Turn the children of a block into orphans."""
@@ -141,11 +141,11 @@ class CorruptionHandler:
         if children:
             namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
 
-    def _leave(self, row: int) -> list[int]:
+    def _untrack_subtree(self, row: int) -> list[int]:
         """Remove a subtree from the eviction policy, leaves first; return its rows."""
-        family = [row]
-        for one in family:  # breadth-first: the list grows during iteration
-            family.extend(self._rows.children(one))
-        for one in reversed(family):
-            self._retention.chill(one)
-        return family
+        subtree = [row]
+        for one in subtree:  # breadth-first: the list grows during iteration
+            subtree.extend(self._rows.children(one))
+        for one in reversed(subtree):
+            self._retention.untrack(one)
+        return subtree

@@ -50,7 +50,7 @@ class BucketSums:
         sums, bucket = self.buckets, slot % BUCKETS
         sums[bucket] = sums[bucket] + (number ^ number >> 32) & _MASK
 
-    def take(self, key: bytes, slot: int, group: int) -> None:
+    def remove(self, key: bytes, slot: int, group: int) -> None:
         """Remove a block."""
         number = (int.from_bytes(key[_START:_END], "little") ^ group) * _FACTOR & _MASK
         sums, bucket = self.buckets, slot % BUCKETS
@@ -91,17 +91,17 @@ class Namespace:
     __slots__ = (
         "adaptive",
         "blocks_per_segment",
+        "deleted",
         "digest",
         "frame_sizes",
-        "gone",
+        "has_fast_path",
+        "has_ttl",
         "lookup_hits",
         "lookup_misses",
-        "loose",
-        "mortal",
         "number",
+        "orphan_queue",
         "orphans",
         "parts",
-        "plain",
         "record",
         "root",
         "rows",
@@ -122,20 +122,20 @@ class Namespace:
         self.rows: dict[bytes, int] = {}
         self.sums = BucketSums()
         self.orphans: dict[bytes, dict[int, None]] = {}
-        self.loose: deque[int] = deque()
+        self.orphan_queue: deque[int] = deque()
         self.root = b""
         self.used_bytes = 0
         self.staged_bytes = 0
         self.lookup_hits = 0
         self.lookup_misses = 0
-        self.gone = False
+        self.deleted = False
 
     def define(self, record: NamespaceRecord) -> None:
         """Apply another revision with the same fingerprint."""
         self.record = record
         policy = record.policy
-        self.mortal = policy.ttl_ms > 0 or policy.idle_ttl_ms > 0
-        self.plain = policy.tier == EVENTUAL and self.parts == 1 and not self.mortal
+        self.has_ttl = policy.ttl_ms > 0 or policy.idle_ttl_ms > 0
+        self.has_fast_path = policy.tier == EVENTUAL and self.parts == 1 and not self.has_ttl
         self.adaptive = policy.adaptive_ttl and policy.ttl_ms > 0 and policy.idle_ttl_ms > 0
 
     def expires_ms(self, stored_ms: int, used_ms: int) -> int:
@@ -180,7 +180,7 @@ class Namespaces:
     def with_number(self, number: int) -> Namespace | None:
         """Return a namespace by number, or None if it was deleted."""
         namespace = self._by_number.get(number)
-        return None if namespace is None or namespace.gone else namespace
+        return None if namespace is None or namespace.deleted else namespace
 
     def forget(self, namespace: Namespace) -> None:
         """Remove a deleted namespace once it has no blocks."""
@@ -236,14 +236,14 @@ class Namespaces:
         old = self._live.get(record.id)
         if record.deleted:
             self._live.pop(record.id, None)
-            self._bury(record)
+            self._add_tombstone(record)
         elif old is not None and _is_continued(old.record, record):
             old.define(record)
             return True, None
         else:
             self._add(record)
         if old is not None:
-            old.gone = True
+            old.deleted = True
         return True, old
 
     def _add(self, record: NamespaceRecord) -> None:
@@ -258,7 +258,7 @@ class Namespaces:
         namespace = Namespace(record, self._serial)
         self._live[record.id] = self._by_number[self._serial] = namespace
 
-    def _bury(self, record: NamespaceRecord) -> None:
+    def _add_tombstone(self, record: NamespaceRecord) -> None:
         self._deleted[record.id] = record
         self._deleted.move_to_end(record.id)
         if len(self._deleted) > _DELETED_MAX:

@@ -125,7 +125,7 @@ class PartTable:
             runs.next[run] = parts[index + 1] if index + 1 < len(parts) else NO_ROW
         return parts[0]
 
-    def of(self, first: int) -> Iterator[int]:
+    def runs_of(self, first: int) -> Iterator[int]:
         """Yield the runs of a block's parts, in order."""
         while first != NO_ROW:
             yield first
@@ -142,17 +142,20 @@ class PartTable:
         sizes, states = self.runs.size, self.runs.state
         if self.runs.next[first] == NO_ROW:
             return 0 if states[first] == OFFLOADED else sizes[first] * GRANULE_BYTES
-        return sum(sizes[run] for run in self.of(first) if states[run] != OFFLOADED) * GRANULE_BYTES
+        return (
+            sum(sizes[run] for run in self.runs_of(first) if states[run] != OFFLOADED)
+            * GRANULE_BYTES
+        )
 
     def size_bytes(self, first: int) -> int:
         """Return the bytes of a block's parts together."""
-        return sum(self.runs.length[run] for run in self.of(first))
+        return sum(self.runs.length[run] for run in self.runs_of(first))
 
     def index_bytes(self, first: int) -> int:
         """Return the index memory of a block's parts."""
         if self.runs.next[first] == NO_ROW:
             return self.cost_of(first)
-        return sum(self.cost_of(run) for run in self.of(first))
+        return sum(self.cost_of(run) for run in self.runs_of(first))
 
     def cost(self, frames: tuple[int, ...]) -> int:
         """Return the index memory that a part of this shape would need."""
@@ -245,14 +248,14 @@ class PartTable:
         known = self.origins.get(first)
         if known is not None:
             return known
-        return crc32c(b"".join(self.checksums(run) for run in self.of(first)))
+        return crc32c(b"".join(self.checksums(run) for run in self.runs_of(first)))
 
-    def send_away(self, first: int) -> int:
+    def offload(self, first: int) -> int:
         """Copy a block's metadata to runs without arena memory; return the first."""
         runs = self.runs
         away = []
-        for run in self.of(first):
-            one = runs.take()
+        for run in self.runs_of(first):
+            one = runs.acquire()
             runs.state[one], runs.size[one] = OFFLOADED, 0
             for column in (runs.length, runs.crc, runs.codec, runs.shape):
                 column[one] = column[run]
@@ -264,7 +267,7 @@ class PartTable:
         self._inherit(made, first)
         return made
 
-    def bring_back(self, away: int, parts: Sequence[int]) -> int:
+    def promote(self, away: int, parts: Sequence[int]) -> int:
         """Replace the runs made by `offload` with resident `parts`; return the first."""
         first = self.join(parts, self.runs.owner[away])
         self._inherit(first, away)
@@ -276,19 +279,19 @@ class PartTable:
         if known is not None:
             self.origins[first] = known
 
-    def away(
+    def new_offloaded(
         self, frames: Sequence[tuple[int, ...]], checksums: Sequence[bytes], codecs: Sequence[int]
     ) -> list[int]:
         """Create runs without arena memory for a cold block's parts."""
         made = []
         for sizes, crcs, codec in zip(frames, checksums, codecs, strict=True):
-            run = self.runs.take()
+            run = self.runs.acquire()
             self.runs.state[run], self.runs.size[run] = OFFLOADED, 0
             self.describe(run, sizes, crcs, codec)
             made.append(run)
         return made
 
-    def away_many(
+    def new_offloaded_many(
         self,
         frames: Sequence[tuple[int, ...]],
         checksums: Sequence[bytes],
@@ -296,7 +299,7 @@ class PartTable:
         owners: NDArray[np.int64],
     ) -> NDArray[np.int64]:
         """Vectorised `new_offloaded` for single-part blocks."""
-        made = self.runs.take_many(len(frames))
+        made = self.runs.acquire_many(len(frames))
         self.runs.all_state[made], self.runs.all_size[made] = OFFLOADED, 0
         self.describe_many(made.tolist(), frames, checksums, codecs)
         self.runs.all_newer[made] = owners

@@ -39,8 +39,8 @@ _SLACK: Final = 64
 _REASON_BITS: Final = 8
 _REASON_MASK: Final = (1 << _REASON_BITS) - 1
 _REASONS: Final = {int(reason): reason for reason in Miss}
-_ZEROS: Final = ("hot", "pins", "holds", "readers", "leased")
-_NOTHINGS: Final = ("above", "child", "next", "before")
+_COUNT_COLUMNS: Final = ("hot", "pins", "holds", "readers", "leased")
+_LINK_COLUMNS: Final = ("parent_row", "child", "next", "prev")
 _STAMP_MASK: Final = 0xFFFF_FFFF
 
 
@@ -51,7 +51,7 @@ class ColdCopies:
         self._rows = rows
         self._by_handle: dict[int, int] = {}
         self._by_row: dict[int, int] = {}
-        self._chilled: deque[int] = deque()
+        self._cold_queue: deque[int] = deque()
         self.cold_blocks = 0
 
     def __len__(self) -> int:
@@ -75,30 +75,32 @@ class ColdCopies:
         self._by_handle[handle] = row
         self._rows.flags[row] |= HAS_COPY
 
-    def set_chilled(self, rows: Sequence[int], handles: Sequence[int]) -> None:
+    def add_cold(self, rows: Sequence[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
         self._by_row.update(zip(rows, handles, strict=True))
         self._by_handle.update(zip(handles, rows, strict=True))
-        self._chilled.extend(rows)
+        self._cold_queue.extend(rows)
         self.cold_blocks += len(rows)
 
-    def lose(self, row: int) -> int:
+    def remove(self, row: int) -> int:
         """Unregister a block's copy and return its handle."""
         self._rows.flags[row] &= ~HAS_COPY
         handle = self._by_row.pop(row)
         del self._by_handle[handle]
         return handle
 
-    def chill(self, row: int) -> None:
+    def mark_cold(self, row: int) -> None:
         """Mark a block as cold-only."""
         flags = self._rows.flags
         flags[row] |= COLD
         self.cold_blocks += 1
-        self._chilled.append(row)
-        if len(self._chilled) > 2 * self.cold_blocks + _SLACK:
-            self._chilled = deque(dict.fromkeys(one for one in self._chilled if flags[one] & COLD))
+        self._cold_queue.append(row)
+        if len(self._cold_queue) > 2 * self.cold_blocks + _SLACK:
+            self._cold_queue = deque(
+                dict.fromkeys(one for one in self._cold_queue if flags[one] & COLD)
+            )
 
-    def warm(self, row: int) -> None:
+    def unmark_cold(self, row: int) -> None:
         """Clear the cold-only mark of a promoted or dropped block."""
         if self._rows.flags[row] & COLD:
             self._rows.flags[row] &= ~COLD
@@ -106,7 +108,7 @@ class ColdCopies:
 
     def coldest(self) -> int | None:
         """Return a cold leaf under the longest-cold block, if there is one."""
-        rows, queue = self._rows, self._chilled
+        rows, queue = self._rows, self._cold_queue
         while queue:
             row = leaf = queue[0]
             if not rows.flags[row] & COLD:
@@ -189,23 +191,23 @@ class BlockStore:
 
     def __init__(
         self,
-        ground: EngineContext,
+        context: EngineContext,
         retention: Retention,
         history: MissHistory,
         effects: list[Effect],
     ) -> None:
-        self.rows = ground.rows
-        self.parts = ground.parts
-        self._namespaces = ground.namespaces
-        self._clock = ground.clock
-        self._lifespans = ground.lifespans
-        self._counters = ground.counters
+        self.rows = context.rows
+        self.parts = context.parts
+        self._namespaces = context.namespaces
+        self._clock = context.clock
+        self._adaptive_ttl = context.adaptive_ttl
+        self._counters = context.counters
         self._retention = retention
         self._history = history
         self._effects = effects
         self.expiry = RowTimerHeap()
         self._drains: dict[int, _Drain] = {}
-        self.copies = ColdCopies(ground.rows)
+        self.copies = ColdCopies(context.rows)
         self.blocks = 0
         self.draining_bytes = 0
         self.index_bytes = 0
@@ -215,7 +217,7 @@ class BlockStore:
     def find(self, namespace: Namespace, key: bytes) -> int | None:
         """Return the row of a visible block; an expired block is dropped instead."""
         row = namespace.rows.get(key)
-        if row is not None and namespace.mortal and self.is_expired(namespace, row):
+        if row is not None and namespace.has_ttl and self.is_expired(namespace, row):
             self.drop(row, Miss.EXPIRED)
             return None
         return row
@@ -227,7 +229,7 @@ class BlockStore:
     def expires_ms(self, namespace: Namespace, row: int) -> int:
         """Return the block's expiry time; 0 for never."""
         if namespace.adaptive:
-            return self._lifespans.ends_ms(namespace, row)
+            return self._adaptive_ttl.ends_ms(namespace, row)
         return namespace.expires_ms(self.rows.stored_ms[row], self.rows.used_ms[row])
 
     def is_reachable(self, row: int) -> bool:
@@ -239,7 +241,7 @@ class BlockStore:
         size = self.parts.size_bytes(self.rows.run[row])
         return BlockView(None, size, namespace.parts, self.rows.group[row])
 
-    def waiting_for(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
+    def orphans_of(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
         """Return the orphans whose parent is `key`."""
         return tuple(namespace.orphans.get(key, ()))
 
@@ -262,7 +264,7 @@ class BlockStore:
         payload: Payload,
         *,
         handle: int = 0,
-        settle: Callable[[int], None] | None = None,
+        track: Callable[[int], None] | None = None,
     ) -> int:
         """Insert a block at `place`, a (parent, index, slot) tuple, and return its row.
 
@@ -271,30 +273,32 @@ class BlockStore:
         """
         parent, index, slot = place
         rows = self.rows
-        row = rows.open(namespace.number, key, self.shared(namespace, parent, index), index, slot)
+        row = rows.open(
+            namespace.number, key, self.intern_parent(namespace, parent, index), index, slot
+        )
         namespace.rows[key] = row
         rows.flags[row] = LIVE
         rows.used_ms[row] = self._clock.now_ms
         self.blocks += 1
         if handle:
             self.copies.set(row, handle)
-            self.copies.chill(row)
+            self.copies.mark_cold(row)
         self._attach(namespace, row, payload)
         self._history.forget(namespace, (key,))
         self._link(namespace, row)
-        if namespace.mortal:
-            self.settle(row)
-            self.watch(namespace, row)
+        if namespace.has_ttl:
+            self.track(row)
+            self.schedule_expiry(namespace, row)
         else:
-            (settle or self.settle)(row)
+            (track or self.track)(row)
         return row
 
-    def settle(self, row: int) -> None:
+    def track(self, row: int) -> None:
         """Register a new block with the eviction policy, or as an orphan."""
         if self.rows.flags[row] & REACHABLE:
             self._reach(row)
         self._retention.touch(row)
-        self._retention.settle(row)
+        self._retention.refresh(row)
 
     def adopt(self, namespace: Namespace, row: int) -> None:
         """Link the orphans that wait for a new block, and update their reachability."""
@@ -302,7 +306,7 @@ class BlockStore:
         if self.rows.flags[row] & REACHABLE:
             self._reach(row)
 
-    def shared(self, namespace: Namespace, parent: bytes, index: int) -> bytes:
+    def intern_parent(self, namespace: Namespace, parent: bytes, index: int) -> bytes:
         """Return an existing object equal to `parent` if one is at hand, to save memory."""
         known = namespace.rows.get(parent)
         if known is not None:
@@ -316,7 +320,7 @@ class BlockStore:
     def replace(self, row: int, payload: Payload) -> None:
         """Replace a block's payload; open reads keep the old one."""
         rows = self.rows
-        namespace = self._namespaces.numbered(rows.space[row])
+        namespace = self._namespaces.numbered(rows.ns_id[row])
         before = self.arena_bytes(row)
         was_cold = rows.flags[row] & COLD
         self._detach(namespace, row)
@@ -326,9 +330,9 @@ class BlockStore:
         if was_cold:
             self._warm(row)
         self._retention.use(row, is_end=True)
-        self._retention.settle(row)
-        if namespace.mortal:
-            self.watch(namespace, row)
+        self._retention.refresh(row)
+        if namespace.has_ttl:
+            self.schedule_expiry(namespace, row)
 
     # Removal and offloading
 
@@ -341,7 +345,7 @@ class BlockStore:
             self._drop_leaf(one, reason)
         return gone
 
-    def names(self, row: int) -> list[tuple[bytes, int]]:
+    def subtree_keys(self, row: int) -> list[tuple[bytes, int]]:
         """Return (key, slot) of a block and its descendants."""
         found = [row]
         for one in found:
@@ -354,42 +358,42 @@ class BlockStore:
             self.drop(row, Miss.EVICTED)
             return
         self._counters.chilled_blocks += 1
-        self.chill(row)
+        self.offload(row)
 
-    def chill(self, row: int) -> None:
+    def offload(self, row: int) -> None:
         """Make a block cold-only; open reads keep its arena bytes."""
         rows, arena_bytes = self.rows, self.arena_bytes(row)
-        self._namespaces.numbered(rows.space[row]).used_bytes -= arena_bytes
-        self._retention.chill(row)
+        self._namespaces.numbered(rows.ns_id[row]).used_bytes -= arena_bytes
+        self._retention.untrack(row)
         self._retention.grow(row, -arena_bytes)
-        old, rows.run[row] = rows.run[row], self.parts.send_away(rows.run[row])
+        old, rows.run[row] = rows.run[row], self.parts.offload(rows.run[row])
         self.index_bytes += self.parts.index_bytes(old)
-        self._let_go(row, old, arena_bytes)
-        self.copies.chill(row)
-        above = rows.above[row]
-        if above != NO_ROW:
-            rows.hot[above] -= 1
-            self._retention.settle(above)
+        self._free_after_reads(row, old, arena_bytes)
+        self.copies.mark_cold(row)
+        parent_row = rows.parent_row[row]
+        if parent_row != NO_ROW:
+            rows.hot[parent_row] -= 1
+            self._retention.refresh(parent_row)
 
-    def forget_coldest(self) -> bool:
+    def drop_coldest(self) -> bool:
         """Drop a long-cold block; return whether there was one."""
         row = self.copies.coldest()
         return row is not None and bool(self.drop(row, Miss.EVICTED))
 
-    def warm(self, row: int, runs: Sequence[int]) -> None:
+    def promote(self, row: int, runs: Sequence[int]) -> None:
         """Attach arena runs to a cold block, which keeps its copy."""
         rows = self.rows
-        rows.run[row] = self.parts.bring_back(rows.run[row], runs)
+        rows.run[row] = self.parts.promote(rows.run[row], runs)
         arena_bytes = self.arena_bytes(row)
-        self._namespaces.numbered(rows.space[row]).used_bytes += arena_bytes
+        self._namespaces.numbered(rows.ns_id[row]).used_bytes += arena_bytes
         self._retention.grow(row, arena_bytes)
         self._warm(row)
-        self._retention.settle(row)
+        self._retention.refresh(row)
 
     def drop_copy(self, row: int) -> None:
         """Emit `DropCold` for a block's copy, if it has one."""
         if self.rows.flags[row] & HAS_COPY:
-            self._effects.append(DropCold(self.copies.lose(row)))
+            self._effects.append(DropCold(self.copies.remove(row)))
 
     # Reads
 
@@ -404,7 +408,7 @@ class BlockStore:
         if rows.run[row] == run:
             rows.readers[row] -= 1
             if not rows.readers[row]:
-                self._retention.settle(row)
+                self._retention.refresh(row)
             return
         drain = self._drains[run]
         drain.readers -= 1
@@ -415,40 +419,40 @@ class BlockStore:
 
     def _drop_leaf(self, row: int, reason: Miss) -> None:
         rows = self.rows
-        namespace = self._namespaces.numbered(rows.space[row])
-        key, above, is_cold = rows.key[row], rows.above[row], rows.flags[row] & COLD
+        namespace = self._namespaces.numbered(rows.ns_id[row])
+        key, parent_row, is_cold = rows.key[row], rows.parent_row[row], rows.flags[row] & COLD
         del namespace.rows[key]
         self.blocks -= 1
-        self._retention.forget(row)
+        self._retention.remove(row)
         if rows.flags[row] & LINKED:
             successors = self._retention.links.pop_successors(row)
-            if successors and reason is Miss.EVICTED and not namespace.gone:
+            if successors and reason is Miss.EVICTED and not namespace.deleted:
                 self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
         self._unlink(namespace, row)
         self.expiry.discard(row)
-        self._lifespans.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)
-        self._counters.drop(reason, self.arena_bytes(row), is_named=not namespace.gone)
+        self._adaptive_ttl.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)
+        self._counters.drop(reason, self.arena_bytes(row), is_named=not namespace.deleted)
         self.drop_copy(row)
         self._detach(namespace, row)
-        if not namespace.gone:
+        if not namespace.deleted:
             self._history.record(namespace, key, reason)
-        self.copies.warm(row)
+        self.copies.unmark_cold(row)
         if not rows.holds[row]:
             rows.close(row)
-        if above != NO_ROW and not is_cold:
-            rows.hot[above] -= 1
-            self._retention.settle(above)
+        if parent_row != NO_ROW and not is_cold:
+            rows.hot[parent_row] -= 1
+            self._retention.refresh(parent_row)
 
     def _warm(self, row: int) -> None:
         """Update flags, parent and policy for a block that is no longer cold."""
         rows = self.rows
-        self.copies.warm(row)
-        above = rows.above[row]
-        if above != NO_ROW:
-            rows.hot[above] += 1
-            self._retention.settle(above)
+        self.copies.unmark_cold(row)
+        parent_row = rows.parent_row[row]
+        if parent_row != NO_ROW:
+            rows.hot[parent_row] += 1
+            self._retention.refresh(parent_row)
         if rows.flags[row] & REACHABLE:
-            self._retention.meet(row)
+            self._retention.track(row)
 
     def _link(self, namespace: Namespace, row: int) -> None:
         rows = self.rows
@@ -456,36 +460,36 @@ class BlockStore:
         if namespace.first_in_segment(index):
             rows.flags[row] |= REACHABLE
         else:
-            above = namespace.rows.get(rows.parent[row])
-            if above is not None and rows.index[above] == index - 1:
-                self.join(row, above)
-                rows.flags[row] |= rows.flags[above] & REACHABLE
+            parent_row = namespace.rows.get(rows.parent[row])
+            if parent_row is not None and rows.index[parent_row] == index - 1:
+                self.join(row, parent_row)
+                rows.flags[row] |= rows.flags[parent_row] & REACHABLE
             else:
                 namespace.orphans.setdefault(rows.parent[row], {})[row] = None
         if namespace.orphans:
             self._adopt(namespace, row)
 
-    def join(self, row: int, above: int) -> None:
+    def join(self, row: int, parent_row: int) -> None:
         """Link a block to its parent."""
         rows = self.rows
-        rows.link(row, above)
+        rows.link(row, parent_row)
         if not rows.flags[row] & COLD:
-            rows.hot[above] += 1
-            self._retention.settle(above)
+            rows.hot[parent_row] += 1
+            self._retention.refresh(parent_row)
 
     def _adopt(self, namespace: Namespace, row: int) -> None:
         rows = self.rows
         waiting = namespace.orphans.pop(rows.key[row], None)
         if waiting is None:
             return
-        strangers: dict[int, None] = {}
+        mismatched: dict[int, None] = {}
         for child in waiting:
             if rows.index[child] == rows.index[row] + 1:
                 self.join(child, row)
             else:
-                strangers[child] = None
-        if strangers:
-            namespace.orphans[rows.key[row]] = strangers
+                mismatched[child] = None
+        if mismatched:
+            namespace.orphans[rows.key[row]] = mismatched
 
     def _reach(self, row: int) -> None:
         """Mark a block and its descendants as reachable."""
@@ -499,7 +503,7 @@ class BlockStore:
 
     def _unlink(self, namespace: Namespace, row: int) -> None:
         rows = self.rows
-        if rows.above[row] != NO_ROW:
+        if rows.parent_row[row] != NO_ROW:
             rows.unlink(row)
             return
         parent = rows.parent[row]
@@ -509,7 +513,7 @@ class BlockStore:
             if not siblings:
                 del namespace.orphans[parent]
 
-    def watch(self, namespace: Namespace, row: int) -> None:
+    def schedule_expiry(self, namespace: Namespace, row: int) -> None:
         """Schedule the block's next TTL check."""
         expires_ms = self.expires_ms(namespace, row)
         if expires_ms:
@@ -532,15 +536,15 @@ class BlockStore:
         run, arena_bytes = rows.run[row], self.arena_bytes(row)
         rows.run[row] = NO_ROW
         namespace.used_bytes -= arena_bytes
-        namespace.sums.take(rows.key[row], rows.slot[row], rows.group[row])
-        self._let_go(row, run, arena_bytes)
+        namespace.sums.remove(rows.key[row], rows.slot[row], rows.group[row])
+        self._free_after_reads(row, run, arena_bytes)
 
-    def _let_go(self, row: int, run: int, arena_bytes: int) -> None:
+    def _free_after_reads(self, row: int, run: int, arena_bytes: int) -> None:
         """Free a payload now, or when its last read ends."""
         readers = self.rows.readers[row]
         if readers:
             self.rows.readers[row] = 0
-            for part in self.parts.of(run):
+            for part in self.parts.runs_of(run):
                 self.parts.runs.owner[part] = NO_ROW
             self._drains[run] = _Drain(readers, arena_bytes)
             self.draining_bytes += arena_bytes
@@ -570,68 +574,68 @@ class BatchInserter:
     """Vectorised `BlockStore.add`."""
 
     def __init__(
-        self, ground: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
+        self, context: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
     ) -> None:
-        self._rows = ground.rows
-        self._parts = ground.parts
-        self._clock = ground.clock
-        self._counters = ground.counters
+        self._rows = context.rows
+        self._parts = context.parts
+        self._clock = context.clock
+        self._counters = context.counters
         self._retention = retention
         self._history = history
         self._store = store
 
-    def add(self, namespace: Namespace, arrival: InsertBatch) -> None:
+    def add(self, namespace: Namespace, insert: InsertBatch) -> None:
         """Insert and link the blocks. The namespace must have no orphans that wait for them."""
-        rows = self._rows.take_many(len(arrival.keys))
+        rows = self._rows.acquire_many(len(insert.keys))
         chosen: list[int] = rows.tolist()
-        self._fill(namespace, arrival, rows)
+        self._fill(namespace, insert, rows)
         key_of, parent_of, root = self._rows.key, self._rows.parent, namespace.root
-        for row, key, parent in zip(chosen, arrival.keys, arrival.parents, strict=True):
+        for row, key, parent in zip(chosen, insert.keys, insert.parents, strict=True):
             key_of[row] = key
             # Share the root key object; see `BlockStore.intern_parent`.
             parent_of[row] = root if parent == root else parent
-        namespace.rows.update(zip(arrival.keys, chosen, strict=True))
-        namespace.sums.add_many(arrival.keys, arrival.slots, arrival.groups)
-        self._weigh(namespace, arrival)
-        self._history.forget(namespace, arrival.keys)
-        self._link(namespace, arrival, rows, chosen)
+        namespace.rows.update(zip(insert.keys, chosen, strict=True))
+        namespace.sums.add_many(insert.keys, insert.slots, insert.groups)
+        self._weigh(namespace, insert)
+        self._history.forget(namespace, insert.keys)
+        self._link(namespace, insert, rows, chosen)
         self._retention.links.arrived(namespace, chosen)
-        if namespace.mortal:
+        if namespace.has_ttl:
             for row in chosen:
-                self._store.watch(namespace, row)
+                self._store.schedule_expiry(namespace, row)
 
-    def _fill(self, namespace: Namespace, arrival: InsertBatch, rows: NDArray[np.int64]) -> None:
+    def _fill(self, namespace: Namespace, insert: InsertBatch, rows: NDArray[np.int64]) -> None:
         table, now_ms = self._rows, self._clock.now_ms
-        for name in _ZEROS:
+        for name in _COUNT_COLUMNS:
             getattr(table, "all_" + name)[rows] = 0
-        for name in _NOTHINGS:
+        for name in _LINK_COLUMNS:
             getattr(table, "all_" + name)[rows] = NO_ROW
-        table.all_space[rows] = namespace.number
-        table.all_index[rows] = arrival.indexes
-        table.all_slot[rows] = arrival.slots
+        table.all_ns_id[rows] = namespace.number
+        table.all_index[rows] = insert.indexes
+        table.all_slot[rows] = insert.slots
         table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
         table.all_used_ms[rows] = table.all_stored_ms[rows] = now_ms
-        table.all_flags[rows] = LIVE | OVERWRITE if arrival.overwrite else LIVE
-        table.all_group[rows] = np.array(arrival.groups, np.uint64)
+        table.all_flags[rows] = LIVE | OVERWRITE if insert.overwrite else LIVE
+        table.all_group[rows] = np.array(insert.groups, np.uint64)
         table.all_clock[rows] = np.arange(
-            arrival.first_clock, arrival.first_clock + len(rows), dtype=np.uint64
+            insert.first_clock, insert.first_clock + len(rows), dtype=np.uint64
         )
-        runs = np.array(arrival.runs)
+        runs = np.array(insert.runs)
         table.all_run[rows] = runs
         self._parts.runs.all_newer[runs] = rows  # the `owner` column
         self._parts.runs.all_older[runs] = NO_ROW  # the `next` column
 
-    def _weigh(self, namespace: Namespace, arrival: InsertBatch) -> None:
-        sizes = self._parts.runs.all_size[np.array(arrival.runs)]
+    def _weigh(self, namespace: Namespace, insert: InsertBatch) -> None:
+        sizes = self._parts.runs.all_size[np.array(insert.runs)]
         namespace.used_bytes += int(sizes.sum()) * GRANULE_BYTES
-        self._store.index_bytes += arrival.index_bytes
-        self._store.blocks += len(arrival.keys)
+        self._store.index_bytes += insert.index_bytes
+        self._store.blocks += len(insert.keys)
 
     def _link(
-        self, namespace: Namespace, arrival: InsertBatch, rows: NDArray[np.int64], chosen: list[int]
+        self, namespace: Namespace, insert: InsertBatch, rows: NDArray[np.int64], chosen: list[int]
     ) -> None:
         """Split the blocks into chains and link each chain to its parent."""
-        keys, parents, indexes = arrival.keys, arrival.parents, arrival.indexes
+        keys, parents, indexes = insert.keys, insert.parents, insert.indexes
         per_segment = namespace.blocks_per_segment
         heads = [
             not index % per_segment or parent != before or index != last + 1
@@ -644,13 +648,13 @@ class BatchInserter:
             self._chain(rows, np.array(heads), keys, chosen)
         names = np.frombuffer(b"".join(keys), "<u8")[:: limits.KEY_BYTES // 8].tolist()
         if len(starts) == len(keys) and not any(index % per_segment for index in indexes):
-            self._meet_singles(namespace, rows, chosen, names)
+            self._track_singles(namespace, rows, chosen, names)
             return
         for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
             begins = not indexes[start] % per_segment
             if not begins:
                 self._begin(namespace, chosen[start])
-            self._meet(namespace, chosen[start:end], names[start:end], begins=begins)
+            self._track_chain(namespace, chosen[start:end], names[start:end], begins=begins)
 
     def _chain(
         self,
@@ -662,10 +666,10 @@ class BatchInserter:
         """Link each block that is not a chain head to the previous block of the batch."""
         table = self._rows
         later = ~heads[1:]
-        below, above = rows[1:][later], rows[:-1][later]
-        table.all_above[below] = above
-        table.all_child[above] = below
-        table.all_hot[above] = 1
+        below, parent_row = rows[1:][later], rows[:-1][later]
+        table.all_parent_row[below] = parent_row
+        table.all_child[parent_row] = below
+        table.all_hot[parent_row] = 1
         parent_of = table.parent
         for at in np.flatnonzero(later).tolist():
             parent_of[chosen[at + 1]] = keys[at]
@@ -673,14 +677,14 @@ class BatchInserter:
     def _begin(self, namespace: Namespace, row: int) -> None:
         """Link a chain's head to its parent, or record it as an orphan."""
         table = self._rows
-        above = namespace.rows.get(table.parent[row])
-        if above is not None and table.index[above] == table.index[row] - 1:
-            self._store.join(row, above)
-            self._retention.touch(above)
+        parent_row = namespace.rows.get(table.parent[row])
+        if parent_row is not None and table.index[parent_row] == table.index[row] - 1:
+            self._store.join(row, parent_row)
+            self._retention.touch(parent_row)
         else:
             namespace.orphans.setdefault(table.parent[row], {})[row] = None
 
-    def _meet_singles(
+    def _track_singles(
         self, namespace: Namespace, rows: NDArray[np.int64], chosen: list[int], names: list[int]
     ) -> None:
         """Register blocks that each start a segment and have no children with the policy."""
@@ -692,13 +696,13 @@ class BatchInserter:
             store(now_ms, number, NO_ROW, (row,), (name,))
             insert(row, index[row] + 1)
 
-    def _meet(
+    def _track_chain(
         self, namespace: Namespace, chain: list[int], names: list[int], *, begins: bool
     ) -> None:
         """Register a reachable chain with the policy; its last block becomes a candidate."""
-        flags, above = self._rows.flags, self._rows.above[chain[0]]
-        if begins or (above != NO_ROW and flags[above] & REACHABLE):
-            known = above if above != NO_ROW and flags[above] & TRACKED else NO_ROW
+        flags, parent_row = self._rows.flags, self._rows.parent_row[chain[0]]
+        if begins or (parent_row != NO_ROW and flags[parent_row] & REACHABLE):
+            known = parent_row if parent_row != NO_ROW and flags[parent_row] & TRACKED else NO_ROW
             for row in chain:
                 flags[row] |= TRACKED | REACHABLE
             policy = self._retention.policy
@@ -707,4 +711,4 @@ class BatchInserter:
                 flags[chain[-1]] |= CANDIDATE
                 policy.insert(chain[-1], self._rows.index[chain[-1]] + 1)
         else:
-            self._retention.settle(chain[-1])
+            self._retention.refresh(chain[-1])

@@ -79,7 +79,7 @@ class ColumnTable:
         """Return the number of rows in use."""
         return self._next - len(self._spare)
 
-    def take(self) -> int:
+    def acquire(self) -> int:
         """Allocate a row; its numeric columns keep their old values."""
         if self._spare:
             return self._spare.pop()
@@ -89,7 +89,7 @@ class ColumnTable:
         self._next = row + 1
         return row
 
-    def take_many(self, count: int) -> NDArray[np.int64]:
+    def acquire_many(self, count: int) -> NDArray[np.int64]:
         """Allocate `count` rows."""
         rows = np.empty(count, np.int64)
         again = min(count, len(self._spare))
@@ -104,7 +104,7 @@ class ColumnTable:
             self._next += fresh
         return rows
 
-    def give(self, row: int) -> None:
+    def release(self, row: int) -> None:
         """Free a row."""
         for column in self._objects:
             column[row] = None
@@ -150,13 +150,13 @@ class BlockTable(ColumnTable):
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
-        "space": "I",
+        "ns_id": "I",
         "index": "I",
         "slot": "H",
-        "above": "i",
+        "parent_row": "i",
         "child": "i",
         "next": "i",
-        "before": "i",
+        "prev": "i",
         "hot": "I",
         "stamp": "I",
         "used_ms": "q",
@@ -174,13 +174,13 @@ class BlockTable(ColumnTable):
 
     key: list[bytes]
     parent: list[bytes]
-    space: array[int]
+    ns_id: array[int]
     index: array[int]
     slot: array[int]
-    above: array[int]
+    parent_row: array[int]
     child: array[int]
     next: array[int]
-    before: array[int]
+    prev: array[int]
     hot: array[int]
     stamp: array[int]
     used_ms: array[int]
@@ -193,13 +193,13 @@ class BlockTable(ColumnTable):
     clock: array[int]
     stored_ms: array[int]
     run: array[int]
-    all_space: NDArray[np.uint32]
+    all_ns_id: NDArray[np.uint32]
     all_index: NDArray[np.uint32]
     all_slot: NDArray[np.uint16]
-    all_above: NDArray[np.int32]
+    all_parent_row: NDArray[np.int32]
     all_child: NDArray[np.int32]
     all_next: NDArray[np.int32]
-    all_before: NDArray[np.int32]
+    all_prev: NDArray[np.int32]
     all_hot: NDArray[np.uint32]
     all_stamp: NDArray[np.uint32]
     all_used_ms: NDArray[np.int64]
@@ -213,12 +213,12 @@ class BlockTable(ColumnTable):
     all_stored_ms: NDArray[np.int64]
     all_run: NDArray[np.int32]
 
-    def open(self, space: int, key: bytes, parent: bytes, index: int, slot: int) -> int:
+    def open(self, ns_id: int, key: bytes, parent: bytes, index: int, slot: int) -> int:
         """Allocate and initialise the row of a block that is not visible yet."""
-        row = self.take()
+        row = self.acquire()
         self.key[row], self.parent[row] = key, parent
-        self.space[row], self.index[row], self.slot[row] = space, index, slot
-        self.above[row] = self.child[row] = self.next[row] = self.before[row] = NO_ROW
+        self.ns_id[row], self.index[row], self.slot[row] = ns_id, index, slot
+        self.parent_row[row] = self.child[row] = self.next[row] = self.prev[row] = NO_ROW
         self.hot[row] = self.pins[row] = self.holds[row] = self.readers[row] = 0
         self.stamp[row] = self.used_ms[row] = self.leased[row] = self.flags[row] = 0
         self.run[row] = NO_ROW
@@ -227,18 +227,18 @@ class BlockTable(ColumnTable):
     def close(self, row: int) -> None:
         """Free the row of a dropped block that has no holds."""
         self.run[row] = NO_ROW
-        self.give(row)
+        self.release(row)
 
-    def line(self, row: int) -> Iterator[int]:
+    def ancestry(self, row: int) -> Iterator[int]:
         """Yield a block and its visible ancestors in the segment."""
         while row != NO_ROW:
             yield row
-            row = self.above[row]
+            row = self.parent_row[row]
 
-    def top(self, row: int) -> int:
+    def root_of(self, row: int) -> int:
         """Return the block's topmost visible ancestor in the segment."""
-        while (above := self.above[row]) != NO_ROW:
-            row = above
+        while (parent_row := self.parent_row[row]) != NO_ROW:
+            row = parent_row
         return row
 
     def children(self, row: int) -> Iterator[int]:
@@ -248,23 +248,23 @@ class BlockTable(ColumnTable):
             yield child
             child = self.next[child]
 
-    def link(self, row: int, above: int) -> None:
+    def link(self, row: int, parent_row: int) -> None:
         """Make a block the first child of another."""
-        first = self.child[above]
-        self.above[row], self.next[row], self.before[row] = above, first, NO_ROW
+        first = self.child[parent_row]
+        self.parent_row[row], self.next[row], self.prev[row] = parent_row, first, NO_ROW
         if first != NO_ROW:
-            self.before[first] = row
-        self.child[above] = row
+            self.prev[first] = row
+        self.child[parent_row] = row
         # Share the key object to save memory.
-        self.parent[row] = self.key[above]
+        self.parent[row] = self.key[parent_row]
 
     def unlink(self, row: int) -> None:
         """Remove a block from its parent's children."""
-        before, after = self.before[row], self.next[row]
+        before, after = self.prev[row], self.next[row]
         if before == NO_ROW:
-            self.child[self.above[row]] = after
+            self.child[self.parent_row[row]] = after
         else:
             self.next[before] = after
         if after != NO_ROW:
-            self.before[after] = before
-        self.above[row] = self.next[row] = self.before[row] = NO_ROW
+            self.prev[after] = before
+        self.parent_row[row] = self.next[row] = self.prev[row] = NO_ROW

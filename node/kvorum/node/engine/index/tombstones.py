@@ -61,18 +61,18 @@ class Tombstones:
         """Record a delete at HLC timestamp `hybrid`; the latest delete wins."""
         self._note(namespace.tag + key, slot, hybrid, self._clock.now_ms)
 
-    def learn(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+    def record_remote(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
         """Record a peer's delete and emit `PersistTombstone` if it is new."""
         if hybrid > self.latest(namespace, key):
             self._effects.append(PersistTombstone(namespace.record.id, key, slot, hybrid))
         self.record(namespace, key, slot, hybrid)
 
-    def recall(self, namespace: Namespace, event: RestoreTombstones) -> None:
+    def restore(self, namespace: Namespace, event: RestoreTombstones) -> None:
         """Load persisted tombstones and watermarks."""
         for slot, hybrid in event.forgotten:
             self._forget(slot, hybrid)
         for one in event.tombstones:
-            self._clock.trust(one.clock)
+            self._clock.advance_past(one.clock)
             self._note(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)
 
     def beyond(self, limit: int, count_max: int) -> list[tuple[int, bytes, int]]:

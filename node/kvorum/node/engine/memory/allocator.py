@@ -108,7 +108,7 @@ class RunTable(ColumnTable):
     def give(self, row: int) -> None:
         """Free a row."""
         self.strip(row)
-        super().give(row)
+        super().release(row)
 
     def strip(self, run: int) -> None:
         """Remove a run's entries from `crcs` and `packed`."""
@@ -171,7 +171,7 @@ class Allocator:
         self._splits = [0] * levels
         self._used = 0
         # The first run is always row 0, because splits and merges keep the lower run's row.
-        lowest = runs.take()
+        lowest = runs.acquire()
         runs.start[lowest], runs.size[lowest] = 0, granules
         runs.below[lowest] = runs.above[lowest] = NO_ROW
         self._put(lowest)
@@ -237,7 +237,7 @@ class Allocator:
         self._used += total
         return self._cut(run, sizes) if len(sizes) > 1 else [run]
 
-    def renounce(self, run: int) -> None:
+    def bump_generation(self, run: int) -> None:
         """Increment a run's generation counter before its memory is reused.
 
         Shared-memory readers compare the counter to detect reuse. Runs share counters, so false
@@ -252,7 +252,7 @@ class Allocator:
         runs = self.runs
         if runs.state[run] != LIVE:
             raise InternalError(f"run {run} is not allocated")
-        self.renounce(run)
+        self.bump_generation(run)
         size = runs.size[run]
         self._used -= size
         runs.strip(run)
@@ -290,7 +290,7 @@ class Allocator:
     def _split(self, run: int, size: int) -> None:
         """Split an unlisted run after `size` granules and add the rest to its free list."""
         runs = self.runs
-        rest, above = runs.take(), runs.above[run]
+        rest, above = runs.acquire(), runs.above[run]
         runs.start[rest] = runs.start[run] + size
         runs.size[rest] = runs.size[run] - size
         runs.below[rest], runs.above[rest] = run, above
@@ -306,7 +306,7 @@ class Allocator:
         above = runs.above[run]
         rows = np.empty(len(sizes), np.int64)
         rows[0] = run
-        rows[1:] = runs.take_many(len(sizes) - 1)
+        rows[1:] = runs.acquire_many(len(sizes) - 1)
         lengths = np.array(sizes, np.int64)
         runs.all_start[rows] = runs.start[run] + np.cumsum(lengths) - lengths
         runs.all_size[rows] = lengths

@@ -62,7 +62,7 @@ class Quota:
         namespaces: the namespaces covered, in eviction order.
     """
 
-    whose: str
+    scope: str
     field: str
     limit_bytes: int
     namespaces: tuple[Namespace, ...]
@@ -71,7 +71,7 @@ class Quota:
         """Whether `need` more bytes fit the quota."""
         return self._held_bytes() + need <= self.limit_bytes
 
-    def may_have(self, need: int) -> bool:
+    def could_fit(self, need: int) -> bool:
         """Whether `need` more bytes would fit after evicting all visible blocks."""
         staged = sum(one.staged_bytes for one in self.namespaces)
         return staged + need <= self.limit_bytes
@@ -79,7 +79,7 @@ class Quota:
     def error(self, need: int) -> QuotaError:
         """Return the error for a rejected request of `need` bytes."""
         return QuotaError(
-            f"{self.whose} quota exceeded: {self._held_bytes()} bytes in use, {need} more "
+            f"{self.scope} quota exceeded: {self._held_bytes()} bytes in use, {need} more "
             "requested",
             field=self.field,
             limit=f"{self.limit_bytes} bytes",
@@ -138,7 +138,7 @@ def copied_first(
     for one in passed:
         retention.release(one)
     for one in passed:
-        if retention.is_free(one):  # may already be evicted as an arena neighbour
+        if retention.is_evictable(one):  # may already be evicted as an arena neighbour
             yield one
 
 
@@ -150,13 +150,13 @@ class RunReuse:
     """
 
     def __init__(
-        self, ground: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
+        self, context: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
     ) -> None:
-        self._rows = ground.rows
-        self._parts = ground.parts
-        self._namespaces = ground.namespaces
-        self._counters = ground.counters
-        self._lifespans = ground.lifespans
+        self._rows = context.rows
+        self._parts = context.parts
+        self._namespaces = context.namespaces
+        self._counters = context.counters
+        self._adaptive_ttl = context.adaptive_ttl
         self._retention = retention
         self._history = history
         self._store = store
@@ -173,34 +173,34 @@ class RunReuse:
             return NO_ROW
         if rows.child[row] != NO_ROW or rows.holds[row]:
             return NO_ROW
-        namespace, store = self._namespaces.numbered(rows.space[row]), self._store
-        if namespace.gone:
+        namespace, store = self._namespaces.numbered(rows.ns_id[row]), self._store
+        if namespace.deleted:
             return NO_ROW
-        self._parts.allocator.renounce(run)
-        key, above = rows.key[row], rows.above[row]
+        self._parts.allocator.bump_generation(run)
+        key, parent_row = rows.key[row], rows.parent_row[row]
         del namespace.rows[key]
         policy = self._retention.policy
         policy.remove(row)
         policy.drop(row)
         rows.flags[row] = flags & ~_PLAIN
-        if namespace.mortal:
+        if namespace.has_ttl:
             store.expiry.discard(row)
-            self._lifespans.end(row, 0, is_over=False)
+            self._adaptive_ttl.end(row, 0, is_over=False)
         self._counters.evicted_blocks += 1
         self._counters.evicted_bytes += size * GRANULE_BYTES
         namespace.used_bytes -= size * GRANULE_BYTES
-        namespace.sums.take(key, rows.slot[row], rows.group[row])
+        namespace.sums.remove(key, rows.slot[row], rows.group[row])
         store.blocks -= 1
         store.index_bytes -= self._parts.cost_of(run)
         if runs.crcs or runs.packed:
             runs.strip(run)
         self._history.record(namespace, key, Miss.EVICTED)
-        if above != NO_ROW:
+        if parent_row != NO_ROW:
             rows.unlink(row)
-            rows.hot[above] -= 1
+            rows.hot[parent_row] -= 1
         rows.close(row)
-        if above != NO_ROW:
-            self._retention.settle(above)
+        if parent_row != NO_ROW:
+            self._retention.refresh(parent_row)
         return run
 
 
@@ -215,24 +215,24 @@ class Reservations:
     def __init__(
         self,
         settings: EngineSettings,
-        ground: EngineContext,
+        context: EngineContext,
         retention: Retention,
         store: BlockStore,
-        sweeps: Sweeper,
-        turnover: RunReuse,
+        sweeper: Sweeper,
+        run_reuse: RunReuse,
     ) -> None:
         self._settings = settings
-        self._parts = ground.parts
-        self._allocator = ground.parts.allocator
-        self._clock = ground.clock
-        self._counters = ground.counters
+        self._parts = context.parts
+        self._allocator = context.parts.allocator
+        self._clock = context.clock
+        self._counters = context.counters
         self._retention = retention
         self._store = store
-        self._sweeps = sweeps
-        self._turnover = turnover
+        self._sweeper = sweeper
+        self._run_reuse = run_reuse
         self._stamp = 0
         self._evicted = 0
-        self.quotas = Quotas(ground.namespaces)
+        self.quotas = Quotas(context.namespaces)
         self.staged_bytes = 0
         self.index_bytes = 0
 
@@ -253,16 +253,16 @@ class Reservations:
             ArenaFullError: eviction cannot free enough memory.
         """
         need = granule_bytes(sum(frame_sizes))
-        described = self._parts.cost(frame_sizes)
-        run = self._spare_run(namespace, need, described)
+        index_cost = self._parts.cost(frame_sizes)
+        run = self._spare_run(namespace, need, index_cost)
         if run is None:
             self._check_staged(need)
-            self._make_quota(namespace, need)
-            self._make_index(described)
-            run = self._make_run(need)
+            self._evict_for_quota(namespace, need)
+            self._evict_for_index(index_cost)
+            run = self._evict_for_run(need)
         self._parts.describe(run, frame_sizes, checksums, codec)
         self.staged_bytes += need
-        self.index_bytes += described
+        self.index_bytes += index_cost
         namespace.staged_bytes += need
         return run
 
@@ -290,7 +290,7 @@ class Reservations:
         return staged
 
     def _stage_all(
-        self, namespace: Namespace, sizes: list[int], described: int
+        self, namespace: Namespace, sizes: list[int], index_cost: int
     ) -> list[int] | None:
         """Reserve runs for all parts at once, or return None if any limit is reached."""
         need = sum(sizes) * GRANULE_BYTES
@@ -299,13 +299,13 @@ class Reservations:
         if not all(quota.has_room(need) for quota in self.quotas.of(namespace)):
             return None
         try:
-            self._make_index(described)
+            self._evict_for_index(index_cost)
             runs = self._runs_for_all(sizes)
         except OverloadedError:
             return None  # the per-part path reports the error
         if runs is not None:
             self.staged_bytes += need
-            self.index_bytes += described
+            self.index_bytes += index_cost
             namespace.staged_bytes += need
         return runs
 
@@ -317,10 +317,10 @@ class Reservations:
                 short = sum(sizes[len(runs) :]) * GRANULE_BYTES
                 before = self._allocator.free_bytes
                 while self._allocator.free_bytes - before < short:
-                    if self._sweeps.reclaim(_RECLAIM_STEP):
+                    if self._sweeper.reclaim(_RECLAIM_STEP):
                         continue
                     victim, size = next(victims), sizes[len(runs)]
-                    run = self._take_over(victim, size)
+                    run = self._reuse_run(victim, size)
                     if run == NO_ROW:
                         self._evict(victim)
                     else:
@@ -340,7 +340,7 @@ class Reservations:
             self._allocator.free(run)
         return None
 
-    def prepare(self, sizes: Sequence[int], freed: int) -> int | None:
+    def evict_ahead(self, sizes: Sequence[int], freed: int) -> int | None:
         """Evict one step ahead of a write of parts with `sizes`; see `EvictAhead`.
 
         A single part needs contiguous memory. Once more than its size was freed without a fit,
@@ -360,13 +360,13 @@ class Reservations:
         is_lost = freed > _PREPARED_MAX * need or not self._may_fit(need)
         if is_lost or short <= _STEP_BLOCKS * average:
             return None
-        if self._sweeps.reclaim(_RECLAIM_STEP):
+        if self._sweeper.reclaim(_RECLAIM_STEP):
             return freed
         before = freed
         try:
             for victim in islice(self._victims(None), _STEP_BLOCKS):
                 freed += self._store.arena_bytes(victim)
-                run = self._evict_for(victim, need, in_a_row=is_one and freed > need)
+                run = self._evict_for(victim, need, contiguous=is_one and freed > need)
                 if run is not None:
                     allocator.free(run)
                     return None
@@ -380,10 +380,10 @@ class Reservations:
         """Vectorised `unstage`; return the index memory of the runs."""
         need = int(self._parts.runs.all_size[np.array(runs)].sum()) * GRANULE_BYTES
         self.staged_bytes -= need
-        described = self._parts.cost_of_many(runs)
-        self.index_bytes -= described
+        index_cost = self._parts.cost_of_many(runs)
+        self.index_bytes -= index_cost
         namespace.staged_bytes -= need
-        return described
+        return index_cost
 
     def check_new_group(self) -> None:
         """Keep an eighth of `staged_bytes_max` for parts that complete a block.
@@ -398,7 +398,7 @@ class Reservations:
     def check_index(self, need: int) -> None:
         """Raise `OverloadedError` unless `need` more bytes of index memory fit."""
         if self.index_bytes_total + need > self._settings.index_bytes_max:
-            raise self._no_index()
+            raise self._index_full()
 
     def unstage(self, namespace: Namespace, staged: Iterable[int]) -> None:
         """Stop counting runs as staged, because a visible block now owns them."""
@@ -409,17 +409,17 @@ class Reservations:
             self.index_bytes -= self._parts.cost_of(run)
             namespace.staged_bytes -= need
 
-    def give_back(self, namespace: Namespace, staged: Iterable[int]) -> None:
+    def release(self, namespace: Namespace, staged: Iterable[int]) -> None:
         """Free staged runs."""
         for run in staged:
             self.unstage(namespace, (run,))
             self._parts.free(run)
 
-    def _spare_run(self, namespace: Namespace, need: int, described: int) -> int | None:
+    def _spare_run(self, namespace: Namespace, need: int, index_cost: int) -> int | None:
         """Fast path: allocate a run if no limit or quota applies and no eviction is needed."""
         settings = self._settings
         is_over = self.staged_bytes + need > settings.staged_bytes_max
-        is_over |= described + self.index_bytes_total > settings.index_bytes_max
+        is_over |= index_cost + self.index_bytes_total > settings.index_bytes_max
         if is_over or self.quotas.of(namespace):
             return None
         return self._allocator.allocate(need)
@@ -440,30 +440,30 @@ class Reservations:
                 limit=f"{limit} bytes",
             )
 
-    def _make_quota(self, namespace: Namespace, need: int) -> None:
+    def _evict_for_quota(self, namespace: Namespace, need: int) -> None:
         for quota in self.quotas.of(namespace):
             victims = chain.from_iterable(map(self._victims, quota.namespaces))
             while not quota.has_room(need):
-                victim = next(victims, None) if quota.may_have(need) else None
+                victim = next(victims, None) if quota.could_fit(need) else None
                 if victim is None:
                     self._counters.refused_quota += 1
                     raise quota.error(need)
                 self._evict(victim)
 
-    def _make_index(self, need: int) -> None:
+    def _evict_for_index(self, need: int) -> None:
         limit = self._settings.index_bytes_max
         victims = self._victims(None)
         while self.index_bytes_total + need > limit:
-            if self._sweeps.reclaim(_RECLAIM_STEP):
+            if self._sweeper.reclaim(_RECLAIM_STEP):
                 continue
-            if self._store.forget_coldest():
+            if self._store.drop_coldest():
                 continue
             victim = next(victims, None)
             if victim is None:
-                raise self._no_index()
+                raise self._index_full()
             self._evict(victim)
 
-    def _no_index(self) -> OverloadedError:
+    def _index_full(self) -> OverloadedError:
         self._counters.refused_overloaded += 1
         return OverloadedError(
             f"block index is full: {self.index_bytes_total} bytes in use",
@@ -471,21 +471,21 @@ class Reservations:
             limit=f"{self._settings.index_bytes_max} bytes",
         )
 
-    def _make_run(self, need: int) -> int:
+    def _evict_for_run(self, need: int) -> int:
         run = self._allocator.allocate(need)
-        while run is None and self._sweeps.reclaim(_RECLAIM_STEP):
+        while run is None and self._sweeper.reclaim(_RECLAIM_STEP):
             run = self._allocator.allocate(need)
         if run is not None:
             return run
         if self._may_fit(need):
             freed = 0
             for victim in self._victims(None):
-                run = self._take_over(victim, need // GRANULE_BYTES)
+                run = self._reuse_run(victim, need // GRANULE_BYTES)
                 if run != NO_ROW:
                     return run
                 freed += self._store.arena_bytes(victim)
-                in_a_row = freed > need or self._evicted > self._settings.evictions_max // 4
-                run = self._evict_for(victim, need, in_a_row=in_a_row)
+                contiguous = freed > need or self._evicted > self._settings.evictions_max // 4
+                run = self._evict_for(victim, need, contiguous=contiguous)
                 if run is not None:
                     return run
         self._counters.refused_arena_full += 1
@@ -502,17 +502,19 @@ class Reservations:
         stays = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
         return self._settings.capacity_bytes - stays >= need
 
-    def _evict_for(self, victim: int, need: int, *, in_a_row: bool) -> int | None:
+    def _evict_for(self, victim: int, need: int, *, contiguous: bool) -> int | None:
         """Evict `victim`; return a run of `need` bytes if one fits now.
 
         `contiguous` also evicts its arena neighbours. With fragmented memory, evicting in policy
         order alone could empty the arena before two holes merge.
         """
         start = self._store.rows.run[victim]
-        ends = [self._beyond(start, side, victim) for side in (_BELOW, _ABOVE)] if in_a_row else []
+        ends = (
+            [self._beyond(start, side, victim) for side in (_BELOW, _ABOVE)] if contiguous else []
+        )
         self._evict(victim)
         run = self._allocator.allocate(need)
-        for side in (_ABOVE, _BELOW) if in_a_row else ():
+        for side in (_ABOVE, _BELOW) if contiguous else ():
             while run is None and (neighbour := self._free_owner(ends[side])) != NO_ROW:
                 ends[side] = self._beyond(ends[side], side, neighbour)
                 self._evict(neighbour)
@@ -522,7 +524,7 @@ class Reservations:
     def _free_owner(self, run: int) -> int:
         """Return the block that owns `run` if it is evictable, else `NO_ROW`."""
         owner = NO_ROW if run == NO_ROW else self._parts.runs.owner[run]
-        return owner if owner != NO_ROW and self._retention.is_free(owner) else NO_ROW
+        return owner if owner != NO_ROW and self._retention.is_evictable(owner) else NO_ROW
 
     def _beyond(self, run: int, side: int, owner: int) -> int:
         """Return the nearest allocated run on one side that does not belong to `owner`."""
@@ -531,15 +533,15 @@ class Reservations:
         return run
 
     def _victims(self, namespace: Namespace | None) -> Iterator[int]:
-        self._retention.end_leases(self._settings.evictions_max)
+        self._retention.expire_leases(self._settings.evictions_max)
         if len(self._store.copies):
             return copied_first(self._retention, self._store.rows, namespace)
         return self._retention.victims(namespace)
 
-    def _take_over(self, victim: int, size: int) -> int:
+    def _reuse_run(self, victim: int, size: int) -> int:
         """Evict `victim` and return its run if the size matches, else `NO_ROW`."""
         self._check_evictions(victim)
-        run = self._turnover.take(victim, size)
+        run = self._run_reuse.take(victim, size)
         self._evicted += run != NO_ROW
         return run
 
@@ -560,5 +562,5 @@ class Reservations:
                 limit=f"{self._settings.evictions_max} blocks",
                 retry_after_s=0.0,
             )
-        if not self._retention.is_free(victim):
+        if not self._retention.is_evictable(victim):
             raise InternalError(f"eviction policy returned row {victim}, which is not evictable")

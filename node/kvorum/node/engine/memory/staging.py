@@ -60,12 +60,12 @@ class StagingArea:
     """All incomplete groups."""
 
     def __init__(
-        self, ground: EngineContext, room: Reservations, retention: Retention, ttl_ms: int
+        self, context: EngineContext, reservations: Reservations, retention: Retention, ttl_ms: int
     ) -> None:
-        self._parts = ground.parts
-        self._clock = ground.clock
-        self._counters = ground.counters
-        self._room = room
+        self._parts = context.parts
+        self._clock = context.clock
+        self._counters = context.counters
+        self._reservations = reservations
         self._retention = retention
         self._ttl_ms = ttl_ms
         self._blocks: dict[BlockName, dict[GroupName, StagedGroup]] = {}
@@ -88,19 +88,19 @@ class StagingArea:
         groups[group.name] = group
         for row in group.held:
             self._retention.hold(row)
-        self._put_off(group)
+        self._extend_deadline(group)
 
     def open_part(self, group: StagedGroup) -> None:
         """Count a part as being written."""
         group.open += 1
-        self._put_off(group)
+        self._extend_deadline(group)
 
     def close_part(self, group: StagedGroup) -> None:
         """Count a part as committed or aborted."""
         group.open -= 1
-        self._put_off(group)
+        self._extend_deadline(group)
 
-    def keep(self, group: StagedGroup, part: int, run: int) -> bool:
+    def add_part(self, group: StagedGroup, part: int, run: int) -> bool:
         """Add a committed part; return whether the group was restarted.
 
         An identical duplicate is released. A duplicate with other checksums comes from another
@@ -108,7 +108,7 @@ class StagingArea:
         """
         old = group.parts.get(part)
         if old is not None and self.is_same(old, run):
-            self._room.give_back(group.namespace, (run,))
+            self._reservations.release(group.namespace, (run,))
             return False
         if old is not None:
             self._empty(group)
@@ -121,9 +121,9 @@ class StagingArea:
         codec = parts.runs.codec[other]
         return parts.is_same(run, parts.frame_sizes(other), parts.checksums(other), codec)
 
-    def hand_over(self, group: StagedGroup) -> None:
+    def transfer_parts(self, group: StagedGroup) -> None:
         """Transfer a group's parts to the visible block."""
-        self._room.unstage(group.namespace, group.parts.values())
+        self._reservations.unstage(group.namespace, group.parts.values())
         group.parts.clear()
 
     def end(self, group: StagedGroup) -> None:
@@ -145,7 +145,7 @@ class StagingArea:
         if not group.parts and not group.open:
             self.end(group)
 
-    def end_losers(self, namespace: Namespace, key: bytes) -> None:
+    def end_if_absent_groups(self, namespace: Namespace, key: bytes) -> None:
         """End the `IF_ABSENT` groups of a block that now exists."""
         for group in tuple(self._blocks.get((namespace, key), {}).values()):
             if group.condition is Condition.IF_ABSENT:
@@ -166,15 +166,15 @@ class StagingArea:
                 break
             count += 1
             if group.open:
-                self._put_off(group)
+                self._extend_deadline(group)
             else:
                 self._counters.staged_expired += 1
                 self.end(group)
         return count
 
     def _empty(self, group: StagedGroup) -> None:
-        self._room.give_back(group.namespace, group.parts.values())
+        self._reservations.release(group.namespace, group.parts.values())
         group.parts.clear()
 
-    def _put_off(self, group: StagedGroup) -> None:
+    def _extend_deadline(self, group: StagedGroup) -> None:
         self._waiting.set(group, self._clock.now_ms + self._ttl_ms)

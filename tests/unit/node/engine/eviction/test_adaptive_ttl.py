@@ -75,4 +75,4 @@ def test_a_row_that_is_taken_again_starts_anew() -> None:
     rows.used_ms[row] = 0
     # Learning from the uses was for their states; the new block is in the first one.
     assert abs(spans.ends_ms(namespace, row) - fresh) < TTL_MS // 4
-    assert spans.spaces.keys() == {1}
+    assert spans.namespaces.keys() == {1}

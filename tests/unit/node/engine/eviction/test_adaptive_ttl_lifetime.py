@@ -13,45 +13,45 @@ BOUNDS = TtlBounds(idle_ms=600_000, absolute_ms=HOUR)
 
 @given(st.integers(0, STATES - 1), st.integers(0, 10**6), st.floats(0, 1), st.integers(0, 2 * HOUR))
 def test_no_life_outlasts_either_clock(state: int, uses: int, related: float, used_ms: int) -> None:
-    habit = AccessPattern(state, uses, related)
-    lifetimes = TtlPredictor()
-    assert BOUNDS.idle_ms <= lifetimes.idle_ms(habit, BOUNDS) <= HOUR
-    ends_ms = lifetimes.ends_ms(habit, BOUNDS, 0, used_ms)
+    pattern = AccessPattern(state, uses, related)
+    predictor = TtlPredictor()
+    assert BOUNDS.idle_ms <= predictor.idle_ms(pattern, BOUNDS) <= HOUR
+    ends_ms = predictor.ends_ms(pattern, BOUNDS, 0, used_ms)
     assert min(HOUR, used_ms + BOUNDS.idle_ms) <= ends_ms <= HOUR
 
 
 def test_what_comes_back_is_kept_longer_than_what_does_not() -> None:
-    lifetimes = TtlPredictor()
+    predictor = TtlPredictor()
     for _ in range(100):
-        lifetimes.ended(AccessPattern())
-        lifetimes.used(AccessPattern(state=3), 10_000, BOUNDS)
-    assert lifetimes.idle_ms(AccessPattern(), BOUNDS) < BOUNDS.idle_ms + HOUR // 10
-    assert lifetimes.idle_ms(AccessPattern(state=3), BOUNDS) > HOUR * 9 // 10
+        predictor.ended(AccessPattern())
+        predictor.used(AccessPattern(state=3), 10_000, BOUNDS)
+    assert predictor.idle_ms(AccessPattern(), BOUNDS) < BOUNDS.idle_ms + HOUR // 10
+    assert predictor.idle_ms(AccessPattern(state=3), BOUNDS) > HOUR * 9 // 10
 
 
 def test_frequency_and_used_neighbours_speak_for_a_block() -> None:
-    lifetimes = TtlPredictor()
-    plain = lifetimes.idle_ms(AccessPattern(), BOUNDS)
-    assert lifetimes.idle_ms(AccessPattern(uses=8), BOUNDS) > plain
-    assert lifetimes.idle_ms(AccessPattern(related=0.5), BOUNDS) > plain
+    predictor = TtlPredictor()
+    plain = predictor.idle_ms(AccessPattern(), BOUNDS)
+    assert predictor.idle_ms(AccessPattern(uses=8), BOUNDS) > plain
+    assert predictor.idle_ms(AccessPattern(related=0.5), BOUNDS) > plain
 
 
 def test_a_use_moves_the_chain_by_how_long_the_pause_was() -> None:
-    lifetimes = TtlPredictor()
+    predictor = TtlPredictor()
     pauses = (10_000, 500_000, 900_000)
-    assert [lifetimes.used(AccessPattern(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
+    assert [predictor.used(AccessPattern(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
 
 
 def test_a_lookup_and_its_read_are_one_use() -> None:
-    lifetimes = TtlPredictor()
-    before = lifetimes.idle_ms(AccessPattern(state=2), BOUNDS)
-    assert lifetimes.used(AccessPattern(state=2, uses=3), 1_000, BOUNDS) == AccessPattern(
+    predictor = TtlPredictor()
+    before = predictor.idle_ms(AccessPattern(state=2), BOUNDS)
+    assert predictor.used(AccessPattern(state=2, uses=3), 1_000, BOUNDS) == AccessPattern(
         state=2, uses=3
     )
-    assert lifetimes.idle_ms(AccessPattern(state=2), BOUNDS) == before
+    assert predictor.idle_ms(AccessPattern(state=2), BOUNDS) == before
 
 
 def test_a_clock_that_does_not_run_ends_nothing() -> None:
-    lifetimes = TtlPredictor()
-    assert lifetimes.ends_ms(AccessPattern(), TtlBounds(0, 0), 5, 9) == 0
-    assert lifetimes.ends_ms(AccessPattern(), TtlBounds(0, HOUR), 5, 9) == HOUR + 5
+    predictor = TtlPredictor()
+    assert predictor.ends_ms(AccessPattern(), TtlBounds(0, 0), 5, 9) == 0
+    assert predictor.ends_ms(AccessPattern(), TtlBounds(0, HOUR), 5, 9) == HOUR + 5

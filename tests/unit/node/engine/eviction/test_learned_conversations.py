@@ -48,8 +48,8 @@ def test_the_end_moves_back_when_blocks_go_and_numbers_of_rows_may_come_again() 
     conversations.store(NO_ROW, [0, 1, 2])
     assert conversations.drop(2, 1)
     assert conversations.store(1, [2]) == NO_ROW
-    for row, above in ((2, 1), (1, 0), (0, NO_ROW)):
-        conversations.drop(row, above)
+    for row, parent_row in ((2, 1), (1, 0), (0, NO_ROW)):
+        conversations.drop(row, parent_row)
     assert conversations.store(NO_ROW, [1, 0]) == NO_ROW
     assert conversations.use(0) == NO_ROW
 

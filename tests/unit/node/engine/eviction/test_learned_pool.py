@@ -19,58 +19,58 @@ def filled(
     worths: Sequence[float] = (1.0,) * AGES, used_ms: Sequence[int] = (0,) * ROWS
 ) -> CandidatePool:
     """Return a pool of rows of namespace 1, which have the states of `worths` in turn."""
-    lineage = UsageTree()
-    made = CandidatePool(lineage, array("d", worths))
+    usage = UsageTree()
+    made = CandidatePool(usage, array("d", worths))
     made.grow(ROWS)
     for row, then_ms in enumerate(used_ms):
-        lineage.store(then_ms, 1, NO_ROW, [row])
-        made.put(row, row % (len(worths) // AGES), 0)
+        usage.store(then_ms, 1, NO_ROW, [row])
+        made.add(row, row % (len(worths) // AGES), 0)
     return made
 
 
-def drain(rows: CandidatePool, space: int | None = None) -> list[int]:
+def drain(rows: CandidatePool, ns_id: int | None = None) -> list[int]:
     went = []
-    while (victim := rows.least(space, 0)) is not None:
+    while (victim := rows.lowest(ns_id, 0)) is not None:
         went.append(victim)
-        rows.take(victim)
+        rows.remove(victim)
     return went
 
 
 def test_the_row_used_first_goes_of_those_worth_the_same() -> None:
     rows = filled()
     rows._used_ms[7] = -1
-    assert rows.least(None, 0) == 7
-    assert rows.least(1, 0) == 7
+    assert rows.lowest(None, 0) == 7
+    assert rows.lowest(1, 0) == 7
 
 
 def test_a_number_that_another_namespace_has_by_now_is_not_this_ones_victim() -> None:
     rows = filled()
-    first = rows.least(1, 0)
+    first = rows.lowest(1, 0)
     assert first is not None
-    rows.take(first)
-    rows._space[first] = 2  # dropped, and stored by the other one in the same millisecond
-    rows.put(first, 0, 0)
-    chosen = rows.least(1, 0)
+    rows.remove(first)
+    rows._ns_id[first] = 2  # dropped, and stored by the other one in the same millisecond
+    rows.add(first, 0, 0)
+    chosen = rows.lowest(1, 0)
     assert chosen is not None
     assert chosen != first
-    assert rows.least(2, 0) == first
+    assert rows.lowest(2, 0) == first
 
 
 def test_nothing_is_kept_for_a_namespace_without_candidates() -> None:
     rows = filled()
-    for space in range(2, 100):
-        assert rows.least(space, 0) is None
+    for ns_id in range(2, 100):
+        assert rows.lowest(ns_id, 0) is None
     assert not rows._queues
 
 
 def test_the_queue_is_bounded_even_if_every_row_is_worth_less_than_the_one_before() -> None:
     rows = filled()
-    assert rows.least(None, 0) is not None
+    assert rows.lowest(None, 0) is not None
     for step in range(2 * learned._WINDOW_MAX):
-        rows.take(0)
+        rows.remove(0)
         rows._used_ms[0] = -step
-        rows.put(0, 0, 0)
-    assert len(rows._all.places) <= learned._WINDOW_MAX
+        rows.add(0, 0, 0)
+    assert len(rows._all.entries) <= learned._WINDOW_MAX
 
 
 def test_the_same_rows_go_whether_few_or_many_are_equal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,21 +84,21 @@ def test_the_same_rows_go_whether_few_or_many_are_equal(monkeypatch: pytest.Monk
     assert len(went[0]) == ROWS
 
 
-@pytest.mark.parametrize("space", [None, 1])
-def test_rows_that_come_while_others_queue_go_in_their_turn(space: int | None) -> None:
+@pytest.mark.parametrize("ns_id", [None, 1])
+def test_rows_that_come_while_others_queue_go_in_their_turn(ns_id: int | None) -> None:
     rows = filled(used_ms=range(-ROWS, 0))
     late = (0, 5, ROWS - 1)
     for row in late:
-        rows.take(row)
-    assert rows.least(space, 0) == 1
+        rows.remove(row)
+    assert rows.lowest(ns_id, 0) == 1
     for row in late:
-        rows.put(row, 0, 0)
-    assert drain(rows, space) == list(range(ROWS))
+        rows.add(row, 0, 0)
+    assert drain(rows, ns_id) == list(range(ROWS))
 
 
 def test_a_queue_is_out_of_date_when_requests_and_time_have_passed() -> None:
     """Method: row 1 is worth more than row 0 in its first seconds only."""
     rows = filled([2.0] * AGES + [3.0] + [1.0] * (AGES - 1), [0, 0])
-    assert rows.least(None, 0) == 0
-    rows._lineage.now += 1
-    assert rows.least(None, 10_000) == 1
+    assert rows.lowest(None, 0) == 0
+    rows._usage.now += 1
+    assert rows.lowest(None, 10_000) == 1

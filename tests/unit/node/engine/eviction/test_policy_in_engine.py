@@ -49,9 +49,9 @@ def test_the_oldest_goes_first_over_all_namespaces_and_in_each(
             inside.discard(row)
         assert len(policy) == len(inside)
         assert all((one in policy) == (one in inside) for one in used)
-        for space in (None, 0, 1):
-            want = [one for one in inside if space in (None, one % 2)]
-            head = next(policy.victims(0, space), None)
+        for ns_id in (None, 0, 1):
+            want = [one for one in inside if ns_id in (None, one % 2)]
+            head = next(policy.victims(0, ns_id), None)
             assert head == min(want, key=used.__getitem__, default=None)
 
 
@@ -121,7 +121,7 @@ class NewestFirst:
 
     def __init__(self) -> None:
         self._order: list[int] = []
-        self._space: dict[int, int] = {}
+        self._ns_id: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._order)
@@ -133,12 +133,12 @@ class NewestFirst:
         return blocks > 0 and not is_partial
 
     def store(
-        self, now_ms: int, space: int, above: int, rows: Sequence[int], keys: Sequence[int]
+        self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         assert now_ms >= 0
-        assert above not in rows
+        assert parent_row not in rows
         assert len(keys) == len(rows)
-        self._space |= dict.fromkeys(rows, space)
+        self._ns_id |= dict.fromkeys(rows, ns_id)
 
     def use(self, now_ms: int, row: int, *, is_end: bool) -> None:
         assert row not in self._order
@@ -152,12 +152,12 @@ class NewestFirst:
         self._order.remove(row)
 
     def drop(self, row: int) -> None:
-        del self._space[row]
+        del self._ns_id[row]
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:
         assert now_ms >= 0
         while True:
-            wanted = [row for row in self._order if space in (None, self._space[row])]
+            wanted = [row for row in self._order if ns_id in (None, self._ns_id[row])]
             if not wanted:
                 return
             yield wanted[-1]
@@ -174,8 +174,8 @@ class KeepsNothing(NewestFirst):
         super().insert(row, depth)
         self._known.append(row)
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:
-        assert (now_ms, space) == (0, None)
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:
+        assert (now_ms, ns_id) == (0, None)
         yield from self._known
 
 

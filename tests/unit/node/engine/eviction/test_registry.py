@@ -16,14 +16,14 @@ class Tree:
 
     def __init__(self, policy: EvictionPolicy) -> None:
         self.policy = policy
-        self.above: dict[int, int] = {}
-        self.space: dict[int, int] = {}
+        self.parent_row: dict[int, int] = {}
+        self.ns_id: dict[int, int] = {}
         self.candidates: set[int] = set()
         self.free = list(range(40))
         self.now_ms = 0
 
     def settle(self, row: int) -> None:
-        wanted = row in self.above and row not in self.above.values()
+        wanted = row in self.parent_row and row not in self.parent_row.values()
         if wanted and row not in self.candidates:
             self.candidates.add(row)
             self.policy.insert(row, 1)
@@ -38,12 +38,12 @@ class Tree:
         if row in self.candidates:
             self.policy.insert(row, 1)
 
-    def store(self, above: int, space: int, rows: list[int], keys: list[int]) -> None:
-        self.policy.store(self.now_ms, space, above, rows, keys)
+    def store(self, parent_row: int, ns_id: int, rows: list[int], keys: list[int]) -> None:
+        self.policy.store(self.now_ms, ns_id, parent_row, rows, keys)
         for row in rows:
-            self.above[row], self.space[row] = above, space
-            above = row
-        for row in {*rows, self.above[rows[0]]} - {NO_ROW}:
+            self.parent_row[row], self.ns_id[row] = parent_row, ns_id
+            parent_row = row
+        for row in {*rows, self.parent_row[rows[0]]} - {NO_ROW}:
             self.settle(row)
 
     def evict(self, row: int) -> None:
@@ -51,10 +51,10 @@ class Tree:
         self.candidates.discard(row)
         self.policy.remove(row)
         self.policy.drop(row)
-        above = self.above.pop(row)
+        parent_row = self.parent_row.pop(row)
         self.free.append(row)
-        if above != NO_ROW:
-            self.settle(above)
+        if parent_row != NO_ROW:
+            self.settle(parent_row)
 
 
 def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
@@ -66,18 +66,18 @@ def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
         tree.now_ms += dice.randrange(60_000)
         kind = dice.randrange(4)
         if kind < 2 and len(tree.free) > 3:
-            above = dice.choice([NO_ROW, *tree.above])
-            if above != NO_ROW:
-                tree.use(above, is_end=False)
-            space = dice.randrange(2) if above == NO_ROW else tree.space[above]
+            parent_row = dice.choice([NO_ROW, *tree.parent_row])
+            if parent_row != NO_ROW:
+                tree.use(parent_row, is_end=False)
+            ns_id = dice.randrange(2) if parent_row == NO_ROW else tree.ns_id[parent_row]
             rows = [tree.free.pop() for _ in range(dice.randrange(1, 4))]
-            tree.store(above, space, rows, [dice.randrange(60) for _ in rows])
-        elif kind == 2 and tree.above:
-            tree.use(dice.choice(list(tree.above)), is_end=dice.random() < 0.5)
+            tree.store(parent_row, ns_id, rows, [dice.randrange(60) for _ in rows])
+        elif kind == 2 and tree.parent_row:
+            tree.use(dice.choice(list(tree.parent_row)), is_end=dice.random() < 0.5)
         else:
             scope = dice.choice([None, 0, 1])
             victim = next(policy.victims(tree.now_ms, scope), None)
-            mine = [row for row in tree.candidates if scope in (None, tree.space[row])]
+            mine = [row for row in tree.candidates if scope in (None, tree.ns_id[row])]
             assert (victim is None) == (not mine)
             if victim is not None:
                 assert victim in mine

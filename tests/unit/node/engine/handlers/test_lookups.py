@@ -119,8 +119,8 @@ def test_a_lookup_does_and_says_what_the_event_does() -> None:
 def test_anything_unusual_is_left_to_the_event() -> None:
     """Goal: of what isn't as usual nothing is said, and nothing is counted."""
     key = b"k" * 64
-    plain, mortal = engine(), engine(Policy(1, ttl_ms=60_000))
-    for made in (plain, mortal):
+    plain, has_ttl = engine(), engine(Policy(1, ttl_ms=60_000))
+    for made in (plain, has_ttl):
         store(made, key, 1_000)
         before = made.status()
         assert made.find(NamespaceId("default", "other"), DIGEST, key, 0, 1_000) is None
@@ -129,7 +129,7 @@ def test_anything_unusual_is_left_to_the_event() -> None:
         assert made.read(SPACE, DIGEST, (b"n" * 64, 0, 0), 1_000) is None
         assert made.read(SPACE, DIGEST, (key, 1, 0), 1_000) is None
         assert made.status() == before
-    assert mortal.find(SPACE, DIGEST, key, 0, 1_000) is None
+    assert has_ttl.find(SPACE, DIGEST, key, 0, 1_000) is None
     assert plain.find(SPACE, DIGEST, key, 0, 1_000) is not None
 
 

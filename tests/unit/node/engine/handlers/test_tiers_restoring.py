@@ -89,7 +89,7 @@ def shape(engine: Engine) -> list[tuple[object, ...]]:
             one.group,
             one.cold,
             one.reachable,
-            one.above.key if one.above else b"",
+            one.parent_row.key if one.parent_row else b"",
         )
         for one in blocks_of(engine, SPACE).values()
     )

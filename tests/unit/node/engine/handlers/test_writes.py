@@ -54,11 +54,11 @@ def commit(engine: Engine, grant: WriteGrant) -> Outcome:
 def test_a_store_where_none_may_be_is_refused_item_by_item() -> None:
     engine = engine_of()
     items = (item("a"), item("b"))
-    for space, digest, error in (
+    for ns_id, digest, error in (
         (NamespaceId("t", "other"), fingerprint().digest(), NamespaceNotFoundError),
         (SPACE, fingerprint(model="n").digest(), FingerprintError),
     ):
-        event = BeginWrite(space, digest, "w", Condition.IF_ABSENT, items)
+        event = BeginWrite(ns_id, digest, "w", Condition.IF_ABSENT, items)
         answers, effects = engine.handle(event, 0)
         assert [type(answer) for answer in answers] == [error, error]
         assert effects == ()
@@ -86,8 +86,8 @@ def test_a_block_is_linked_only_to_the_block_right_before_it() -> None:
     put(engine, "chat", "a")
     put(engine, "chat", "aa")
     blocks = blocks_of(engine, SPACE)
-    assert blocks[key_of("x")].above is None
-    assert blocks[key_of("aa")].above == blocks[key_of("a")]
+    assert blocks[key_of("x")].parent_row is None
+    assert blocks[key_of("aa")].parent_row == blocks[key_of("a")]
     assert lookup(engine, "chat", "aa").present == 2
 
 

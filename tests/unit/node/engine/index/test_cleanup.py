@@ -45,7 +45,7 @@ def stored(*words: str, policy: Policy | None = None) -> Engine:
     return engine
 
 
-def spoil(engine: Engine, word: str) -> tuple[Effect, ...]:
+def discard_arena_bytes(engine: Engine, word: str) -> tuple[Effect, ...]:
     """Let a reader find a block's bytes wrong, and end its read behind that."""
     batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
     (span,) = batch.answers
@@ -62,7 +62,7 @@ def spoil(engine: Engine, word: str) -> tuple[Effect, ...]:
 
 def test_a_block_that_nobody_else_has_here_goes_alone_and_is_asked_for() -> None:
     engine = stored("a", "aa", "aaa", "aaaa", "aab")
-    assert spoil(engine, "aa") == (ASKED,)
+    assert discard_arena_bytes(engine, "aa") == (ASKED,)
     assert lookup(engine, "chat", "aaaa").present == 1
     assert [one.miss for one in lookup(engine, "chat", "aaa").blocks][1:] == [Miss.CHECKSUM] * 2
     assert engine.status().blocks == 4
@@ -70,7 +70,7 @@ def test_a_block_that_nobody_else_has_here_goes_alone_and_is_asked_for() -> None
 
 def test_what_waited_is_found_again_when_a_replica_brings_the_block() -> None:
     engine, other = stored("a", "aa", "aaa", "aab"), stored("a", "aa")
-    spoil(engine, "aa")
+    discard_arena_bytes(engine, "aa")
     snapshot = other.snapshot(SPACE, key_of("aa"), 0)
     assert isinstance(snapshot, Snapshot)
     grant, _ = engine.handle(BeginReplica(snapshot.block), 0)
@@ -84,7 +84,7 @@ def test_what_waited_is_found_again_when_a_replica_brings_the_block() -> None:
 def test_the_cold_copy_takes_the_place_of_wrong_bytes_in_the_arena() -> None:
     engine = stored("a", "aa", "aaa")
     demote(engine)
-    assert spoil(engine, "aa") == ()
+    assert discard_arena_bytes(engine, "aa") == ()
     assert lookup(engine, "chat", "aaa").present == 3
     grant = promote(engine, "aa")
     assert grant is not None
@@ -98,7 +98,7 @@ def test_the_cold_copy_takes_the_place_of_wrong_bytes_in_the_arena() -> None:
 def test_a_copy_that_is_damaged_costs_its_block_alone() -> None:
     engine = stored("a", "aa", "aaa")
     handles = demote(engine)
-    spoil(engine, "aa")
+    discard_arena_bytes(engine, "aa")
     event = ForgetCold((handles[key_of("aa").hex()[:4]],), is_corrupt=True)
     assert engine.handle(event, 0) == (1, (ASKED,))
     check_invariants(engine)
@@ -113,9 +113,9 @@ def test_pins_weigh_what_they_keep(is_copied: bool) -> None:
     if is_copied:
         demote(engine)
     engine.handle(Pin(SPACE, DIGEST, (key_of("aaa"),), pinned=True), 0)
-    spoil(engine, "aa")
+    discard_arena_bytes(engine, "aa")
     assert engine.status().pinned_bytes == (2 * PAGE if is_copied else 0)
 
 
 def test_nobody_is_asked_for_what_has_no_replica() -> None:
-    assert spoil(stored("a", "aa", policy=Policy(1)), "aa") == ()
+    assert discard_arena_bytes(stored("a", "aa", policy=Policy(1)), "aa") == ()

@@ -64,7 +64,7 @@ def test_a_policy_keeps_the_blocks_and_another_fingerprint_ends_them() -> None:
     assert namespaces.get(name) is first
     assert first.record.policy.replicas == 3
     assert namespaces.apply(record("chat", revision=3, model="n")) == (True, first)
-    assert first.gone
+    assert first.deleted
 
 
 def test_one_that_was_deleted_and_made_again_unheard_ends_the_blocks() -> None:
@@ -75,7 +75,7 @@ def test_one_that_was_deleted_and_made_again_unheard_ends_the_blocks() -> None:
     first = namespaces.get(name)
     again = replace(record("chat", revision=3), created=3)
     assert namespaces.apply(again) == (True, first)
-    assert first.gone
+    assert first.deleted
     assert namespaces.apply(replace(again, revision=4, policy=Policy(3))) == (True, None)
     assert namespaces.get(name) is not first
     assert namespaces.get(name).tag != first.tag

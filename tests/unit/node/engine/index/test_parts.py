@@ -121,11 +121,11 @@ def test_more_shapes_than_are_shared_come_back_as_they_went_in() -> None:
 def test_parts_that_left_the_arena_keep_their_description() -> None:
     parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,))], owner=5)
-    away = parts.send_away(first)
+    away = parts.offload(first)
     parts.free(first)
     assert (parts.allocator.used_bytes, parts.arena_bytes(away)) == (0, 0)
     assert parts.size_bytes(away) == 12
-    assert [parts.extent(run).frame_crc32c for run in parts.of(away)] == [(1, 2), (3,)]
+    assert [parts.extent(run).frame_crc32c for run in parts.runs_of(away)] == [(1, 2), (3,)]
     taken = len(parts.runs)
     parts.free(away)
     assert len(parts.runs) == taken - 2
@@ -149,7 +149,7 @@ def test_a_run_keeps_nothing_of_the_part_before() -> None:
         assert parts.extent(run) == Extent(0, frames, checksums, 0)
         [span] = parts.spans(np.array([run]), [1])
         assert (span.frame_sizes, span.frame_crc32c) == (frames, packed(checksums))
-        away = parts.send_away(parts.join([run], owner=1))
+        away = parts.offload(parts.join([run], owner=1))
         parts.free(run)
         assert parts.extent(away) == Extent(0, frames, checksums, 0)
         parts.free(away)

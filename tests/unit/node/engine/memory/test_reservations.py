@@ -61,11 +61,11 @@ def test_an_arena_that_is_nearly_all_pinned_goes_on_within_its_bounds(
     )
     engine = Engine(settings)
     define(engine, "chat")
-    space, digest = NamespaceId("t", "chat"), fingerprint().digest()
+    ns_id, digest = NamespaceId("t", "chat"), fingerprint().digest()
     for number in range(int(0.9 * capacity) // size):
         store_one(engine, number, size)
         key = key_of(chr(0x100 + number))
-        engine.handle(Pin(space, digest, (key,), True), 0)
+        engine.handle(Pin(ns_id, digest, (key,), True), 0)
     pinned = engine.status().pinned_bytes
     assert pinned > 0.85 * capacity
     for number in range(2_000, 2_000 + 20 * capacity // size):

@@ -48,8 +48,8 @@ class Worst:
     def store(
         self,
         now_ms: int,  # noqa: ARG002
-        space: int,  # noqa: ARG002
-        above: int,  # noqa: ARG002
+        ns_id: int,  # noqa: ARG002
+        parent_row: int,  # noqa: ARG002
         rows: Sequence[int],
         keys: Sequence[int],
     ) -> None:
@@ -67,7 +67,7 @@ class Worst:
     def drop(self, row: int) -> None:
         del self._names[row]
 
-    def victims(self, now_ms: int, space: int | None = None) -> Iterator[int]:  # noqa: ARG002
+    def victims(self, now_ms: int, ns_id: int | None = None) -> Iterator[int]:  # noqa: ARG002
         worst = int.from_bytes(key_of("x")[:8], "little")
         while self._candidates:
             yield min(self._candidates, key=lambda row: (self._names[row] != worst, row))
