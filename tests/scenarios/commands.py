@@ -13,38 +13,39 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     AbortReplica,
-    AbortWrite,
+    AbortWriteBatch,
     ApplyNamespace,
     ApplyTombstone,
-    BeginRead,
+    BeginReadBatch,
     BeginReplica,
-    BeginWrite,
+    BeginWriteBatch,
     CommitReplica,
-    CommitWrite,
+    CommitWriteBatch,
     Condition,
     Corrupt,
+    CorruptPart,
     Delete,
     EndRead,
     Lookup,
     LookupReply,
     Miss,
     Outcome,
+    PartSpan,
     Pin,
     Policy,
-    ReadGrant,
-    ReadItem,
+    ReadBatch,
     ReplicaBlock,
     ReplicaGrant,
     Stat,
     Tick,
     Touch,
-    WriteGrant,
     WriteItem,
     WriteReply,
 )
 from tests.scenarios.script import Command
-from tests.scenarios.stage import START_MS, Stage, clock_number, miss_text, pages
+from tests.scenarios.stage import START_MS, Grant, Stage, clock_number, miss_text
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, item, key_of, record, slot, words
+from tests.unit.node.engine.steps import WriteGrant, extent_of, write_answers
 
 _ITEM = re.compile(r"(?P<word>[a-z]+)(/(?P<part>\d+))?(\*(?P<pages>\d+))?(!(?P<content>\d+))?$")
 
@@ -64,6 +65,7 @@ class Commands(Stage):
     def do_engine(self, command: Command) -> list[str]:
         """engine pages=N [staged=PAGES] [pinned=PAGES] [evictions=N]"""
         capacity = command.number("pages", 16)
+        self.grants.clear()
         self.engine = Engine(
             EngineSettings(
                 capacity_bytes=capacity * PAGE,
@@ -126,14 +128,14 @@ class Commands(Stage):
         condition, _, group = condition.partition(":")
         number = self.group_number(group) if group else 0
         items = tuple(self._item(name, text, number) for text in texts)
-        event = BeginWrite(
+        event = BeginWriteBatch(
             *self.name(name), writer, Condition[condition.replace("-", "_").upper()], items
         )
         return self.handle(
             event,
-            lambda answers: [
+            lambda batch: [
                 f"{self.word(one.key)}/{one.part}: {self._write_answer(answer, one)}"
-                for one, answer in zip(items, answers, strict=True)
+                for one, answer in zip(items, write_answers(event, batch), strict=True)
             ],
         )
 
@@ -141,12 +143,9 @@ class Commands(Stage):
         """commit GRANT...: the bytes arrived"""
         lines = []
         for text in command.arguments:
-            extents, word = self.extents[int(text)]
-            for extent in extents:
-                self.arena.write(extent, word)
-            lines += self.handle(
-                CommitWrite(int(text)), lambda answer: [self._write_answer(answer, None)]
-            )
+            grant = self.fill(text)
+            event = CommitWriteBatch(grant.id, (grant.position,))
+            lines += self.handle(event, lambda answers: [self._write_answer(answers[0], None)])
         return lines
 
     def do_put(self, command: Command) -> list[str]:
@@ -157,7 +156,8 @@ class Commands(Stage):
 
     def do_abort(self, command: Command) -> list[str]:
         """abort GRANT [corrupt]: the writer broke off, or its bytes fail their checksum"""
-        event = AbortWrite(int(command.arguments[0]), "corrupt" in command.arguments)
+        grant = self.grant(command.arguments[0])
+        event = AbortWriteBatch(grant.id, (grant.position,), "corrupt" in command.arguments)
         return self.handle(event, lambda _: [])
 
     # ------------------------------------------------------------ replicas
@@ -186,15 +186,14 @@ class Commands(Stage):
 
     def do_commit_replica(self, command: Command) -> list[str]:
         """commit-replica GRANT: the peer's bytes arrived"""
-        grant = int(command.arguments[0])
-        extents, word = self.extents[grant]
-        for extent in extents:
-            self.arena.write(extent, word)
-        return self.handle(CommitReplica(grant), lambda one: [self._replica_answer(one, word)])
+        grant = self.fill(command.arguments[0])
+        return self.handle(
+            CommitReplica(grant.id), lambda one: [self._replica_answer(one, grant.word)]
+        )
 
     def do_abort_replica(self, command: Command) -> list[str]:
         """abort-replica GRANT: the peer broke off"""
-        return self.handle(AbortReplica(int(command.arguments[0])), lambda _: [])
+        return self.handle(AbortReplica(self.grant(command.arguments[0]).id), lambda _: [])
 
     def do_tombstone(self, command: Command) -> list[str]:
         """tombstone NAMESPACE WORD clock=MS: a peer deleted a block"""
@@ -223,33 +222,20 @@ class Commands(Stage):
         return self.handle(event, show)
 
     def do_read(self, command: Command) -> list[str]:
-        """read NAMESPACE WORD/PART[@GROUP]..."""
+        """read NAMESPACE WORD/PART[@GROUP]...: one batch, and so one grant, for each item"""
         name, *texts = command.arguments
-        items = []
-        for text in texts:
-            block, _, group = text.partition("@")
-            word, _, part = block.partition("/")
-            number = self.group_number(group) if group else 0
-            items.append(ReadItem(self.key(word), int(part or 0), number))
-        event = BeginRead(*self.name(name), tuple(items))
-        return self.handle(
-            event,
-            lambda answers: [
-                f"{text}: {self._read_answer(answer, one)}"
-                for text, one, answer in zip(texts, items, answers, strict=True)
-            ],
-        )
+        return [line for text in texts for line in self._read(name, text)]
 
     def do_end(self, command: Command) -> list[str]:
         """end GRANT: the reader is done; prints whether its bytes stayed right"""
-        grant = int(command.arguments[0])
-        extents, word = self.extents[grant]
-        right = all(self.arena.holds(extent, word) for extent in extents)
-        return self.handle(EndRead(grant), lambda _: ["bytes right" if right else "BYTES WRONG"])
+        grant = self.grant(command.arguments[0])
+        right = all(self.arena.holds(extent, grant.word) for extent in grant.extents)
+        return self.handle(EndRead(grant.id), lambda _: ["bytes right" if right else "BYTES WRONG"])
 
     def do_corrupt(self, command: Command) -> list[str]:
         """corrupt GRANT: the bytes fail their checksum"""
-        return self.handle(Corrupt(int(command.arguments[0])), lambda _: [])
+        grant = self.grant(command.arguments[0])
+        return self.handle(grant.report or Corrupt(grant.id), lambda _: [])
 
     def do_snapshot(self, command: Command) -> list[str]:
         """snapshot NAMESPACE WORD: read a whole block for a peer"""
@@ -257,9 +243,8 @@ class Commands(Stage):
         snapshot = self.engine.snapshot(self.name(name)[0], self.key(word), self.now_ms)
         if isinstance(snapshot, Miss):
             return [f"absent {snapshot.name}"]
-        self.extents[snapshot.grant_id] = (snapshot.extents, word)
-        where = pages(snapshot.extents)
-        return [f"grant {snapshot.grant_id} {where} {self.group(snapshot.block.group)}"]
+        where = self.open(Grant(snapshot.grant_id, snapshot.extents, word))
+        return [f"{where} {self.group(snapshot.block.group)}"]
 
     # ------------------------------------------------------------ keeping and dropping
 
@@ -334,23 +319,34 @@ class Commands(Stage):
     ) -> str:
         if isinstance(answer, WriteGrant):
             assert one is not None
-            self.extents[answer.id] = ((answer.extent,), self.word(one.key))
-            return f"grant {answer.id} {pages((answer.extent,))}"
+            return self.open(
+                Grant(answer.id, (answer.extent,), self.word(one.key), answer.position)
+            )
         if isinstance(answer, KvorumError):
             return self.refusal(answer)
         return answer.outcome.name + (f" {self.group(answer.group)}" if answer.group else "")
 
     def _replica_answer(self, answer: ReplicaGrant | Outcome | KvorumError, word: str) -> str:
         if isinstance(answer, ReplicaGrant):
-            self.extents[answer.id] = (answer.extents, word)
-            return f"grant {answer.id} {pages(answer.extents)}"
+            return self.open(Grant(answer.id, answer.extents, word))
         return self.refusal(answer) if isinstance(answer, KvorumError) else answer.name
 
-    def _read_answer(self, answer: ReadGrant | Miss, one: ReadItem) -> str:
-        if isinstance(answer, Miss):
-            return answer.name
-        self.extents[answer.id] = ((answer.extent,), self.word(one.key))
-        return f"grant {answer.id} {pages((answer.extent,))} {self.group(answer.group)}"
+    def _read(self, name: str, text: str) -> list[str]:
+        block, _, group = text.partition("@")
+        word, _, part = block.partition("/")
+        key, number = self.key(word), int(part or 0)
+        wanted = (key, number, self.group_number(group) if group else 0)
+
+        def show(batch: ReadBatch) -> list[str]:
+            (span,) = batch.answers
+            if isinstance(span, Miss):
+                return [f"{text}: {span.name}"]
+            assert isinstance(span, PartSpan)
+            report = CorruptPart(self.name(name)[0], key, number, span.group, span.offset)
+            where = self.open(Grant(batch.grant_id, (extent_of(span),), word, report=report))
+            return [f"{text}: {where} {self.group(span.group)}"]
+
+        return self.handle(BeginReadBatch(*self.name(name), [wanted]), show)
 
     @staticmethod
     def _lease(until_ms: int | None) -> str:

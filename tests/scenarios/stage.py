@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
+    CorruptPart,
     DropCold,
     Effect,
     Event,
@@ -29,6 +30,16 @@ ReplyT = TypeVar("ReplyT")
 START_MS = 1_000_000
 
 
+class Grant(NamedTuple):
+    """An engine grant, or one span of a write batch; `report` marks a read as corrupt."""
+
+    id: int
+    extents: tuple[Extent, ...]
+    word: str
+    position: int = 0
+    report: CorruptPart | None = None
+
+
 class Stage:
     """An engine and everything that gives its numbers names.
 
@@ -37,7 +48,7 @@ class Stage:
         now_ms: present time.
         arena: what the simulated driver wrote where.
         records: the namespaces of the scenario, by name.
-        extents: the extents of every grant so far with the block they are for, by grant.
+        grants: every grant so far; scenarios number them from 1, one for each span.
     """
 
     def __init__(self) -> None:
@@ -45,7 +56,7 @@ class Stage:
         self.now_ms = START_MS
         self.arena = TaggedArena()
         self.records: dict[str, NamespaceRecord] = {}
-        self.extents: dict[int, tuple[tuple[Extent, ...], str]] = {}
+        self.grants: list[Grant] = []
         self._groups: dict[int, str] = {}
         self._words: dict[bytes, str] = {}
 
@@ -58,6 +69,22 @@ class Stage:
         finally:
             check_invariants(self.engine)
         return show(reply) + [self.effect(one) for one in effects]
+
+    def open(self, grant: Grant) -> str:
+        """Number a grant and return it as text."""
+        self.grants.append(grant)
+        return f"grant {len(self.grants)} {pages(grant.extents)}"
+
+    def grant(self, number: str) -> Grant:
+        """Return a grant by its number in the scenario."""
+        return self.grants[int(number) - 1]
+
+    def fill(self, number: str) -> Grant:
+        """Write the bytes of a grant, and return it."""
+        grant = self.grant(number)
+        for extent in grant.extents:
+            self.arena.write(extent, grant.word)
+        return grant
 
     def name(self, name: str) -> tuple[NamespaceId, bytes]:
         """Return the name and the fingerprint digest of a namespace."""

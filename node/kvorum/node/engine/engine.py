@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
-from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler, Ending
+from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler
 from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
@@ -126,9 +126,7 @@ class Engine:
 
     def end_writes(self) -> None:
         """Reject all further write commits, including those of open grants."""
-        ending = Ending(self._writes, self._batch_writes)
-        self._handlers[events.CommitWrite] = ending.commit
-        self._handlers[events.CommitWriteBatch] = ending.commit_batch
+        self._handlers[events.CommitWriteBatch] = self._batch_writes.reject
 
     def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | events.Miss:
         """Open a read of a whole block for replication, without counting an access.
@@ -198,13 +196,9 @@ class Engine:
             events.ApplyNamespace: self._apply_namespace,
             events.SetQuota: self._state.reservations.quotas.set,
             events.Lookup: lookups.lookup,
-            events.BeginRead: self._reads.begin,
             events.EndRead: self._reads.end,
             events.Corrupt: self._reads.corrupt,
             events.Touch: lookups.touch,
-            events.BeginWrite: self._writes.begin,
-            events.CommitWrite: self._writes.commit,
-            events.AbortWrite: self._writes.abort,
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,

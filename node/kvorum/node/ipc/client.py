@@ -138,14 +138,6 @@ def undo(request: Event[Any], reply: object) -> Iterable[Event[None]]:
     return () if give_back is None else give_back(reply)
 
 
-def _reads(reply: Iterable[object]) -> Iterable[Event[None]]:
-    return [events.EndRead(one.id) for one in reply if isinstance(one, events.ReadGrant)]
-
-
-def _writes(reply: Iterable[object]) -> Iterable[Event[None]]:
-    return [events.AbortWrite(one.id) for one in reply if isinstance(one, events.WriteGrant)]
-
-
 def _replica(reply: object) -> Iterable[Event[None]]:
     return [events.AbortReplica(reply.id)] if isinstance(reply, events.ReplicaGrant) else []
 
@@ -163,10 +155,8 @@ def _snapshot(reply: events.Snapshot | events.Miss) -> Iterable[Event[None]]:
 
 
 _GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
-    events.BeginRead: _reads,
     events.BeginReadBatch: _read_batch,
     events.BeginReplica: _replica,
-    events.BeginWrite: _writes,
     events.BeginWriteBatch: _write_batch,
     TakeSnapshot: _snapshot,
 }

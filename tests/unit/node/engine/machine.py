@@ -13,10 +13,12 @@ from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
-    BeginRead,
+    BeginReadBatch,
     BeginReplica,
-    BeginWrite,
+    BeginWriteBatch,
     Condition,
+    Corrupt,
+    CorruptPart,
     Effect,
     Event,
     Extent,
@@ -77,6 +79,7 @@ class OpenRead:
     word: str
     group: int
     extents: tuple[Extent, ...]
+    report: Corrupt | CorruptPart
 
 
 class Machine(RuleBasedStateMachine):
@@ -132,7 +135,7 @@ class Machine(RuleBasedStateMachine):
                 reason = self.engine._state.history.reason(namespace, key_of(word))
                 if key_of(word) in namespace.rows or reason is not Miss.EVICTED:
                     continue
-                assert isinstance(event, BeginWrite | BeginReplica), event
+                assert isinstance(event, BeginWriteBatch | BeginReplica), event
                 assert not model.kept(word, self.now_ms)
                 assert not model.blocks[word].held_with & set(self.reads)
                 assert model.children(word) == []
@@ -163,7 +166,7 @@ class Machine(RuleBasedStateMachine):
         del self.models[name]
         assert self.handle(ApplyNamespace(gone)) is True
         with pytest.raises(NamespaceNotFoundError):
-            self.handle(BeginRead(*self.named(name), ()))
+            self.handle(BeginReadBatch(*self.named(name), ()))
 
     @rule(wait_ms=st.sampled_from([0, 1, 4_000, 12_000]))
     def tick(self, wait_ms: int) -> None:

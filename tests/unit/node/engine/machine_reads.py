@@ -8,17 +8,17 @@ from hypothesis.stateful import precondition, rule
 from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.node.engine.events import (
     ApplyTombstone,
-    BeginRead,
+    BeginReadBatch,
     Corrupt,
+    CorruptPart,
     Delete,
     EndRead,
     Lookup,
     Miss,
     NamespaceId,
+    PartSpan,
     PersistTombstone,
     Pin,
-    ReadGrant,
-    ReadItem,
     ReplicateTombstone,
     Snapshot,
     Stat,
@@ -28,12 +28,13 @@ from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
 from tests.unit.node.engine.machine import NAME, PARTS, PROMPT, WORD, Machine, OpenRead
 from tests.unit.node.engine.model import Model
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, key_of, slot, words
+from tests.unit.node.engine.steps import extent_of
 
 LEASE_MS = st.sampled_from([0, 5_000])
 
 
 class ReadRules(Machine):
-    """`Lookup`, `Touch`, `BeginRead`, `EndRead`, `Corrupt` and snapshots."""
+    """`Lookup`, `Touch`, `BeginReadBatch`, `EndRead`, corruption and snapshots."""
 
     @rule(name=NAME, prompt=PROMPT, lease_ms=LEASE_MS, owned=st.integers(0, 3))
     def lookup(self, name: str, prompt: str, lease_ms: int, owned: int) -> None:
@@ -88,21 +89,22 @@ class ReadRules(Machine):
             return
         model = self.models[name]
         seen = model.find(word, self.now_ms)
-        one = ReadItem(key_of(word), part, 0 if any_group else 2)
-        (answer,) = self.handle(BeginRead(*self.named(name), (one,)))
+        key, group = key_of(word), 0 if any_group else 2
+        grant_id, (answer,) = self.handle(BeginReadBatch(*self.named(name), [(key, part, group)]))
         if seen is None:
             assert answer is model.reason(word)
         elif part >= PARTS[name]:
             assert answer is Miss.FINGERPRINT
-        elif one.group not in (0, seen.group):
+        elif group not in (0, seen.group):
             assert answer is Miss.INVALIDATED
         else:
-            assert isinstance(answer, ReadGrant)
+            assert isinstance(answer, PartSpan)
             assert answer.group == seen.group
-            assert answer.extent.frame_crc32c == seen.parts[part]
+            assert extent_of(answer).frame_crc32c == seen.parts[part]
             model.touch(word, self.now_ms)
-            self.reads[answer.id] = OpenRead(model, word, answer.group, (answer.extent,))
-            seen.held_with.add(answer.id)
+            report = CorruptPart(NamespaceId("t", name), key, part, answer.group, answer.offset)
+            self.reads[grant_id] = OpenRead(model, word, answer.group, (extent_of(answer),), report)
+            seen.held_with.add(grant_id)
 
     @rule(name=NAME, word=WORD)
     def snapshot(self, name: str, word: str) -> None:
@@ -118,7 +120,9 @@ class ReadRules(Machine):
         assert dict(enumerate(snapshot.block.frame_crc32c)) == seen.parts
         assert (snapshot.block.group, snapshot.block.clock) == (seen.group, seen.clock)
         assert snapshot.block.overwrite == seen.overwrite
-        self.reads[snapshot.grant_id] = OpenRead(model, word, seen.group, snapshot.extents)
+        self.reads[snapshot.grant_id] = OpenRead(
+            model, word, seen.group, snapshot.extents, Corrupt(snapshot.grant_id)
+        )
         seen.held_with.add(snapshot.grant_id)
 
     @rule(pages=st.integers(1, 20))
@@ -146,7 +150,7 @@ class ReadRules(Machine):
         if corrupt == 0:
             seen = read.model.blocks.get(read.word)
             before = self.engine.status().counters["corrupt_blocks"]
-            self.handle(Corrupt(grant_id))
+            self.handle(read.report)
             went = self.engine.status().counters["corrupt_blocks"] - before
             if went:
                 assert seen is not None

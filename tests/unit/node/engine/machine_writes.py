@@ -17,11 +17,11 @@ from kvorum.core.errors import (
 )
 from kvorum.node.engine.events import (
     AbortReplica,
-    AbortWrite,
+    AbortWriteBatch,
     BeginReplica,
-    BeginWrite,
+    BeginWriteBatch,
     CommitReplica,
-    CommitWrite,
+    CommitWriteBatch,
     Condition,
     NamespaceId,
     Outcome,
@@ -29,7 +29,6 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
     Replicate,
-    WriteGrant,
     WriteReply,
 )
 from kvorum.node.engine.index.parts import unpacked
@@ -45,12 +44,13 @@ from tests.unit.node.engine.machine import (
 )
 from tests.unit.node.engine.model import Model, Seen
 from tests.unit.node.engine.prompts import PAGE, item, key_of, slot, words
+from tests.unit.node.engine.steps import WriteGrant, write_answers
 
 CONTENT = st.integers(1, 2)
 
 
 class WriteRules(Machine):
-    """`BeginWrite`, `CommitWrite`, `AbortWrite`."""
+    """`BeginWriteBatch`, `CommitWriteBatch`, `AbortWriteBatch`."""
 
     @rule(
         name=NAME,
@@ -80,7 +80,8 @@ class WriteRules(Machine):
             if_group = ours.group if ours and content == 1 else 77
         sizes, checksums = (PAGE - 1,) * pages, (content,) * pages
         one = item(word, part % PARTS[name], PARTS[name], sizes, checksums, if_group)
-        (answer,) = self.handle(BeginWrite(*self.named(name), writer, condition, (one,)))
+        event = BeginWriteBatch(*self.named(name), writer, condition, (one,))
+        (answer,) = write_answers(event, self.handle(event))
         if isinstance(answer, WriteGrant):
             assert not (ours and condition is Condition.IF_ABSENT)
             assert answer.extent.frame_crc32c == checksums
@@ -122,10 +123,10 @@ class WriteRules(Machine):
         grant_id = data.draw(st.sampled_from(sorted(self.writes)))
         used = self.engine.status().used_bytes
         extent = self.writes.pop(grant_id).extent
-        self.handle(AbortWrite(grant_id))
+        self.handle(AbortWriteBatch(grant_id, (0,)))
         assert self.engine.status().used_bytes <= used - extent.size
         with pytest.raises(InternalError):
-            self.handle(AbortWrite(grant_id))
+            self.handle(AbortWriteBatch(grant_id, (0,)))
 
     def commit(self, grant_id: int) -> None:
         """Commit a part, and see what the engine makes of it."""
@@ -134,7 +135,7 @@ class WriteRules(Machine):
         self.arena.write(write.extent, word)  # the last bytes of the part
         live = self.is_live(model)
         ours = model.find(word, self.now_ms) if live else None
-        answer = self.handle(CommitWrite(grant_id))
+        (answer,) = self.handle(CommitWriteBatch(grant_id, (0,)))
         if not live:
             assert isinstance(answer, NamespaceNotFoundError)
             return

@@ -2,21 +2,62 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine import Engine
 from kvorum.node.engine.events import (
+    AbortWriteBatch,
     ApplyNamespace,
-    BeginWrite,
-    CommitWrite,
+    BeginWriteBatch,
+    CommitWriteBatch,
     Condition,
+    Extent,
     Lookup,
     LookupReply,
     NamespaceId,
+    PartSpan,
     Policy,
-    WriteGrant,
+    WriteBatch,
     WriteReply,
+    WriteSpan,
 )
+from kvorum.node.engine.index.parts import unpacked
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, words
+
+
+class WriteGrant(NamedTuple):
+    """One span of a write batch, with the events that end it."""
+
+    id: int
+    position: int
+    extent: Extent
+
+    def commit(self) -> CommitWriteBatch:
+        return CommitWriteBatch(self.id, (self.position,))
+
+    def abort(self, *, is_corrupt: bool = False) -> AbortWriteBatch:
+        return AbortWriteBatch(self.id, (self.position,), is_corrupt)
+
+
+def write_answers(
+    event: BeginWriteBatch, batch: WriteBatch
+) -> list[WriteGrant | WriteReply | KvorumError]:
+    """Return the answers of a batch, with a `WriteGrant` in place of each span."""
+    answers: list[WriteGrant | WriteReply | KvorumError] = []
+    for position, (one, answer) in enumerate(zip(event.items, batch.answers, strict=True)):
+        if isinstance(answer, WriteSpan):
+            assert answer.size == sum(one.frame_sizes)
+            extent = Extent(answer.offset, one.frame_sizes, unpacked(one.frame_crc32c), one.codec)
+            answers.append(WriteGrant(batch.grant_id, position, extent))
+        else:
+            answers.append(answer)
+    return answers
+
+
+def extent_of(span: PartSpan) -> Extent:
+    """Return the extent of a readable span."""
+    return Extent(span.offset, span.frame_sizes, unpacked(span.frame_crc32c), span.codec)
 
 
 def define(engine: Engine, name: str, policy: Policy | None = None) -> None:
@@ -36,10 +77,10 @@ def put(  # noqa: PLR0917  # reads as the block's name followed by what is odd a
     """Store a block of one part; return what came of it."""
     one = item(word, frame_sizes=(PAGE,) * pages, frame_crc32c=(content,) * pages)
     digest = fingerprint().digest()
-    event = BeginWrite(NamespaceId("t", name), digest, "w", condition, (one,))
-    (answer,), _ = engine.handle(event, now_ms)
+    event = BeginWriteBatch(NamespaceId("t", name), digest, "w", condition, (one,))
+    (answer,) = write_answers(event, engine.handle(event, now_ms)[0])
     if isinstance(answer, WriteGrant):
-        return engine.handle(CommitWrite(answer.id), now_ms)[0]
+        return engine.handle(answer.commit(), now_ms)[0][0]
     return answer
 
 

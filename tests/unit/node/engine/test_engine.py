@@ -14,11 +14,11 @@ from kvorum.core.errors import (
 from kvorum.node.engine import Engine, EngineSettings, NamespaceUsage
 from kvorum.node.engine.events import (
     AbortReplica,
-    AbortWrite,
+    AbortWriteBatch,
     ApplyNamespace,
-    BeginRead,
+    BeginReadBatch,
     CommitReplica,
-    CommitWrite,
+    CommitWriteBatch,
     Corrupt,
     Delete,
     EndRead,
@@ -27,8 +27,6 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     Policy,
-    ReadGrant,
-    ReadItem,
     Snapshot,
     Stat,
     Tick,
@@ -106,7 +104,7 @@ class Stranger(Event[None]):
     "event",
     [
         Stranger(),
-        AbortWrite(99),
+        AbortWriteBatch(99, (0,)),
         AbortReplica(99),
         EndRead(99),
         Corrupt(99),
@@ -118,7 +116,8 @@ def test_a_defect_of_the_driver_is_loud(event: Event[None]) -> None:
 
 
 def test_a_commit_of_nothing_is_answered_as_a_defect() -> None:
-    assert isinstance(engine_of().handle(CommitWrite(99), 0)[0], InternalError)
+    with pytest.raises(InternalError):
+        engine_of().handle(CommitWriteBatch(99, (0,)), 0)
     assert isinstance(engine_of().handle(CommitReplica(99), 0)[0], InternalError)
 
 
@@ -150,7 +149,10 @@ def test_another_fingerprint_is_a_typed_miss_everywhere() -> None:
     reply, _ = engine.handle(Lookup(SPACE, other, (key, key), (True, False), 1_000), 0)
     assert [view.miss for view in reply.blocks] == [Miss.FINGERPRINT, Miss.STALE_EPOCH]
     assert (reply.present, reply.lease_until_ms) == (0, None)
-    assert engine.handle(BeginRead(SPACE, other, (ReadItem(key, 0),)), 0)[0] == (Miss.FINGERPRINT,)
+    assert engine.handle(BeginReadBatch(SPACE, other, [(key, 0, 0)]), 0)[0] == (
+        0,
+        [Miss.FINGERPRINT],
+    )
     assert engine.handle(Touch(SPACE, other, (key,), 0), 0)[0] == ((Miss.FINGERPRINT,), None)
     assert engine.handle(Stat(SPACE, other, (key,)), 0)[0][0].miss is Miss.FINGERPRINT
     with pytest.raises(InvalidArgumentError):
@@ -162,14 +164,13 @@ def test_reads_are_bounded() -> None:
     engine = engine_of(open_reads_max=2)
     define(engine, "chat")
     put(engine, "chat", "a")
-    wanted = (ReadItem(key_of("a"), 0),)
-    grants, _ = engine.handle(BeginRead(SPACE, DIGEST, wanted * 2), 0)
+    read = BeginReadBatch(SPACE, DIGEST, [(key_of("a"), 0, 0)])
+    grants = [engine.handle(read, 0)[0].grant_id for _ in range(2)]
     with pytest.raises(OverloadedError):
-        engine.handle(BeginRead(SPACE, DIGEST, wanted), 0)
+        engine.handle(read, 0)
     with pytest.raises(OverloadedError):
         engine.snapshot(SPACE, key_of("a"), 0)
-    assert isinstance(grants[0], ReadGrant)
-    engine.handle(EndRead(grants[0].id), 0)
+    engine.handle(EndRead(grants[0]), 0)
     assert isinstance(engine.snapshot(SPACE, key_of("a"), 0), Snapshot)
 
 

@@ -11,7 +11,12 @@ from __future__ import annotations
 
 from hypothesis import HealthCheck, settings
 
-from kvorum.node.engine.events import AbortReplica, AbortWrite, EndRead, Tick
+from kvorum.node.engine.events import (
+    AbortReplica,
+    AbortWriteBatch,
+    EndRead,
+    Tick,
+)
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.machine_reads import KeepingRules, ReadRules
 from tests.unit.node.engine.machine_writes import ReplicaRules
@@ -21,7 +26,7 @@ class EngineAgainstModel(ReplicaRules, ReadRules, KeepingRules):
     def teardown(self) -> None:
         """With every grant ended and every namespace gone, the arena is one free extent."""
         for grant_id in self.writes:
-            self.handle(AbortWrite(grant_id))
+            self.handle(AbortWriteBatch(grant_id))
         for grant_id in self.replicas:
             self.handle(AbortReplica(grant_id))
         for grant_id in self.reads:

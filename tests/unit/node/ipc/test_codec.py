@@ -15,8 +15,14 @@ from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
 EXTENT = events.Extent(4_096, (5, 6), (7, 2**32 - 1), 3)
 REPLIES = [
-    (events.BeginRead, (events.ReadGrant(1, EXTENT, 2**64 - 1), Miss.EVICTED)),
-    (events.BeginWrite, (events.WriteGrant(1, EXTENT), events.WriteReply(Outcome.STORED, 2, 3))),
+    (
+        events.BeginReadBatch,
+        ReadBatch(1, [PartSpan(0, 5, (5,), b"1234", 2**64 - 1, 0), Miss.EVICTED]),
+    ),
+    (
+        events.BeginWriteBatch,
+        events.WriteBatch(1, [events.WriteSpan(0, 5), events.WriteReply(Outcome.STORED, 2, 3)]),
+    ),
     (events.BeginReplica, events.ReplicaGrant(1, (EXTENT,))),
     (events.BeginReplica, Outcome.ALREADY_STORED),
     (events.BeginReadBatch, ReadBatch(9, [PartSpan(0, 11, (5, 6), b"12345678", 4, 1)])),
@@ -63,7 +69,7 @@ def test_an_event_comes_out_as_it_went_in() -> None:
     ],
 )
 def test_an_error_keeps_its_class_and_fields(error: KvorumError) -> None:
-    shape = Shape(reply_type(events.CommitWrite))
+    shape = Shape(reply_type(events.CommitReplica))
     for got in (ERROR.decode(ERROR.encode(error)), shape.decode(shape.encode(error))):
         assert type(got) is type(error)
         assert (str(got), got.retry_after_s) == (str(error), error.retry_after_s)
@@ -80,4 +86,4 @@ def test_an_error_beside_answers_is_told_from_them() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([99, 1]), b"\x93\1\2\3"])
 def test_what_is_no_value_of_the_type_is_a_typed_error(data: bytes) -> None:
     with pytest.raises(errors.InternalError):
-        Shape(reply_type(events.CommitWrite)).decode(data)
+        Shape(reply_type(events.CommitReplica)).decode(data)

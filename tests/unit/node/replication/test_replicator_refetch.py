@@ -16,11 +16,9 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import (
-    BeginWrite,
-    CommitWrite,
+    BeginWriteBatch,
     Condition,
     Refetch,
-    WriteGrant,
     WriteItem,
 )
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
@@ -28,6 +26,7 @@ from kvorum.node.replication import replicator as module
 from kvorum.node.replication.replicator import Refetcher
 from kvorum.placement import ClusterFile
 from kvorum.v1 import replication_pb2
+from tests.unit.node.engine.steps import WriteGrant, write_answers
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE, Stand, stand
 
 FILE = ClusterFile.local(3, 1, [7000, 7001, 7002], bytes(32), "p" * 16, "a" * 16)
@@ -41,10 +40,10 @@ def lost(number: int) -> Refetch:
 def bring(made: Stand, key: bytes) -> None:
     """Store a block as if a pipe had brought it."""
     item = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (10,), (1,))
-    event = BeginWrite(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
-    (grant,) = made.driver.tell(event)
+    event = BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
+    (grant,) = write_answers(event, made.driver.tell(event))
     assert isinstance(grant, WriteGrant)
-    made.driver.tell(CommitWrite(grant.id))
+    made.driver.tell(grant.commit())
 
 
 @asynccontextmanager

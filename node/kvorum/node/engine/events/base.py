@@ -134,15 +134,6 @@ class BlockInfo:
     digest: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ReadItem:
-    """One part of one block; `group` 0 means any."""
-
-    key: bytes
-    part: int
-    group: int = 0
-
-
 class WriteItem(NamedTuple):
     """Describes one part of a block that is about to be written.
 

@@ -1,8 +1,8 @@
 """Events that look up, read, write, replicate and delete blocks.
 
-The bulk plane reads and writes in batches: one event and one grant cover many parts. All items of a
+Reads and writes come in batches: one event and one grant cover many parts. All items of a
 batch count as used at the same time, so a batch never evicts its own blocks; it fails as full
-instead. The gRPC service writes with `BeginWrite`, which has one grant per part.
+instead.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from kvorum.node.engine.events.base import (
     NamespaceId,
     NamespaceRecord,
     Outcome,  # noqa: F401  # likewise
-    ReadItem,
     ReplicaBlock,
     WriteItem,
     WriteReply,
@@ -109,7 +108,10 @@ class WriteBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginWriteBatch(Event[WriteBatch]):
-    """Reserve memory for parts under one grant; answers each item as `BeginWrite` does."""
+    """Reserve memory for parts under one grant.
+
+    Each item gets a span, a `WriteReply` if no transfer is needed, or an error.
+    """
 
     namespace: NamespaceId
     fingerprint_digest: bytes
@@ -202,24 +204,6 @@ class Lookup(Event[LookupReply]):
 
 
 @dataclass(frozen=True, slots=True)
-class ReadGrant:
-    """Leave to read an extent until `EndRead`; its bytes stay even if the block is dropped."""
-
-    id: int
-    extent: Extent
-    group: int
-
-
-@dataclass(frozen=True, slots=True)
-class BeginRead(Event["tuple[ReadGrant | Miss, ...]"]):
-    """A reader wants parts of blocks. Counts as use. One answer for each item, in order."""
-
-    namespace: NamespaceId
-    fingerprint_digest: bytes
-    items: tuple[ReadItem, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class EndRead(Event[None]):
     """Release a read grant."""
 
@@ -228,46 +212,9 @@ class EndRead(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Corrupt(Event[None]):
-    """The bytes under a read grant fail their checksum; see `engine.corruption`."""
+    """Discard the block of an open `Snapshot`, because its bytes failed verification."""
 
     grant_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class WriteGrant:
-    """A grant to write an extent until `CommitWrite` or `AbortWrite`."""
-
-    id: int
-    extent: Extent
-
-
-@dataclass(frozen=True, slots=True)
-class BeginWrite(Event["tuple[WriteGrant | WriteReply | KvorumError, ...]"]):
-    """Reserve memory for parts.
-
-    Each item gets a grant, a `WriteReply` if no transfer is needed, or an error.
-    """
-
-    namespace: NamespaceId
-    fingerprint_digest: bytes
-    writer: str
-    condition: Condition
-    items: tuple[WriteItem, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class CommitWrite(Event["WriteReply | KvorumError"]):
-    """Commit a part whose bytes are verified."""
-
-    grant_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class AbortWrite(Event[None]):
-    """Release the memory of an interrupted or corrupt write."""
-
-    grant_id: int
-    is_corrupt: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,18 +16,14 @@ import numpy as np
 
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
-    AbortWrite,
     AbortWriteBatch,
-    BeginWrite,
     BeginWriteBatch,
-    CommitWrite,
     CommitWriteBatch,
     Condition,
     EvictAhead,
     Outcome,
     Replicate,
     WriteBatch,
-    WriteGrant,
     WriteItem,
     WriteReply,
     WriteSpan,
@@ -56,7 +52,7 @@ _NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
 
 @dataclass(slots=True)
 class _Batch:
-    """The open items of a grant by position: `WriteHandler` grant ids, and direct runs."""
+    """The open items of a grant by position: `WriteHandler` part ids, and direct runs."""
 
     singles: dict[int, int]
     namespace: Namespace | None = None
@@ -141,6 +137,14 @@ class BatchWriteHandler:
         self._close(event.grant_id)
         return replies
 
+    def reject(self, event: CommitWriteBatch) -> list[DrainingError]:
+        """Replace `commit` during shutdown, when a new block would be lost before replication."""
+        self.abort(AbortWriteBatch(event.grant_id, event.positions))
+        error = DrainingError(
+            "node is shutting down", field="node", hint="write to another replica"
+        )
+        return [error] * len(event.positions)
+
     def abort(self, event: AbortWriteBatch) -> None:
         """Release the memory of aborted parts."""
         positions = event.positions
@@ -165,19 +169,15 @@ class BatchWriteHandler:
     # Begin
 
     def _begin_general(self, event: BeginWriteBatch) -> WriteBatch:
-        begin = BeginWrite(
-            event.namespace,
-            event.fingerprint_digest,
-            event.writer,
-            event.condition,
-            tuple(event.items),
-        )
         singles: dict[int, int] = {}
         answers: list[WriteSpan | WriteReply | KvorumError] = []
-        for position, answer in enumerate(self._writes.begin(begin)):
-            if isinstance(answer, WriteGrant):
-                singles[position] = answer.id
-                answers.append(WriteSpan(answer.extent.offset, answer.extent.size))
+        for position, answer in enumerate(self._writes.begin(event)):
+            if isinstance(answer, int):
+                singles[position] = answer
+                run = self._writes.run_of(answer)
+                answers.append(
+                    WriteSpan(self._parts.allocator.offset(run), self._parts.runs.length[run])
+                )
             else:
                 answers.append(answer)
         return WriteBatch(self._grant(_Batch(singles)), answers)
@@ -351,7 +351,7 @@ class BatchWriteHandler:
     ) -> WriteReply | KvorumError:
         part_id = batch.singles.pop(position, None)
         if part_id is not None:
-            return self._writes.commit(CommitWrite(part_id))
+            return self._writes.commit(part_id)
         run = batch.runs.pop(position, NO_ROW)
         if run == NO_ROW or batch.namespace is None:
             return InternalError(f"batch position {position} is not open")
@@ -372,7 +372,7 @@ class BatchWriteHandler:
     def _abort_one(self, batch: _Batch, position: int, *, is_corrupt: bool) -> None:
         part_id = batch.singles.pop(position, None)
         if part_id is not None:
-            self._writes.abort(AbortWrite(part_id, is_corrupt))
+            self._writes.abort(part_id, is_corrupt=is_corrupt)
             return
         run = batch.runs.pop(position, NO_ROW)
         if run == NO_ROW or batch.namespace is None:
@@ -403,28 +403,3 @@ class BatchWriteHandler:
     def _release(self, batch: _Batch) -> None:
         for row in batch.held:
             self._retention.release(row)
-
-
-class Ending:
-    """Replaces the commit handlers during shutdown.
-
-    Replication stops with the node, so a block committed now would be acknowledged and then lost.
-    """
-
-    def __init__(self, writes: WriteHandler, batch_writes: BatchWriteHandler) -> None:
-        self._writes = writes
-        self._batch_writes = batch_writes
-
-    def commit(self, event: CommitWrite) -> DrainingError:
-        """Abort the part and return an error."""
-        self._writes.abort(AbortWrite(event.grant_id))
-        return _refusal()
-
-    def commit_batch(self, event: CommitWriteBatch) -> list[DrainingError]:
-        """Abort the parts and return an error for each."""
-        self._batch_writes.abort(AbortWriteBatch(event.grant_id, event.positions))
-        return [_refusal()] * len(event.positions)
-
-
-def _refusal() -> DrainingError:
-    return DrainingError("node is shutting down", field="node", hint="write to another replica")

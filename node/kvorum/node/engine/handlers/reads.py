@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, OverloadedError
 from kvorum.node.engine.events import (
-    BeginRead,
     BeginReadBatch,
     Cold,
     Corrupt,
@@ -23,7 +22,6 @@ from kvorum.node.engine.events import (
     NamespaceId,
     PartSpan,
     ReadBatch,
-    ReadGrant,
     ReplicaBlock,
     Snapshot,
 )
@@ -66,39 +64,10 @@ class ReadHandler:
     def __len__(self) -> int:
         return len(self._grants)
 
-    def begin(self, event: BeginRead) -> tuple[ReadGrant | Miss, ...]:
-        """Grant reads of parts.
-
-        Raises:
-            OverloadedError: too many reads are open.
-        """
-        namespace = self._namespaces.get(event.namespace)
-        self._check_open(len(event.items))
-        answers: list[ReadGrant | Miss] = []
-        found = []
-        for item in event.items:
-            row = self._find_part(
-                namespace, event.fingerprint_digest, (item.key, item.part, item.group)
-            )
-            if not isinstance(row, Miss) and self._rows.flags[row] & COLD:
-                row = Miss.OFFLOADED
-            if isinstance(row, Miss):
-                answers.append(row)
-                self._counters.misses[row] += 1
-                continue
-            found.append(row)
-            grant_id = self._open([row], hits=1)
-            part = self._parts.part(self._rows.run[row], item.part)
-            answers.append(ReadGrant(grant_id, self._parts.extent(part), self._rows.group[row]))
-        self._counters.read_misses += len(event.items) - len(found)
-        for row in reversed(found):
-            self._retention.read(row)
-        return tuple(answers)
-
     def begin_batch(self, event: BeginReadBatch) -> ReadBatch:
         """Open a read of several parts under one grant."""
         namespace = self._namespaces.get(event.namespace)
-        self._check_open(1)
+        self._check_open()
         items = event.items
         if len(items) == 1:
             one = self.read_one(event.namespace, event.fingerprint_digest, items[0])
@@ -160,18 +129,10 @@ class ReadHandler:
                 self._store.end_read(row, run)
 
     def corrupt(self, event: Corrupt) -> None:
-        """Take a block's wrong bytes out of use, see `corruption`; raises as `end` does.
-
-        The grant stays open until its `EndRead`, and its read counts as a miss. A block that has
-        another payload by now stays.
-        """
+        """Discard a snapshot's block unless it was replaced; the grant stays open."""
         grant = self._grants.get(event.grant_id)
         if grant is None or len(grant.rows) != 1:
-            raise InternalError(f"no read grant {event.grant_id} of one part is open")
-        if grant.hits:
-            grant.hits = 0
-            self._counters.read_misses += 1
-            self._counters.misses[Miss.CHECKSUM] += 1
+            raise InternalError(f"snapshot {event.grant_id} is not open")
         row, run = grant.rows[0], grant.runs[0]
         if self._rows.run[row] == run:
             self._corruption.discard_arena_bytes(row)
@@ -202,7 +163,7 @@ class ReadHandler:
             return self._history.reason(namespace, key)
         if self._rows.flags[row] & COLD:
             return Miss.OFFLOADED
-        self._check_open(1)
+        self._check_open()
         runs = tuple(self._parts.runs_of(self._rows.run[row]))
         extents = tuple(map(self._parts.extent, runs))
         return Snapshot(self._open([row], hits=0), self.block(namespace, row), extents)
@@ -230,7 +191,7 @@ class ReadHandler:
 
     def open_internal(self, rows: list[int]) -> int:
         """Open a read of whole blocks that counts as no access; return its grant id."""
-        self._check_open(1)
+        self._check_open()
         return self._open(rows, hits=0)
 
     def end_internal(self, grant_id: int, wrong: Sequence[int]) -> None:
@@ -305,8 +266,8 @@ class ReadHandler:
             return Miss.INVALIDATED  # the requested group was replaced
         return row
 
-    def _check_open(self, more: int) -> None:
-        if len(self._grants) + more > self._open_max:
+    def _check_open(self) -> None:
+        if len(self._grants) >= self._open_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
                 f"too many open reads: {len(self._grants)}",

@@ -38,13 +38,12 @@ from kvorum.node.engine.handlers.replicas import ReplicaHandler
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import packed
-from kvorum.node.engine.index.store import Payload
+from kvorum.node.engine.index.store import Payload, chain_heads
 from kvorum.node.engine.index.table import (
     COLD,
     HAS_COPY,
     LIVE,
     NO_RECODE,
-    NO_ROW,
     OVERWRITE,
     REACHABLE,
 )
@@ -56,8 +55,6 @@ HANDLE_END: Final = 1 << 63
 # Candidates examined per event. This bounds its duration, and later candidates are likely to be
 # used again before they are evicted.
 _SCAN_MAX: Final = 1_024
-_COUNT_COLUMNS: Final = ("hot", "pins", "holds", "readers", "leased")
-_LINK_COLUMNS: Final = ("parent_row", "child", "next", "prev")
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _GROUP_END: Final = 1 << 64
 
@@ -352,14 +349,7 @@ class ColdRestoreHandler:
         self, namespace: Namespace, wanted: ColdRows, frames: Sequence[tuple[int, ...]]
     ) -> None:
         table, now_ms = self._rows, self._clock.now_ms
-        rows = table.acquire_many(len(wanted.keys))
-        for name in _COUNT_COLUMNS:
-            getattr(table, "all_" + name)[rows] = 0
-        for name in _LINK_COLUMNS:
-            getattr(table, "all_" + name)[rows] = NO_ROW
-        table.all_ns_id[rows] = namespace.number
-        table.all_index[rows] = wanted.indexes
-        table.all_slot[rows] = wanted.slots
+        rows = table.open_many(namespace.number, wanted.indexes, wanted.slots)
         table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
         table.all_used_ms[rows] = now_ms
         table.all_stored_ms[rows] = np.minimum(np.array(wanted.stored_ms, np.int64), now_ms)
@@ -388,13 +378,7 @@ class ColdRestoreHandler:
     ) -> None:
         """Split the blocks into chains and link each chain to its parent, if present."""
         keys, parents, indexes = wanted.keys, wanted.parents, wanted.indexes
-        per_segment = namespace.blocks_per_segment
-        heads = [
-            not index % per_segment or parent != before or index != last + 1
-            for index, parent, before, last in zip(
-                indexes, parents, (b"", *keys[:-1]), (-2, *indexes[:-1]), strict=True
-            )
-        ]
+        heads = chain_heads(namespace, keys, parents, indexes)
         starts = [at for at, is_head in enumerate(heads) if is_head]
         self._name(wanted, chosen, heads)
         later = ~np.array(heads[1:], np.bool_)

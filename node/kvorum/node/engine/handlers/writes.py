@@ -1,4 +1,4 @@
-"""Handles per-part writes. A block becomes visible when one writer has committed all parts."""
+"""The general write path: a block becomes visible when one writer has committed all its parts."""
 
 from __future__ import annotations
 
@@ -8,19 +8,15 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from kvorum.core.errors import (
-    InternalError,
     InvalidArgumentError,
     KvorumError,
     NamespaceNotFoundError,
 )
 from kvorum.node.engine.events import (
-    AbortWrite,
-    BeginWrite,
-    CommitWrite,
+    BeginWriteBatch,
     Condition,
     Outcome,
     Replicate,
-    WriteGrant,
     WriteItem,
     WriteReply,
 )
@@ -40,7 +36,7 @@ class _Grant:
 
 
 class WriteHandler:
-    """Handles `BeginWrite`, `CommitWrite` and `AbortWrite`."""
+    """Stages, commits and aborts single parts on behalf of `BatchWriteHandler`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -60,25 +56,23 @@ class WriteHandler:
     def __len__(self) -> int:
         return len(self._grants)
 
-    def begin(self, event: BeginWrite) -> tuple[WriteGrant | WriteReply | KvorumError, ...]:
-        """Answer each item with a grant, a reply if no transfer is needed, or an error."""
+    def begin(self, event: BeginWriteBatch) -> list[int | WriteReply | KvorumError]:
+        """Answer each item with a part id, a reply if no transfer is needed, or an error."""
         try:
             namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
         except KvorumError as error:
-            return (error,) * len(event.items)
-        answers: list[WriteGrant | WriteReply | KvorumError] = []
+            return [error] * len(event.items)
+        answers: list[int | WriteReply | KvorumError] = []
         for item in event.items:
             try:
                 answers.append(self._begin_part(namespace, event, item))
             except KvorumError as error:
                 answers.append(error)
-        return tuple(answers)
+        return answers
 
-    def commit(self, event: CommitWrite) -> WriteReply | KvorumError:
+    def commit(self, part_id: int) -> WriteReply | KvorumError:
         """Commit a part, and make the block visible if its group is now complete."""
-        grant = self._grants.pop(event.grant_id, None)
-        if grant is None:
-            return InternalError(f"write grant {event.grant_id} is not open")
+        grant = self._grants.pop(part_id)
         group = grant.group
         self._staging.close_part(group)
         try:
@@ -87,24 +81,22 @@ class WriteHandler:
             self._staging.end(group)
             return error
 
-    def run_of(self, grant_id: int) -> int:
-        """Return the run of an open grant."""
-        return self._grants[grant_id].run
+    def run_of(self, part_id: int) -> int:
+        """Return the run of an open part."""
+        return self._grants[part_id].run
 
-    def abort(self, event: AbortWrite) -> None:
+    def abort(self, part_id: int, *, is_corrupt: bool) -> None:
         """Release the memory of an aborted part."""
-        grant = self._grants.pop(event.grant_id, None)
-        if grant is None:
-            raise InternalError(f"write grant {event.grant_id} is not open")
+        grant = self._grants.pop(part_id)
         self._counters.aborted_writes += 1
-        self._counters.corrupt_writes += event.is_corrupt
+        self._counters.corrupt_writes += is_corrupt
         self._reservations.release(grant.group.namespace, (grant.run,))
         self._staging.close_part(grant.group)
         self._staging.end_if_idle(grant.group)
 
     def _begin_part(
-        self, namespace: Namespace, event: BeginWrite, item: WriteItem
-    ) -> WriteGrant | WriteReply:
+        self, namespace: Namespace, event: BeginWriteBatch, item: WriteItem
+    ) -> int | WriteReply:
         check_item(namespace, item)
         checksums = packed(item.frame_crc32c)
         row = self._store.find(namespace, item.key)
@@ -126,12 +118,12 @@ class WriteHandler:
             self._staging.end_if_idle(group)
             raise
         self._staging.open_part(group)
-        grant_id = next(self._grant_ids)
-        self._grants[grant_id] = _Grant(group, item.part, run)
-        return WriteGrant(grant_id, self._parts.extent(run))
+        part_id = next(self._grant_ids)
+        self._grants[part_id] = _Grant(group, item.part, run)
+        return part_id
 
     def _group(
-        self, namespace: Namespace, event: BeginWrite, item: WriteItem, row: int | None
+        self, namespace: Namespace, event: BeginWriteBatch, item: WriteItem, row: int | None
     ) -> StagedGroup:
         name = (event.writer, event.condition, item.if_group)
         group = self._staging.find(namespace, item.key, name)

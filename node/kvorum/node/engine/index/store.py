@@ -39,8 +39,6 @@ _SLACK: Final = 64
 _REASON_BITS: Final = 8
 _REASON_MASK: Final = (1 << _REASON_BITS) - 1
 _REASONS: Final = {int(reason): reason for reason in Miss}
-_COUNT_COLUMNS: Final = ("hot", "pins", "holds", "readers", "leased")
-_LINK_COLUMNS: Final = ("parent_row", "child", "next", "prev")
 _STAMP_MASK: Final = 0xFFFF_FFFF
 
 
@@ -586,9 +584,9 @@ class BatchInserter:
 
     def add(self, namespace: Namespace, insert: InsertBatch) -> None:
         """Insert and link the blocks. The namespace must have no orphans that wait for them."""
-        rows = self._rows.acquire_many(len(insert.keys))
+        rows = self._rows.open_many(namespace.number, insert.indexes, insert.slots)
         chosen: list[int] = rows.tolist()
-        self._fill(namespace, insert, rows)
+        self._fill(insert, rows)
         key_of, parent_of, root = self._rows.key, self._rows.parent, namespace.root
         for row, key, parent in zip(chosen, insert.keys, insert.parents, strict=True):
             key_of[row] = key
@@ -604,15 +602,8 @@ class BatchInserter:
             for row in chosen:
                 self._store.schedule_expiry(namespace, row)
 
-    def _fill(self, namespace: Namespace, insert: InsertBatch, rows: NDArray[np.int64]) -> None:
+    def _fill(self, insert: InsertBatch, rows: NDArray[np.int64]) -> None:
         table, now_ms = self._rows, self._clock.now_ms
-        for name in _COUNT_COLUMNS:
-            getattr(table, "all_" + name)[rows] = 0
-        for name in _LINK_COLUMNS:
-            getattr(table, "all_" + name)[rows] = NO_ROW
-        table.all_ns_id[rows] = namespace.number
-        table.all_index[rows] = insert.indexes
-        table.all_slot[rows] = insert.slots
         table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
         table.all_used_ms[rows] = table.all_stored_ms[rows] = now_ms
         table.all_flags[rows] = LIVE | OVERWRITE if insert.overwrite else LIVE
@@ -637,12 +628,7 @@ class BatchInserter:
         """Split the blocks into chains and link each chain to its parent."""
         keys, parents, indexes = insert.keys, insert.parents, insert.indexes
         per_segment = namespace.blocks_per_segment
-        heads = [
-            not index % per_segment or parent != before or index != last + 1
-            for index, parent, before, last in zip(
-                indexes, parents, (b"", *keys[:-1]), (-2, *indexes[:-1]), strict=True
-            )
-        ]
+        heads = chain_heads(namespace, keys, parents, indexes)
         starts = [at for at, is_head in enumerate(heads) if is_head]
         if len(starts) < len(keys):
             self._chain(rows, np.array(heads), keys, chosen)
@@ -712,3 +698,16 @@ class BatchInserter:
                 policy.insert(chain[-1], self._rows.index[chain[-1]] + 1)
         else:
             self._retention.refresh(chain[-1])
+
+
+def chain_heads(
+    namespace: Namespace, keys: Sequence[bytes], parents: Sequence[bytes], indexes: Sequence[int]
+) -> list[bool]:
+    """Return for each block whether it starts a segment or does not extend the previous block."""
+    per_segment = namespace.blocks_per_segment
+    return [
+        not index % per_segment or parent != before or index != last + 1
+        for index, parent, before, last in zip(
+            indexes, parents, (b"", *keys[:-1]), (-2, *indexes[:-1]), strict=True
+        )
+    ]

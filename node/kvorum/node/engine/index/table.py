@@ -224,6 +224,24 @@ class BlockTable(ColumnTable):
         self.run[row] = NO_ROW
         return row
 
+    def open_many(
+        self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]
+    ) -> NDArray[np.int64]:
+        """Vectorised `open`; the caller sets the keys, times, flags and runs."""
+        rows = self.acquire_many(len(indexes))
+        self.all_ns_id[rows], self.all_index[rows], self.all_slot[rows] = ns_id, indexes, slots
+        for links in (self.all_parent_row, self.all_child, self.all_next, self.all_prev):
+            links[rows] = NO_ROW
+        for counts in (
+            self.all_hot,
+            self.all_pins,
+            self.all_holds,
+            self.all_readers,
+            self.all_leased,
+        ):
+            counts[rows] = 0
+        return rows
+
     def close(self, row: int) -> None:
         """Free the row of a dropped block that has no holds."""
         self.run[row] = NO_ROW

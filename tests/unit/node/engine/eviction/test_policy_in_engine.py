@@ -180,7 +180,7 @@ class KeepsNothing(NewestFirst):
 
 
 def engine_with(policy: type[NewestFirst], monkeypatch: pytest.MonkeyPatch) -> Engine:
-    monkeypatch.setattr("kvorum.node.engine.settings.POLICIES", {"mine": policy})
+    monkeypatch.setattr("kvorum.node.engine.settings.EVICTIONS", ("mine",))
     monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"mine": policy})
     engine = Engine(EngineSettings(capacity_bytes=3 * PAGE, eviction="mine"))
     define(engine, "chat")

@@ -30,9 +30,9 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
         cells[-1] += ahead[0, start + 1 :].size
         return gittins_of(ahead, start)
 
-    monkeypatch.setattr(reuse_model, "gittins_of", counted)
     returns = ReuseSampler(0, 64)
     made = GittinsTable(returns)
+    monkeypatch.setattr(reuse_model, "gittins_of", counted)
     for levels in STATES:
         made.add(levels)
     for key in range(40):

@@ -15,9 +15,7 @@ from kvorum.node.engine.events import (
     AbortWriteBatch,
     ApplyNamespace,
     BeginReadBatch,
-    BeginWrite,
     BeginWriteBatch,
-    CommitWrite,
     CommitWriteBatch,
     Condition,
     EndRead,
@@ -27,14 +25,13 @@ from kvorum.node.engine.events import (
     Policy,
     Replicate,
     Snapshot,
-    WriteGrant,
     WriteItem,
     WriteReply,
     WriteSpan,
 )
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, words
-from tests.unit.node.engine.steps import define, lookup
+from tests.unit.node.engine.steps import WriteGrant, define, lookup, write_answers
 
 SPACE = NamespaceId("t", "chat")
 DIGEST = fingerprint().digest()
@@ -208,12 +205,12 @@ def test_at_the_end_nothing_is_kept_that_was_under_way(count: int) -> None:
     engine = engine_of(200)
     items = items_of(["a" * count], 1, is_reversed=False)
     batch, _ = engine.handle(BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, items), 0)
-    begin = BeginWrite(SPACE, DIGEST, "w", Condition.OVERWRITE, (items[0],))
-    (grant,), _ = engine.handle(begin, 0)
+    begin = BeginWriteBatch(SPACE, DIGEST, "w", Condition.OVERWRITE, (items[0],))
+    (grant,) = write_answers(begin, engine.handle(begin, 0)[0])
     assert isinstance(grant, WriteGrant)
     engine.end_writes()
     replies, effects = engine.handle(CommitWriteBatch(batch.grant_id, range(count)), 0)
-    single, told = engine.handle(CommitWrite(grant.id), 0)
+    (single,), told = engine.handle(grant.commit(), 0)
     assert [type(reply) for reply in (*replies, single)] == [DrainingError] * (count + 1)
     assert (*effects, *told) == ()
     assert (engine.status().used_bytes, engine.status().open_writes) == (0, 0)

@@ -14,9 +14,8 @@ from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
     BeginReplica,
-    BeginWrite,
+    BeginWriteBatch,
     CommitReplica,
-    CommitWrite,
     Condition,
     EndRead,
     NamespaceId,
@@ -26,11 +25,11 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     Replicate,
     Snapshot,
-    WriteGrant,
 )
 from kvorum.node.engine.index.parts import rank
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
+from tests.unit.node.engine.steps import WriteGrant, write_answers
 
 SPACE = NamespaceId("t", "chat")
 NODES = 3
@@ -51,10 +50,10 @@ class Shard:
         # Writers of odd contents agree to the bit, so that nodes store one group at two times.
         writer = "w" if content % 2 else f"w{node}"
         one = item("a", frame_crc32c=(content,))
-        event = BeginWrite(SPACE, fingerprint().digest(), writer, condition, (one,))
-        (answer,), _ = self.engines[node].handle(event, now_ms)
+        event = BeginWriteBatch(SPACE, fingerprint().digest(), writer, condition, (one,))
+        (answer,) = write_answers(event, self.engines[node].handle(event, now_ms)[0])
         if isinstance(answer, WriteGrant):
-            _, effects = self.engines[node].handle(CommitWrite(answer.id), now_ms)
+            _, effects = self.engines[node].handle(answer.commit(), now_ms)
             for effect in effects:
                 assert isinstance(effect, Replicate)
                 for target in range(NODES):

@@ -11,7 +11,6 @@ from kvorum.node.engine.events import (
     ApplyNamespace,
     BeginDemote,
     BeginPromote,
-    BeginRead,
     BeginReadBatch,
     BeginWriteBatch,
     Cold,
@@ -29,7 +28,6 @@ from kvorum.node.engine.events import (
     Pin,
     Policy,
     PromoteGrant,
-    ReadItem,
     RestoreCold,
     SetCold,
     Snapshot,
@@ -116,8 +114,6 @@ def test_a_cold_block_is_present_and_says_so_to_who_reads_it() -> None:
     assert engine.status().counters["chilled_blocks"] == 1
     assert lookup(engine, "chat", "a").present == 1
     assert read(engine, "a") == Cold(key_of("a"), 0)
-    answers, _ = engine.handle(BeginRead(SPACE, DIGEST, (ReadItem(key_of("a"), 0),)), 0)
-    assert answers == (Miss.OFFLOADED,)
     assert engine.snapshot(SPACE, key_of("a"), 0) is Miss.OFFLOADED
 
 

@@ -10,7 +10,7 @@ from kvorum.node.engine.events import (
     AbortRecode,
     BeginDemote,
     BeginPromote,
-    BeginRead,
+    BeginReadBatch,
     BeginRecode,
     CommitPromote,
     CommitRecode,
@@ -18,7 +18,6 @@ from kvorum.node.engine.events import (
     Delete,
     EndRead,
     NamespaceId,
-    ReadItem,
     Recodable,
     RecodedPart,
     SetCold,
@@ -117,14 +116,14 @@ def test_who_reads_a_block_keeps_it_as_it_is() -> None:
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     [one] = begin(engine)
-    [grant], _ = engine.handle(BeginRead(SPACE, DIGEST, (ReadItem(key_of("a"), 0),)), 0)
+    read, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of("a"), 0, 0)]), 0)
     assert not stage(engine, one)
     engine.handle(AbortRecode(one.id), 0)
     assert begin(engine) == ()  # it is read
-    engine.handle(EndRead(grant.id), 0)  # type: ignore[union-attr]  # it is no miss
+    engine.handle(EndRead(read.grant_id), 0)
     [one] = begin(engine)
     assert stage(engine, one)
-    engine.handle(BeginRead(SPACE, DIGEST, (ReadItem(key_of("a"), 0),)), 0)
+    engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of("a"), 0, 0)]), 0)
     assert not commit(engine, one)
     assert engine.status().staged_bytes == 0
 

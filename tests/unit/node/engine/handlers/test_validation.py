@@ -11,13 +11,13 @@ from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeE
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
-    BeginWrite,
+    BeginWriteBatch,
     Condition,
     NamespaceId,
     NamespaceRecord,
     Policy,
-    WriteGrant,
     WriteItem,
+    WriteSpan,
 )
 from kvorum.node.engine.handlers.validation import check_item, check_keys
 from kvorum.node.engine.index.namespaces import Namespace
@@ -71,12 +71,12 @@ def test_one_wrong_item_of_a_batch_leaves_the_others_alone() -> None:
     engine = Engine(EngineSettings(capacity_bytes=16 * PAGE))
     engine.handle(ApplyNamespace(record("chat", 2)), 0)
     items = (GOOD, *(wrong for wrong, _, _ in WRONG), GOOD._replace(part=1))
-    event = BeginWrite(
+    event = BeginWriteBatch(
         NamespaceId("t", "chat"), fingerprint(2).digest(), "w", Condition.IF_ABSENT, items
     )
-    answers, _ = engine.handle(event, 0)
+    answers = engine.handle(event, 0)[0].answers
     assert len(answers) == len(items)
-    assert [isinstance(answer, WriteGrant) for answer in answers] == [
+    assert [isinstance(answer, WriteSpan) for answer in answers] == [
         True,
         *(False for _ in WRONG),
         True,
@@ -88,11 +88,11 @@ def test_parts_of_one_block_must_agree_on_its_place() -> None:
     engine = Engine(EngineSettings(capacity_bytes=16 * PAGE))
     engine.handle(ApplyNamespace(record("chat", 2)), 0)
     first, other = item("ab", 0, 2), item("ab", 1, 2)._replace(index=2)
-    event = BeginWrite(
+    event = BeginWriteBatch(
         NamespaceId("t", "chat"), fingerprint(2).digest(), "w", Condition.IF_ABSENT, (first, other)
     )
-    (granted, refused), _ = engine.handle(event, 0)
-    assert isinstance(granted, WriteGrant)
+    granted, refused = engine.handle(event, 0)[0].answers
+    assert isinstance(granted, WriteSpan)
     assert isinstance(refused, InvalidArgumentError)
     assert refused.field == "items.index"
 

@@ -6,25 +6,21 @@ from kvorum.core.errors import FingerprintError, NamespaceNotFoundError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
-    BeginRead,
-    BeginWrite,
-    CommitWrite,
+    BeginWriteBatch,
     Condition,
     Corrupt,
     EndRead,
     NamespaceId,
     Outcome,
-    ReadGrant,
-    ReadItem,
+    Snapshot,
     Tick,
-    WriteGrant,
     WriteItem,
     WriteReply,
 )
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record
-from tests.unit.node.engine.steps import define, lookup, put
+from tests.unit.node.engine.steps import WriteGrant, define, lookup, put, write_answers
 
 SPACE = NamespaceId("t", "chat")
 
@@ -37,16 +33,16 @@ def engine_of(parts: int = 1) -> Engine:
 
 def begin(engine: Engine, *items: WriteItem, parts: int = 1) -> list[WriteGrant]:
     digest = fingerprint(parts).digest()
-    event = BeginWrite(SPACE, digest, "w", Condition.IF_ABSENT, items)
+    event = BeginWriteBatch(SPACE, digest, "w", Condition.IF_ABSENT, items)
     grants = []
-    for answer in engine.handle(event, 0)[0]:
+    for answer in write_answers(event, engine.handle(event, 0)[0]):
         assert isinstance(answer, WriteGrant)
         grants.append(answer)
     return grants
 
 
 def commit(engine: Engine, grant: WriteGrant) -> Outcome:
-    answer, _ = engine.handle(CommitWrite(grant.id), 0)
+    (answer,), _ = engine.handle(grant.commit(), 0)
     assert isinstance(answer, WriteReply)
     return answer.outcome
 
@@ -58,8 +54,8 @@ def test_a_store_where_none_may_be_is_refused_item_by_item() -> None:
         (NamespaceId("t", "other"), fingerprint().digest(), NamespaceNotFoundError),
         (SPACE, fingerprint(model="n").digest(), FingerprintError),
     ):
-        event = BeginWrite(ns_id, digest, "w", Condition.IF_ABSENT, items)
-        answers, effects = engine.handle(event, 0)
+        event = BeginWriteBatch(ns_id, digest, "w", Condition.IF_ABSENT, items)
+        (_, answers), effects = engine.handle(event, 0)
         assert [type(answer) for answer in answers] == [error, error]
         assert effects == ()
 
@@ -94,12 +90,11 @@ def test_a_block_is_linked_only_to_the_block_right_before_it() -> None:
 def test_a_deleted_namespaces_block_that_goes_early_is_not_dropped_twice() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
-    digest = fingerprint().digest()
-    (grant,), _ = engine.handle(BeginRead(SPACE, digest, (ReadItem(key_of("a"), 0),)), 0)
-    assert isinstance(grant, ReadGrant)
+    snapshot = engine.snapshot(SPACE, key_of("a"), 0)
+    assert isinstance(snapshot, Snapshot)
     engine.handle(ApplyNamespace(record("chat", revision=2, deleted=True)), 0)
-    engine.handle(Corrupt(grant.id), 0)
-    engine.handle(EndRead(grant.id), 0)
+    engine.handle(Corrupt(snapshot.grant_id), 0)
+    engine.handle(EndRead(snapshot.grant_id), 0)
     engine.handle(Tick(), 0)
     status = engine.status()
     assert (status.used_bytes, status.counters["unnamed_blocks"]) == (0, 1)

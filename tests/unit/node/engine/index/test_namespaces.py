@@ -142,6 +142,6 @@ def test_no_engine_answers_for_blocks_of_the_strong_tier() -> None:
     assert namespaces.record(strong.id) == strong
     with pytest.raises(InvalidArgumentError) as refused:
         namespaces.get(strong.id)
-    assert refused.value.limit == "gRPC"
+    assert refused.value.hint == "access it over gRPC"
     with pytest.raises(InvalidArgumentError):
         namespaces.for_writing(strong.id, strong.fingerprint.digest())

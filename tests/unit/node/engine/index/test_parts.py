@@ -11,17 +11,15 @@ import pytest
 from kvorum.core.checksum import crc32c
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
-    BeginWrite,
-    CommitWrite,
+    BeginWriteBatch,
     Condition,
     Extent,
     NamespaceId,
-    WriteGrant,
 )
 from kvorum.node.engine.index.parts import PartTable, group_of, packed
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, Allocator
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of
-from tests.unit.node.engine.steps import define
+from tests.unit.node.engine.steps import WriteGrant, define, write_answers
 
 BLOCKS = 2_000
 # The default policy learns from tables that grow up to a bound, however many blocks there are.
@@ -52,10 +50,10 @@ def test_the_index_is_counted_honestly(frames: int, eviction: str) -> None:
             prompt = chr(0x1000 + number // 4) + "abc"[: number % 4]
             checksums = tuple(1_000_000 + number * frames + frame for frame in range(frames))
             one = item(prompt, frame_sizes=tuple([8] * frames), frame_crc32c=checksums)
-            event = BeginWrite(name, digest, "w", Condition.IF_ABSENT, (one,))
-            (grant,), _ = engine.handle(event, number)
+            event = BeginWriteBatch(name, digest, "w", Condition.IF_ABSENT, (one,))
+            (grant,) = write_answers(event, engine.handle(event, number)[0])
             assert isinstance(grant, WriteGrant)
-            engine.handle(CommitWrite(grant.id), number)
+            engine.handle(grant.commit(), number)
             del one, checksums, event, grant
         gc.collect()
         traces = tracemalloc.take_snapshot().filter_traces(ENGINE_AND_KEYS)

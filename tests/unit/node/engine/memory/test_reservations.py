@@ -8,7 +8,6 @@ from kvorum.core.errors import ArenaFullError, OverloadedError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
-    BeginWrite,
     BeginWriteBatch,
     CommitWriteBatch,
     Condition,
@@ -131,7 +130,7 @@ def test_a_part_of_many_frames_counts_for_more() -> None:
     engine = Engine(EngineSettings(capacity_bytes=100 * PAGE))
     define(engine, "chat")
     one = item("a", frame_sizes=(4,) * 1_024, frame_crc32c=(1,) * 1_024)
-    event = BeginWrite(
+    event = BeginWriteBatch(
         NamespaceId("t", "chat"), fingerprint().digest(), "w", Condition.IF_ABSENT, (one,)
     )
     engine.handle(event, 0)

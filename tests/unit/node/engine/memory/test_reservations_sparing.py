@@ -157,6 +157,7 @@ def test_who_went_as_a_neighbour_is_not_named_again(engine: Engine) -> None:
     for word in "abcd":
         put(engine, "chat", word)
     assert is_cold(engine, "x")
+    engine.catch_up()
     rows = engine._state.namespaces.get(SPACE).rows
     victims = copied_first(engine._state.retention, engine._state.rows, None)
     first = next(victims)
