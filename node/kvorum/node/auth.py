@@ -67,7 +67,11 @@ class Authenticator:
         """
         caller = self.caller(metadata)
         if caller.tenant is None:
-            raise PermissionDeniedError("this RPC requires a tenant token", field=_HEADER)
+            raise PermissionDeniedError(
+                "the bearer token is not valid for this RPC",
+                field=_HEADER,
+                hint="use a tenant token",
+            )
         return caller.tenant
 
     def require_peer(self, metadata: Metadata) -> None:
@@ -78,7 +82,11 @@ class Authenticator:
             PermissionDeniedError: it is not.
         """
         if not self.caller(metadata).is_peer:
-            raise PermissionDeniedError("this RPC requires the peer token", field=_HEADER)
+            raise PermissionDeniedError(
+                "the bearer token is not valid for this RPC",
+                field=_HEADER,
+                hint="use the peer token",
+            )
 
     def require_admin(self, metadata: Metadata) -> None:
         """Check that the caller is an operator.
@@ -88,7 +96,11 @@ class Authenticator:
             PermissionDeniedError: it is not.
         """
         if not self.caller(metadata).is_admin:
-            raise PermissionDeniedError("this RPC requires the admin token", field=_HEADER)
+            raise PermissionDeniedError(
+                "the bearer token is not valid for this RPC",
+                field=_HEADER,
+                hint="use the admin token",
+            )
 
 
 def credentials(token: str) -> tuple[tuple[str, str], ...]:

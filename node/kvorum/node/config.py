@@ -418,12 +418,15 @@ def parse_size(text: str, field: str = "size") -> int:
     unit = _UNITS.get(match[2].lower()) if match else None
     if match is None or unit is None:
         raise InvalidArgumentError(
-            f"invalid size {text!r:.100}: expected a number and a unit, such as 512MiB",
+            f"invalid size {text!r:.100}",
             field=field,
+            hint="use a number and a unit, such as 512MiB",
         )
     size = float(match[1]) * unit if "." in match[1] else int(match[1]) * unit
     if size != int(size):
-        raise InvalidArgumentError(f"{text!r} is not a whole number of bytes", field=field)
+        raise InvalidArgumentError(
+            f"{text!r} is not a whole number of bytes", field=field, hint="use a smaller unit"
+        )
     return int(size)
 
 
@@ -446,7 +449,9 @@ def load_config(
     merged = _known(_table(toml_text)) | _known(_named(environment or {})) | _known(given)
     missing = [f.name for f in fields(NodeConfig) if f.default is MISSING and f.name not in merged]
     for name in missing:
-        raise InvalidArgumentError(f"{name} is not set", field=name)
+        raise InvalidArgumentError(
+            f"{name} is not set", field=name, hint="this setting is required"
+        )
     values = {name: _parse(name, value) for name, value in merged.items()}
     return NodeConfig(**values)  # type: ignore[arg-type]  # each parser returns its field's type
 
@@ -456,7 +461,9 @@ def _table(toml_text: str) -> Mapping[str, object]:
         return tomllib.loads(toml_text)
     except tomllib.TOMLDecodeError as error:
         raise InvalidArgumentError(
-            f"the settings file is not valid TOML: {error}", field="settings"
+            f"the settings file is not valid TOML: {error}",
+            field="settings",
+            hint="use TOML 1.0 syntax",
         ) from error
 
 

@@ -105,7 +105,7 @@ def test_bad_lookups(
     with pytest.raises(kind) as caught, typed(wire.address):
         wire.cache.Lookup(lookup_with(scope, fields), timeout=CALL_S)
     assert field in caught.value.field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
 
 
 BAD_GETS: list[tuple[str, dict[str, object], dict[str, object], type[KvorumError]]] = [
@@ -137,7 +137,7 @@ def test_bad_gets(
     with pytest.raises(kind) as caught, typed(wire.address):
         list(wire.cache.Get(get_with(scope, item, fields), timeout=CALL_S))
     assert field in caught.value.field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
 
 
 def test_a_layer_range_beyond_the_block(wire: Wire, scope: Scope, seed: int) -> None:

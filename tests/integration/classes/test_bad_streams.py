@@ -137,7 +137,7 @@ def test_bad_streams(wire: Wire, scope: Scope, broken: Break, field: str) -> Non
     messages = broken(list(put_messages(scope, [Block(KEY, b"x" * 100)])))
     error = wire.refusal_of(iter(messages))
     assert field in error.field
-    assert error.limit
+    assert error.limit or error.hint
     assert wire.lookup(scope, [KEY]).present_blocks == 0
 
 

@@ -144,7 +144,7 @@ def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
         assert run(cluster, "quota", "list", *file, "--json").value["quotas"] == {
             "default": 2 * size
         }
-        assert "is no tenant" in run(cluster, "quota", "set", "nobody", "1", *file, code=2).err
+        assert "unknown tenant" in run(cluster, "quota", "set", "nobody", "1", *file, code=2).err
         for name in ("one", "two", "three"):
             with Client(
                 cluster.endpoints,

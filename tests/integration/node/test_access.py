@@ -175,7 +175,7 @@ async def test_callers_that_mean_another_node_or_cluster(caller: Caller, case: s
         with pytest.raises(kind) as caught:
             await call
         assert caught.value.field == field
-        assert caught.value.limit
+        assert caught.value.limit or caught.value.hint
 
 
 async def test_the_right_map_and_incarnation_are_welcome(process: Process) -> None:

@@ -194,8 +194,8 @@ def test_a_signal_drains_and_ends_the_process(tmp_path: Path, number: signal.Sig
     with node_process(tmp_path, flags=("--memory", "16MiB")) as process:
         assert process.end(number) == 0
         log = process.log.read_text()
-        assert "node drains" in log
-        assert "node ended" in log
+        assert "node draining" in log
+        assert "node stopped" in log
         assert "Traceback" not in log
 
 
@@ -210,7 +210,7 @@ def test_a_second_signal_ends_a_drain(tmp_path: Path) -> None:
     ):
         asyncio.run(_queue_something(process, peer))
         process.popen.send_signal(signal.SIGTERM)
-        while "node drains" not in process.log.read_text():
+        while "node draining" not in process.log.read_text():
             assert process.popen.poll() is None
         with pytest.raises(subprocess.TimeoutExpired):
             process.popen.wait(0.3)

@@ -51,7 +51,7 @@ async def test_ordinary_ends_are_no_errors(tmp_path: Path) -> None:
         await asyncio.to_thread(cluster.restart, cluster.members[0].name)
     logs = {path.name: path.read_text() for path in tmp_path.rglob("*.log")}
     assert len(logs) == 3
-    assert all("node ended" in text for text in logs.values())
+    assert all("node stopped" in text for text in logs.values())
     for name, text in logs.items():
         assert "Traceback" not in text, f"{name}:\n{text}"
         assert " ERROR " not in text, f"{name}:\n{text}"

@@ -193,7 +193,7 @@ def test_bad_arguments_name_field_and_limit(
     with pytest.raises(InvalidArgumentError) as caught:
         values.put(**given)  # type: ignore[arg-type]
     assert caught.value.field == field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
 
 
 def test_what_was_acknowledged_survives_kills(cluster: LocalCluster) -> None:

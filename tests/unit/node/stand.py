@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, cast
 
@@ -27,6 +27,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.ipc.messages import FetchCold, SetInformed, Settle, TakeSnapshot
+from kvorum.node.service.put_stream import PutStream
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 
@@ -174,6 +175,15 @@ def opening(*items: cache_pb2.PutItem) -> cache_pb2.PutOpen:
         items=items,
         writer="stand",
     )
+
+
+async def take(stream: PutStream, frame: Frame[cache_pb2.PutRequest]) -> None:
+    """Pass one message to a store."""
+
+    async def frames() -> AsyncIterator[Frame[cache_pb2.PutRequest]]:
+        yield frame
+
+    await stream.take_all(frames())
 
 
 def put_frame(*runs: tuple[int, int, int], payload: bytes) -> Frame[cache_pb2.PutRequest]:

@@ -28,7 +28,7 @@ def test_views_share_the_bytes_of_the_arena() -> None:
 @pytest.mark.parametrize(("offset", "size"), [(-1, 1), (0, -1), (0, 2 * PAGE + 1), (2 * PAGE, 1)])
 def test_a_view_beyond_the_arena_is_refused(offset: int, size: int) -> None:
     arena = Arena(2 * PAGE)
-    with pytest.raises(ValueError, match="not inside"):
+    with pytest.raises(ValueError, match="exceed the arena"):
         arena.view(offset, size)
 
 
@@ -97,7 +97,7 @@ def test_a_file_of_another_size_is_no_arena() -> None:
         Arena.attach(os.dup(arena.file), 2 * PAGE)
     assert caught.value.field == "memory"
     arena.close()
-    with pytest.raises(ValueError, match="no memory file"):
+    with pytest.raises(ValueError, match="is closed"):
         _ = arena.file
 
 

@@ -83,7 +83,7 @@ def test_what_does_not_hold_is_refused_and_named(field: str, settings: dict[str,
     with pytest.raises(KvorumError) as caught:
         NodeConfig(**{"name": "a", **settings})
     assert caught.value.field == field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
 
 
 def test_a_sockets_whole_path_fits() -> None:

@@ -36,7 +36,7 @@ def test_what_is_no_size_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         parse_size(text, "memory")
     assert caught.value.field == "memory"
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
 
 
 def test_a_flag_goes_before_the_environment_and_that_before_the_file() -> None:
@@ -85,4 +85,4 @@ def test_what_is_unknown_missing_or_of_another_type_is_refused(
     with pytest.raises(InvalidArgumentError) as caught:
         load_config(flags, environment, text)
     assert caught.value.field == field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint

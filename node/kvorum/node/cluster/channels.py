@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,7 @@ from kvorum.node.auth import credentials
 from kvorum.node.config import NodeConfig
 from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
+from kvorum.v1 import common_pb2, status
 from kvorum.v1.proxy import proxy_option
 
 _HEAD_BYTES_MAX: Final = 64 << 10
@@ -71,24 +74,41 @@ class PeerChannels:
         await self.compressor.close()
 
 
+def request_context(map_digest: bytes, incarnation: int = 0) -> common_pb2.RequestContext:
+    """Return the context for a request to a peer. A nonzero `incarnation` must be the peer's."""
+    return common_pb2.RequestContext(
+        protocol_version=limits.PROTOCOL_VERSION, map_digest=map_digest, incarnation=incarnation
+    )
+
+
+@contextmanager
+def rpc_errors(peer: str) -> Iterator[None]:
+    """Convert a failed RPC to the member named `peer` into a `KvorumError`."""
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        raise status.from_rpc_error(error, peer) from error
+
+
 def _channel_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(
-        root_certificates=_read(config, "tls_ca"),
-        private_key=_read(config, "tls_key"),
-        certificate_chain=_read(config, "tls_cert"),
+        root_certificates=read_setting_file(config, "tls_ca"),
+        private_key=read_setting_file(config, "tls_key"),
+        certificate_chain=read_setting_file(config, "tls_cert"),
     )
 
 
 def server_credentials(config: NodeConfig) -> grpc.ServerCredentials:
     """Return server credentials that require a client certificate from the cluster's CA."""
     return grpc.ssl_server_credentials(
-        [(_read(config, "tls_key"), _read(config, "tls_cert"))],
-        root_certificates=_read(config, "tls_ca"),
+        [(read_setting_file(config, "tls_key"), read_setting_file(config, "tls_cert"))],
+        root_certificates=read_setting_file(config, "tls_ca"),
         require_client_auth=True,
     )
 
 
-def _read(config: NodeConfig, setting: str) -> bytes:
+def read_setting_file(config: NodeConfig, setting: str) -> bytes:
+    """Return the contents of the file that a setting names."""
     path = Path(getattr(config, setting))
     try:
         return path.read_bytes()
@@ -96,5 +116,5 @@ def _read(config: NodeConfig, setting: str) -> bytes:
         raise InvalidArgumentError(
             f"cannot read {path}: {error.strerror}",
             field=setting,
-            hint="expected a readable PEM file",
+            hint="check the path and its permissions",
         ) from error

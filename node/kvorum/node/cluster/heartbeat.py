@@ -15,17 +15,16 @@ from typing import Final, NoReturn
 
 import grpc.aio
 
-from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.clock import Clock
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 from kvorum.node.engine.events import SetSkew
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
+from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -133,7 +132,7 @@ class Heartbeats:
 
     async def _beat(self, member: Member) -> None:
         request = replication_pb2.HelloRequest(
-            context=self._context(),
+            context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
             draining=self._lifecycle.draining,
         )
@@ -152,12 +151,6 @@ class Heartbeats:
         if response.unix_ms:
             took_ms = 1_000 * (loop.time() - begun_s)
             self._timekeeping.heard(member.name, response.unix_ms, took_ms)
-
-    def _context(self) -> common_pb2.RequestContext:
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION,
-            map_digest=self._lifecycle.identity.map_digest,
-        )
 
     def _note(self, member: Member, error: KvorumError | None) -> None:
         """Log only changes of state, not every failed heartbeat."""

@@ -132,13 +132,6 @@ class ControlView:
         """Wait until `revision` is applied. The caller sets the timeout."""
         await self._applied.reached(revision)
 
-    def numbered(self, number: int) -> NamespaceEntry | None:
-        """Return the live namespace with this number, if any."""
-        for entry in self.namespaces.values():
-            if entry.number == number:
-                return entry
-        return None
-
     async def run(self) -> None:
         """Follow the control group until cancelled."""
         while True:

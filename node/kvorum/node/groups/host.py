@@ -15,7 +15,7 @@ from kvorum.consensus.etcd import startup
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from kvorum.consensus.machines import Change, ControlMachine, Machine, ShardMachine
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.channels import PeerChannels, read_setting_file
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
@@ -74,13 +74,13 @@ class Backends:
         tls = None
         if config.etcd_ca:
             tls = EtcdTls(
-                _read(config.etcd_ca, "etcd_ca"),
-                _read(config.etcd_cert, "etcd_cert") if config.etcd_cert else b"",
-                _read(config.etcd_key, "etcd_key") if config.etcd_key else b"",
+                read_setting_file(config, "etcd_ca"),
+                read_setting_file(config, "etcd_cert") if config.etcd_cert else b"",
+                read_setting_file(config, "etcd_key") if config.etcd_key else b"",
             )
         password = b""
         if config.etcd_password_file:
-            password = _read(config.etcd_password_file, "etcd_password_file").strip()
+            password = read_setting_file(config, "etcd_password_file").strip()
         return EtcdSettings(
             cluster=self._map.cluster,
             group=group,
@@ -92,13 +92,6 @@ class Backends:
             username=config.etcd_username,
             password=password.decode(),
         )
-
-
-def _read(path: str, field: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise InvalidArgumentError(f"cannot read {path}: {error.strerror}", field=field) from error
 
 
 class Groups:

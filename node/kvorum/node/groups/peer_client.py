@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Iterable
 
 import grpc.aio
 
-from kvorum.core import limits
 from kvorum.core.errors import (
     DeadlineError,
     ErrorCode,
@@ -14,9 +13,9 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, group_pb2, group_pb2_grpc, status
+from kvorum.v1 import group_pb2, group_pb2_grpc, status
 
 _DEFINITE = frozenset(
     {
@@ -42,7 +41,7 @@ class GroupClient:
     ) -> None:
         self._members = {member.name: member for member in members}
         self._channels = channels
-        self._map_digest = map_digest
+        self._request_context = request_context(map_digest)
         self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
 
     def knows(self, name: str) -> bool:
@@ -58,7 +57,9 @@ class GroupClient:
             OutcomeUnknownError: no response arrived, or the leader does not know the outcome.
             KvorumError: it was not proposed.
         """
-        request = group_pb2.ProposeRequest(context=self._context(), group=group, command=command)
+        request = group_pb2.ProposeRequest(
+            context=self._request_context, group=group, command=command
+        )
         try:
             response = await self._stub(name).Propose(
                 request, timeout=timeout_s, metadata=self._channels.metadata
@@ -73,13 +74,11 @@ class GroupClient:
         Raises:
             KvorumError: it is not the leader or did not respond.
         """
-        request = group_pb2.BarrierRequest(context=self._context(), group=group)
-        try:
+        request = group_pb2.BarrierRequest(context=self._request_context, group=group)
+        with rpc_errors(name):
             response = await self._stub(name).Barrier(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, name) from error
         return response.index
 
     async def submit(
@@ -96,7 +95,7 @@ class GroupClient:
         """
         kind, body = what
         request = group_pb2.SubmitRequest(
-            context=self._context(), group=group, kind=kind, body=body
+            context=self._request_context, group=group, kind=kind, body=body
         )
         try:
             response = await self._stub(name).Submit(
@@ -112,13 +111,11 @@ class GroupClient:
         Raises:
             KvorumError: it timed out or did not respond.
         """
-        request = group_pb2.SettleRequest(context=self._context(), revision=revision)
-        try:
+        request = group_pb2.SettleRequest(context=self._request_context, revision=revision)
+        with rpc_errors(name):
             await self._stub(name).Settle(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, name) from error
 
     async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
         """Yield the control updates after `revision` as `name` applies them.
@@ -126,7 +123,7 @@ class GroupClient:
         Raises:
             KvorumError: `name` is unreachable or not in the control group.
         """
-        request = group_pb2.FollowRequest(context=self._context(), revision=revision)
+        request = group_pb2.FollowRequest(context=self._request_context, revision=revision)
         call = self._stub(name).Follow(request, metadata=self._channels.metadata)
         try:
             async for step in call:
@@ -135,11 +132,6 @@ class GroupClient:
             raise status.from_rpc_error(error, name) from error
         finally:
             call.cancel()
-
-    def _context(self) -> common_pb2.RequestContext:
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION, map_digest=self._map_digest
-        )
 
     def _stub(self, name: str) -> group_pb2_grpc.GroupServiceAsyncStub:
         stub = self._stubs.get(name)

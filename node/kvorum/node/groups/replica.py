@@ -27,6 +27,7 @@ from kvorum.consensus.machines import (
     restamped,
 )
 from kvorum.consensus.machines.command import CLIENT_BYTES
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -148,7 +149,7 @@ class ProposalRetrier:
             OutcomeUnknownError: the deadline passed and an attempt may have been applied.
             KvorumError: it was not applied.
         """
-        wait_s = 0.02
+        backoff = Backoff(0.02, 0.2)
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -160,10 +161,10 @@ class ProposalRetrier:
                 if isinstance(error, OverloadedError) and not self.is_open:
                     raise
                 last = error
+            wait_s = backoff.next_s()
             if loop.time() + wait_s >= ends_s:
                 raise self._gave_up(last) from last
             await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, 0.2)
 
     def _gave_up(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
         if self.is_open:
@@ -304,8 +305,9 @@ class ReplicaGroup(Generic[M]):
         """
         if not isinstance(self._consensus, EmbeddedConsensus):
             raise InvalidArgumentError(
-                f"group {self.name} uses the etcd backend, which needs no readmission",
+                f"group {self.name} uses the etcd backend",
                 field="group",
+                hint="only the embedded backend needs readmission",
             )
         if not self.is_leader:
             leader = self.leader()

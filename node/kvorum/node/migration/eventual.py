@@ -6,15 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
-import grpc.aio
-
-from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
+from kvorum.node.cluster.channels import request_context, rpc_errors
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration.context import MigrationContext
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
-from kvorum.v1 import common_pb2, shard_pb2, shard_pb2_grpc, status
+from kvorum.v1 import shard_pb2, shard_pb2_grpc
 
 CALL_S: Final = 50.0
 """RPC timeout: a few seconds of work, and the rest for the replication queues to drain."""
@@ -41,7 +39,7 @@ class MoveClient:
 
     def __init__(self, context: MigrationContext) -> None:
         self._channels = context.channels
-        self._identity = context.lifecycle.identity
+        self._request_context = request_context(context.lifecycle.identity.map_digest)
         self._stubs: dict[str, shard_pb2_grpc.MoveServiceAsyncStub] = {}
 
     async def bring(
@@ -49,13 +47,13 @@ class MoveClient:
     ) -> shard_pb2.BringResponse:
         """Have a member backfill the other shard, at 1/`share` of the rate limit."""
         request = shard_pb2.BringRequest(
-            context=self._context(), order=_order(order, share), scope=scope
+            context=self._request_context, order=_order(order, share), scope=scope
         )
         return await self._call(member, self._stub(member).Bring, request)
 
     async def leave(self, member: Member, order: Order, share: int = 1) -> shard_pb2.LeaveResponse:
         """Have a member drop a batch's slots."""
-        request = shard_pb2.LeaveRequest(context=self._context(), order=_order(order, share))
+        request = shard_pb2.LeaveRequest(context=self._request_context, order=_order(order, share))
         return await self._call(member, self._stub(member).Leave, request)
 
     async def _call(
@@ -64,16 +62,8 @@ class MoveClient:
         method: Callable[..., Awaitable[AnswerT]],
         request: Any,  # noqa: ANN401  # depends on the method
     ) -> AnswerT:
-        try:
+        with rpc_errors(member.name):
             return await method(request, timeout=CALL_S, metadata=self._channels.metadata)
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, member.name) from error
-
-    def _context(self) -> common_pb2.RequestContext:
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION,
-            map_digest=self._identity.map_digest,
-        )
 
     def _stub(self, member: Member) -> shard_pb2_grpc.MoveServiceAsyncStub:
         stub = self._stubs.get(member.name)

@@ -8,6 +8,7 @@ fetch them from the source's; see `MigrationFetcher`.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -17,8 +18,9 @@ from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard.slot_export import Discard, Import
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
-from kvorum.core import limits
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
+from kvorum.core.rate_limiter import RateLimiter
+from kvorum.node.cluster.channels import request_context
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import members_of, shard_group
 from kvorum.node.groups.housekeeping import ZONES_MIN
@@ -26,7 +28,7 @@ from kvorum.node.migration.context import MigrationContext, throttle_of
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import ACTIVE_MAX
-from kvorum.v1 import common_pb2, status, strong_pb2, strong_pb2_grpc
+from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
 
 CALL_S: Final = 5.0
 """Timeout for one command."""
@@ -77,6 +79,7 @@ class RemoteShards:
         self._groups = context.groups
         self._map = context.standing.map
         self._identity = context.lifecycle.identity
+        self._request_context = request_context(context.lifecycle.identity.map_digest)
         self._channels = context.channels
         self._stubs: dict[str, strong_pb2_grpc.PassageServiceAsyncStub] = {}
 
@@ -103,7 +106,7 @@ class RemoteShards:
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
         """See `ShardAccess.export`."""
         request = strong_pb2.ExportSlotsRequest(
-            context=self._context(), slots=slots, after_revision=after
+            context=self._request_context, slots=slots, after_revision=after
         )
         last: KvorumError = UnavailableError(f"shard {shard} has no member")
         for member in self._members(shard):
@@ -129,7 +132,9 @@ class RemoteShards:
         """See `ShardAccess.fetch`."""
         members = self._members(shard)
         request = strong_pb2.FetchSlotsRequest(
-            context=self._context(), slots=slots, bytes_per_s=max(bytes_per_s // len(members), 1)
+            context=self._request_context,
+            slots=slots,
+            bytes_per_s=max(bytes_per_s // len(members), 1),
         )
         return await asyncio.gather(*(self._missing(member, request) for member in members))
 
@@ -147,11 +152,6 @@ class RemoteShards:
         entry = self._groups.view.leaders.get(shard)
         leader = "" if entry is None else entry.node
         return sorted(members_of(self._map, shard), key=lambda member: member.name != leader)
-
-    def _context(self) -> common_pb2.RequestContext:
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION, map_digest=self._identity.map_digest
-        )
 
     def _stub(self, member: Member) -> strong_pb2_grpc.PassageServiceAsyncStub:
         stub = self._stubs.get(member.name)
@@ -251,12 +251,13 @@ class StrongMigrator:
         """Copy changes after a revision, 0 for all; return False if the feed has dropped them."""
         source, target, slots = order.batch
         loop, revision = asyncio.get_running_loop(), 0
+        limiter = RateLimiter(order.bytes_per_s or math.inf)
         async for answer in self._shards.export(source, slots, after):
             if answer.outrun:
                 return False
             revision = revision or answer.revision
             if answer.page:
-                due_s = loop.time() + len(answer.page) / max(order.bytes_per_s, 1)
+                due_s = loop.time() + limiter.reserve(len(answer.page), loop.time())
                 body = Import(order.fence, slots, answer.page).encode()
                 _check(await self._shards.submit(target, Kind.IMPORT, body), target)
                 if order.bytes_per_s:

@@ -17,9 +17,8 @@ from typing import Final, NamedTuple
 
 import grpc.aio
 
-from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BUCKETS,
@@ -40,7 +39,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
+from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
 
 CALL_S: Final = 5.0
 
@@ -103,7 +102,7 @@ class ReplicaComparer:
         self._peer = peer
         self._metadata = channels.metadata
         self._driver = driver
-        self._lifecycle = lifecycle
+        self._request_context = request_context(lifecycle.identity.map_digest)
         self._stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
             replication_pb2_grpc.ReplicationServiceStub(channels.open(peer))
         )
@@ -162,7 +161,7 @@ class ReplicaComparer:
             KvorumError: the RPC failed.
         """
         request = replication_pb2.AuditRequest(
-            context=self._context(),
+            context=self._request_context,
             tenant=namespace.tenant,
             namespace=namespace.name,
             claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
@@ -184,12 +183,10 @@ class ReplicaComparer:
 
     async def _digest(self, namespace: NamespaceId) -> NamespaceDigest:
         request = replication_pb2.DigestRequest(
-            context=self._context(), tenant=namespace.tenant, namespace=namespace.name
+            context=self._request_context, tenant=namespace.tenant, namespace=namespace.name
         )
-        try:
+        with rpc_errors(self._peer.name):
             answer = await self._stub.Digest(request, timeout=CALL_S, metadata=self._metadata)
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, self._peer.name) from error
         sums = tuple(answer.sums)
         if len(sums) != BUCKETS:
             raise InvalidArgumentError(
@@ -203,24 +200,16 @@ class ReplicaComparer:
         buckets = {slot % BUCKETS for slot in ask.slots}
         is_whole = len(ask.slots) == sum(len(slots_of(bucket)) for bucket in buckets)
         request = replication_pb2.OutlineRequest(
-            context=self._context(),
+            context=self._request_context,
             tenant=namespace.tenant,
             namespace=namespace.name,
             buckets=buckets if is_whole else (),
             slots=() if is_whole else ask.slots,
             width=ask.width,
         )
-        try:
+        with rpc_errors(self._peer.name):
             answer = await self._stub.Outline(request, timeout=CALL_S, metadata=self._metadata)
-        except grpc.aio.AioRpcError as error:
-            raise status.from_rpc_error(error, self._peer.name) from error
         return answer.sketch
-
-    def _context(self) -> common_pb2.RequestContext:
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION,
-            map_digest=self._lifecycle.identity.map_digest,
-        )
 
 
 def _width(differences: float) -> int:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from kvorum.core.backoff import Backoff
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId, Snapshot
 from kvorum.placement import Member, split_address
@@ -51,13 +52,13 @@ class CompressionPolicy:
     After a poor sample, compression is suspended with exponential backoff.
     """
 
-    __slots__ = ("_payload_bytes", "_rest_s", "_resting_until_s", "_saved_bytes", "_took_s")
+    __slots__ = ("_backoff", "_payload_bytes", "_resting_until_s", "_saved_bytes", "_took_s")
 
     def __init__(self) -> None:
         self._payload_bytes = 0
         self._saved_bytes = 0
         self._took_s = 0.0
-        self._rest_s = REST_S_MIN
+        self._backoff = Backoff(REST_S_MIN, REST_S_MAX)
         self._resting_until_s = 0.0
 
     def is_worth(self, now_s: float) -> bool:
@@ -76,10 +77,9 @@ class CompressionPolicy:
             and self._saved_bytes >= SAVED_PER_S_MIN * self._took_s
         )
         if is_thrifty:
-            self._rest_s = REST_S_MIN
+            self._backoff.reset()
         else:
-            self._resting_until_s = now_s + self._rest_s
-            self._rest_s = min(2 * self._rest_s, REST_S_MAX)
+            self._resting_until_s = now_s + self._backoff.next_s()
         self._payload_bytes = self._saved_bytes = 0
         self._took_s = 0.0
 

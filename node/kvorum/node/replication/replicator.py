@@ -18,9 +18,9 @@ from typing import Final
 
 import grpc.aio
 
-from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.core.rate_limiter import RateLimiter
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import AbsenceTracker, Membership, MemberState
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
@@ -85,7 +85,7 @@ class Refetcher:
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
-        self._bytes_per_s = bytes_per_s
+        self._limiter = RateLimiter(bytes_per_s)
         self._waiting: dict[tuple[NamespaceId, bytes], Refetch] = {}
         self._coming: frozenset[bytes] = frozenset()
         self._wake = asyncio.Event()
@@ -121,8 +121,9 @@ class Refetcher:
             if not self._waiting:
                 self._wake.clear()
             # Always pause: blocks that no peer has still cost RPCs.
-            owed_s = sum(one.size_bytes for one in batch) / self._bytes_per_s
-            await asyncio.sleep(max(owed_s, _POLL_S))
+            size_bytes = sum(one.size_bytes for one in batch)
+            wait_s = self._limiter.reserve(size_bytes, asyncio.get_running_loop().time())
+            await asyncio.sleep(max(wait_s, _POLL_S))
 
     def _take(self) -> list[Refetch]:
         """Dequeue a batch of blocks from one namespace."""
@@ -177,10 +178,7 @@ class Refetcher:
     def _request(self, wanted: Sequence[Refetch]) -> replication_pb2.ResendRequest:
         space = wanted[0].namespace
         return replication_pb2.ResendRequest(
-            context=common_pb2.RequestContext(
-                protocol_version=limits.PROTOCOL_VERSION,
-                map_digest=self._lifecycle.identity.map_digest,
-            ),
+            context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
             tenant=space.tenant,
             namespace=space.name,

@@ -20,10 +20,11 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
-from kvorum.core import limits
+from kvorum.core.backoff import Backoff
 from kvorum.core.checksum import verify
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.core.rate_limiter import RateLimiter
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
@@ -81,7 +82,6 @@ Also capped at a quarter of the queue's capacity, so that backfill never evicts 
 PLACE_S: Final = 20.0
 """Timeout for backfill to get space in a queue; the peer may be down for a long time."""
 _POLL_S: Final = 0.01
-_LATE_S_MAX: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -329,12 +329,14 @@ class ReplicationStream:
 
     async def run(self) -> None:
         """Replicate, reconnecting as needed, until cancelled."""
-        backoff_s = BACKOFF_S_MIN
+        backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
+        delay_s = backoff.next_s()
         while True:
             if self.is_up:
-                worked = await self._session()
-                backoff_s = BACKOFF_S_MIN if worked else min(2 * backoff_s, BACKOFF_S_MAX)
-            await asyncio.sleep(backoff_s)
+                if await self._session():
+                    backoff.reset()
+                delay_s = backoff.next_s()
+            await asyncio.sleep(delay_s)
 
     async def _session(self) -> bool:
         """Replicate until the connection breaks; return whether the peer ever responded."""
@@ -447,11 +449,7 @@ class ReplicationStream:
     def _opening(self) -> replication_pb2.ReplicateRequest:
         return replication_pb2.ReplicateRequest(
             open=replication_pb2.ReplicateOpen(
-                context=common_pb2.RequestContext(
-                    protocol_version=limits.PROTOCOL_VERSION,
-                    map_digest=self._lifecycle.identity.map_digest,
-                    incarnation=self._membership.incarnation(self.peer.name),
-                ),
+                context=request_context(self._lifecycle.identity.map_digest, self.life),
                 sender=self._lifecycle.answerer(),
             )
         )
@@ -483,10 +481,9 @@ class BackfillThrottle:
     """
 
     def __init__(self, config: NodeConfig, bytes_per_s: int) -> None:
-        self._bytes_per_s = bytes_per_s
+        self._limiter = RateLimiter(bytes_per_s)
         self._entries_max = min(QUEUED_MAX, max(config.pipe_entries_max // 4, 1))
         self._bytes_max = min(QUEUED_BYTES, config.pipe_bytes_max // 4)
-        self._owed_s = 0.0
 
     async def offer(self, link: ReplicationStream, effect: Replicate | ReplicateTombstone) -> None:
         """Queue a block or a tombstone once the queue has space, then wait for the rate limit.
@@ -505,12 +502,9 @@ class BackfillThrottle:
             await asyncio.sleep(_POLL_S)
         link.offer(effect)
         if isinstance(effect, Replicate):
-            self._owed_s += effect.size_bytes / self._bytes_per_s
-        if self._owed_s > _POLL_S:
-            owed_s, self._owed_s = self._owed_s, 0.0
-            due_s = loop.time() + owed_s
-            await asyncio.sleep(owed_s)
-            self._owed_s -= min(loop.time() - due_s, _LATE_S_MAX)
+            wait_s = self._limiter.reserve(effect.size_bytes, loop.time())
+            if wait_s > _POLL_S:  # shorter waits carry over to the next block
+                await asyncio.sleep(wait_s)
 
     def is_used_up(self, link: ReplicationStream) -> bool:
         """Whether a stream's queue is too long to add backfill."""

@@ -180,7 +180,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         self._desk.lifecycle.require_serving()
         proto_conversion.check_put(opening, self._part_bytes_max)
         record = self._driver.namespace(namespace)
-        _check_fingerprint(opening, record)
+        _check_digest(opening.namespace.fingerprint_digest, record, "open.")
         return record, self._owned(item.block for item in opening.items)
 
     async def Delete(
@@ -378,16 +378,18 @@ def _extras(message: cache_pb2.KeyExtras) -> KeyExtras:
 
 def _opening(frame: Frame[cache_pb2.PutRequest] | None) -> cache_pb2.PutOpen:
     if frame is None or not frame.head.HasField("open"):
-        raise InvalidArgumentError("the first message of a store must set open", field="open")
+        raise InvalidArgumentError(
+            "the first message of a store must set open",
+            field="open",
+            hint="send the open message first",
+        )
     if frame.payload.nbytes or frame.head.chunks:
         raise InvalidArgumentError(
-            "the open message of a store must not carry payload", field="payload"
+            "the open message of a store must not carry payload",
+            field="payload",
+            hint="send payload in later messages",
         )
     return frame.head.open
-
-
-def _check_fingerprint(opening: cache_pb2.PutOpen, record: NamespaceRecord) -> None:
-    _check_digest(opening.namespace.fingerprint_digest, record, "open.")
 
 
 def _check_digest(digest: bytes, record: NamespaceRecord, field: str = "") -> None:

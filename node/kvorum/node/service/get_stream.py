@@ -15,7 +15,6 @@ from typing import Final, TypeAlias
 from kvorum.core.checksum import verify
 from kvorum.core.errors import (
     ChecksumError,
-    InvalidArgumentError,
     NamespaceNotFoundError,
     OverloadedError,
 )
@@ -31,7 +30,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import FetchCold
-from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.service.proto_conversion import check_frame_range, miss_value
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
@@ -161,7 +160,7 @@ class GetStream:
         if isinstance(span, Miss):
             await self._send_miss(index, span)
             return
-        _check_range(index, item, span)
+        check_frame_range(index, item, len(span.frame_sizes))
         part = _Part(span, item, self._driver.span(span.offset, span.size))
         try:
             verify(part.data, part.frame_sizes, part.frame_crc32c)
@@ -209,14 +208,3 @@ class GetStream:
             self._granted.discard(grant_id)
             self._driver.post(EndRead(grant_id))
         self._packed.clear()
-
-
-def _check_range(index: int, item: cache_pb2.GetItem, span: PartSpan) -> None:
-    frames = len(span.frame_sizes)
-    for name in ("frame_begin", "frame_end"):
-        if getattr(item, name) > frames - (name == "frame_begin"):
-            raise InvalidArgumentError(
-                f"{name} {getattr(item, name)} is out of range",
-                field=f"items[{index}].{name}",
-                limit=f"the part has {frames} frames",
-            )

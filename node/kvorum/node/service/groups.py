@@ -92,4 +92,8 @@ def _kind(number: int) -> Kind:
     try:
         return Kind(number)
     except ValueError:
-        raise InvalidArgumentError(f"unknown command kind {number}", field="kind") from None
+        raise InvalidArgumentError(
+            f"unknown command kind {number}",
+            field="kind",
+            hint="check that all nodes run the same release",
+        ) from None

@@ -119,11 +119,6 @@ class Admission:
         self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
         self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
 
-    @property
-    def refused(self) -> int:
-        """Calls rejected by any limit since startup."""
-        return self.calls.refused + self.gets.refused + self.puts.refused
-
 
 @dataclass(frozen=True, slots=True)
 class _Malformed:

@@ -22,12 +22,11 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import named_slot
-from kvorum.core.validation import check_name
+from kvorum.core.validation import check_name, check_range
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.eventual_values import LastWriterValues
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.service.proto_conversion import check_range
 from kvorum.node.strong.named_values import ValueName, WatchUpdate, WriteResult, changed, size_of
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
@@ -60,7 +59,11 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         """Write a value, if its condition holds."""
         first = await anext(aiter(requests), None)
         if first is None or not first.HasField("open"):
-            raise InvalidArgumentError("the first message of a write must set open", field="open")
+            raise InvalidArgumentError(
+                "the first message of a write must set open",
+                field="open",
+                hint="send the open message first",
+            )
         opening = first.open
         target = self._target(opening.context, opening.ref, context)
         when = _condition(opening)

@@ -29,17 +29,12 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import tenant_salt
 from kvorum.core.limits import NAMESPACES_MAX
-from kvorum.core.validation import check_name
+from kvorum.core.validation import check_name, check_range
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, remaining_s
-from kvorum.node.service.proto_conversion import (
-    check_range,
-    fingerprint_of,
-    namespace_message,
-    policy_of,
-)
+from kvorum.node.service.proto_conversion import fingerprint_of, namespace_message, policy_of
 from kvorum.placement import DEFAULT_TENANT
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 

@@ -12,7 +12,13 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.codec_policy import codec_policy_of
-from kvorum.core.errors import FingerprintError, InvalidArgumentError, KvorumError, TooLargeError
+from kvorum.core.errors import (
+    FingerprintError,
+    InvalidArgumentError,
+    KvorumError,
+    NotOwnerError,
+    TooLargeError,
+)
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.validation import (
@@ -33,22 +39,6 @@ from kvorum.node.engine.events import (
     WriteReply,
 )
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2, replication_pb2, status
-
-__all__ = [
-    "INDEX_MAX",
-    "check_block",
-    "check_blocks",
-    "check_count",
-    "check_get",
-    "check_key",
-    "check_lease",
-    "check_lookup",
-    "check_namespace",
-    "check_payload",
-    "check_put",
-    "check_range",
-    "check_replica",
-]
 
 _LEASE_MS_MAX: Final = round(limits.LEASE_S_MAX * 1000)
 INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX // limits.BLOCK_TOKENS_MULTIPLE - 1
@@ -72,6 +62,7 @@ def check_payload(size: int, lengths: Sequence[int]) -> None:
         raise InvalidArgumentError(
             f"chunk lengths total {sum(lengths)} bytes, but the payload has {size}",
             field="chunks.length",
+            hint="the chunks must cover the payload exactly",
         )
 
 
@@ -144,6 +135,26 @@ def check_get(request: cache_pb2.GetRequest) -> None:
         if item.frame_end:
             low = item.frame_begin + 1
             check_range(item.frame_end, low, limits.PART_FRAMES_MAX, f"{field}.frame_end")
+
+
+def check_frame_range(index: int, item: cache_pb2.GetItem, frames: int) -> None:
+    """Check that a read's frame range lies within a part of `frames` frames."""
+    for name in ("frame_begin", "frame_end"):
+        if getattr(item, name) > frames - (name == "frame_begin"):
+            raise InvalidArgumentError(
+                f"{name} {getattr(item, name)} is out of range",
+                field=f"items[{index}].{name}",
+                limit=f"the part has {frames} frames",
+            )
+
+
+def not_owned(index: int) -> NotOwnerError:
+    """Return the error for a store item whose slot belongs to another shard."""
+    return NotOwnerError(
+        "the slot belongs to another shard",
+        field=f"open.items[{index}].block.slot",
+        hint="refresh the cluster map",
+    )
 
 
 def check_put(request: cache_pb2.PutOpen, part_bytes_max: int) -> None:

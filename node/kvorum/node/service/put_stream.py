@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 import grpc.aio
 
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     InvalidArgumentError,
     KvorumError,
-    NotOwnerError,
     OverloadedError,
     TooLargeError,
 )
+from kvorum.core.validation import check_count
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     AbortWriteBatch,
@@ -34,7 +34,7 @@ from kvorum.node.engine.events import (
     WriteSpan,
 )
 from kvorum.node.service.interceptor import Context
-from kvorum.node.service.proto_conversion import check_count, check_payload
+from kvorum.node.service.proto_conversion import check_payload, not_owned
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
@@ -54,11 +54,8 @@ class PartWriter:
     ) -> None:
         self.written = 0
         self._view = view
-        self._frame_sizes = frame_sizes
         self._frame_crc32c = frame_crc32c
-        self._frame = 0
-        self._left = frame_sizes[0]
-        self._crc = 0
+        self._sums = FrameSums(frame_sizes)
 
     @property
     def complete(self) -> bool:
@@ -78,30 +75,8 @@ class PartWriter:
         target = self._view[offset:end]
         target[:] = data
         self.written = end
-        self._check(target)
-
-    def _check(self, data: memoryview) -> None:
-        """Check what now lies in the arena, not what lay in the message."""
-        start = 0
-        while start < data.nbytes:
-            piece = data[start : start + self._left]
-            self._crc = crc32c(piece, self._crc)
-            self._left -= piece.nbytes
-            start += piece.nbytes
-            if not self._left:
-                self._end_frame()
-
-    def _end_frame(self) -> None:
-        if self._crc != self._frame_crc32c[self._frame]:
-            raise ChecksumError(
-                f"frame {self._frame} of {len(self._frame_sizes)} has another CRC-32C than "
-                "announced",
-                field="payload",
-            )
-        self._frame += 1
-        self._crc = 0
-        if self._frame < len(self._frame_sizes):
-            self._left = self._frame_sizes[self._frame]
+        self._sums.update(target)  # checksum the arena copy, not the message
+        self._sums.verify(self._frame_crc32c)
 
 
 def check_next(written: int, offset: int, size: int, whole: int) -> None:
@@ -143,7 +118,7 @@ class PutStream:
         self._opening = opening
         self._arriving: dict[int, _IncomingItem] = {}
         self._results: dict[int, WriteReply | KvorumError] = {
-            index: _not_owned(index) for index, ours in enumerate(owned) if not ours
+            index: not_owned(index) for index, ours in enumerate(owned) if not ours
         }
 
     async def take_all(self, frames: AsyncIterator[Frame[cache_pb2.PutRequest]]) -> None:
@@ -159,18 +134,6 @@ class PutStream:
             complete = await self._place(frame)
             del frame
             await self._commit(complete)
-
-    async def take(self, frame: Frame[cache_pb2.PutRequest]) -> None:
-        """Take one message's payload.
-
-        What is wrong with one item refuses that item; the others go on.
-
-        Raises:
-            InvalidArgumentError: the message does not fit the stream, so that nothing behind it
-                can be understood.
-            TooLargeError: more than 1 MiB of payload.
-        """
-        await self._commit(await self._place(frame))
 
     async def _place(self, frame: Frame[cache_pb2.PutRequest]) -> Sequence[int]:
         """Copy a message's payload to the arena and return the items that it completes."""
@@ -289,7 +252,11 @@ def _write_item(item: cache_pb2.PutItem) -> WriteItem:
 def check_frame(frame: Frame[cache_pb2.PutRequest], items: int) -> None:
     """Check a payload message of a store that declared `items` items."""
     if frame.head.HasField("open"):
-        raise InvalidArgumentError("only the first message of a store may set open", field="open")
+        raise InvalidArgumentError(
+            "only the first message of a store may set open",
+            field="open",
+            hint="start a new call for another store",
+        )
     check_count(frame.head.chunks, limits.BATCH_ITEMS_MAX, "chunks", low=0)
     check_payload(frame.payload.nbytes, [chunk.length for chunk in frame.head.chunks])
     for index, chunk in enumerate(frame.head.chunks):
@@ -307,12 +274,4 @@ def _incomplete(index: int, written: int, item: cache_pb2.PutItem) -> InvalidArg
         f"incomplete item: received {written} of {size} bytes",
         field=f"open.items[{index}]",
         limit=f"{size} bytes",
-    )
-
-
-def _not_owned(index: int) -> NotOwnerError:
-    return NotOwnerError(
-        "the slot belongs to another shard",
-        field=f"open.items[{index}].block.slot",
-        hint="refresh the cluster map",
     )

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -31,6 +31,7 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     UnavailableError,
 )
+from kvorum.core.validation import check_count, check_range
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.prefix_pruner import handle_prune
 from kvorum.node.driver import AsyncDriver
@@ -56,12 +57,7 @@ from kvorum.node.ipc.messages import Settle
 from kvorum.node.replication.compression import WIRE_CODECS
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
-from kvorum.node.service.proto_conversion import (
-    check_count,
-    check_payload,
-    check_range,
-    check_replica,
-)
+from kvorum.node.service.proto_conversion import check_payload, check_replica
 from kvorum.node.service.put_stream import PartWriter, check_next
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame
@@ -112,6 +108,7 @@ class CompressedPartWriter:
         self._view = view
         self._frame_sizes = frame_sizes
         self._frame_crc32c = frame_crc32c
+        self._sums = FrameSums(frame_sizes)
         self._travelling = travelling
         self._size = sum(travelling.sizes)
         self._frame = 0
@@ -147,12 +144,8 @@ class CompressedPartWriter:
             target[:] = data
         else:
             self._travelling.expand(data, target)
-        if crc32c(target) != self._frame_crc32c[self._frame]:
-            raise ChecksumError(
-                f"frame {self._frame} of {len(self._frame_sizes)} has another CRC-32C than "
-                "announced",
-                field="payload",
-            )
+        self._sums.update(target)
+        self._sums.verify(self._frame_crc32c)
         self._filled += size
         self._frame += 1
 
@@ -610,6 +603,8 @@ def _opening(
 ) -> replication_pb2.ReplicateOpen:
     if frame is None or not frame.head.HasField("open"):
         raise InvalidArgumentError(
-            "the first message of a replication stream must set open", field="open"
+            "the first message of a replication stream must set open",
+            field="open",
+            hint="send the open message first",
         )
     return frame.head.open

@@ -217,7 +217,7 @@ class Fanout:
             return None
         if not self._is_open:
             self._is_open = True
-            head.open.context.CopyFrom(self._remotes[0].peer.context())
+            head.open.context.CopyFrom(self._remotes[0].peer.request_context)
             head.open.payloads.extend(item.payload.to_message() for item in self._items)
         return _Message(encode(Frame(head, pieces=pieces)), len(head.ends))
 

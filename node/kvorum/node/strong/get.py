@@ -16,10 +16,10 @@ from typing import Final, TypeAlias
 
 from kvorum.consensus.machines import NamespaceEntry
 from kvorum.consensus.machines.shard.manifests import Manifest
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.node.engine.events import Miss
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
-from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.service.proto_conversion import check_frame_range, miss_value
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload, PayloadId, block_digest
@@ -291,13 +291,7 @@ class _PartSender:
     def __init__(self, index: int, item: cache_pb2.GetItem, payload: Payload) -> None:
         frames = len(payload.frame_sizes)
         end = item.frame_end or frames
-        for name in ("frame_begin", "frame_end"):
-            if getattr(item, name) > frames - (name == "frame_begin"):
-                raise InvalidArgumentError(
-                    f"{name} {getattr(item, name)} is out of range",
-                    field=f"items[{index}].{name}",
-                    limit=f"the part has {frames} frames",
-                )
+        check_frame_range(index, item, frames)
         self.sent = 0
         self.codec = payload.codec
         self.frame_sizes = payload.frame_sizes[item.frame_begin : end]

@@ -9,12 +9,11 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
-from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, strong_pb2
+from kvorum.v1 import strong_pb2
 from kvorum.v1.frames import Frame, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
 
@@ -34,18 +33,12 @@ class PeerClient:
     def __init__(self, member: Member, bit: int, channels: PeerChannels, map_digest: bytes) -> None:
         self.member = member
         self.bit = bit
-        self._map_digest = map_digest
+        self.request_context = request_context(map_digest)
         self._metadata = channels.metadata
         channel = channels.open(member)
         self._stage = stage_frames(channel)
         self._idle: list[tuple[Staging, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
-
-    def context(self) -> common_pb2.RequestContext:
-        """Return the request context for calls to the peer."""
-        return common_pb2.RequestContext(
-            protocol_version=limits.PROTOCOL_VERSION, map_digest=self._map_digest
-        )
 
     def stage(self) -> Staging:
         """Take a stage stream from the pool or open one. The caller must release or cancel it."""
@@ -73,7 +66,7 @@ class PeerClient:
             KvorumError: the RPC failed.
         """
         request = strong_pb2.FetchRequest(
-            context=self.context(), write_id=payload_id.write_id, part=payload_id.part
+            context=self.request_context, write_id=payload_id.write_id, part=payload_id.part
         )
         call = self._fetch(request, metadata=self._metadata, timeout=deadline_s)
         try:

@@ -241,5 +241,9 @@ async def _next(
 
 def _opening(frame: Frame[strong_pb2.StageRequest]) -> strong_pb2.StageOpen:
     if not frame.head.HasField("open"):
-        raise InvalidArgumentError("the first message of a staging must set open", field="open")
+        raise InvalidArgumentError(
+            "the first message of a staging must set open",
+            field="open",
+            hint="send the open message first",
+        )
     return frame.head.open

@@ -27,10 +27,10 @@ from kvorum.consensus.machines.shard.manifests import WRITE_ID_BYTES, Manifest
 from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
-    NotOwnerError,
     OverloadedError,
     UnavailableError,
 )
+from kvorum.node.service.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.fanout import Fanout, PayloadChunk
@@ -213,7 +213,7 @@ class StrongPut:
     def _place(self, index: int, *, ours: bool) -> None:
         item = self._opening.items[index]
         if not self._context.writes(item.block.slot, is_mapped=ours):
-            self.results[index] = _not_owner(index)
+            self.results[index] = not_owned(index)
             return
         if (
             self._condition(item)[0] is Condition.IF_ABSENT
@@ -389,7 +389,7 @@ class StrongPut:
             block = self._opening.items[index].block
             found = manifest_ops.find(self._machine, self._entry, block.key)
             if not self._context.reads(block.slot, is_mapped=True):
-                self.results[index] = _not_owner(index)
+                self.results[index] = not_owned(index)
             elif isinstance(found, Manifest):
                 self.results[index] = Stored(
                     cache_pb2.PUT_OUTCOME_ALREADY_STORED, found.version, found.zones
@@ -419,11 +419,3 @@ class StrongPut:
             self.results.setdefault(
                 index, UnavailableError("the store was aborted", field=f"open.items[{index}]")
             )
-
-
-def _not_owner(index: int) -> NotOwnerError:
-    return NotOwnerError(
-        "the slot belongs to another shard",
-        field=f"open.items[{index}].block.slot",
-        hint="refresh the cluster map",
-    )

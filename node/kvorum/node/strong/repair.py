@@ -28,6 +28,7 @@ from kvorum.consensus.machines.shard.manifests import PARTS, Manifest, manifest_
 from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED
 from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError
+from kvorum.core.rate_limiter import RateLimiter
 from kvorum.node.strong.context import StrongContext, named_records, payload_ids
 from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.named_values import as_manifest, named_payload
@@ -325,7 +326,7 @@ class MigrationFetcher:
             The number of entries that still lack a payload, excluding those lost everywhere.
         """
         machine, bits = self._context.group.machine, slot_export.encode_slot_set(slots)
-        left = looked = 0
+        limiter, left, looked = RateLimiter(bytes_per_s), 0, 0
         for number in range(slot_export.SECTIONS):
             kind, rows = slot_export.read_section(machine, number, bits)
             found = ((key, named_payload(kind, record)) for key, record in rows)
@@ -337,7 +338,7 @@ class MigrationFetcher:
                     continue
                 done = await asyncio.gather(*(self._fetch(kind, *one, end) for one in batch))
                 left += done.count(False)
-                due = begun + sum(one.size_bytes for _, one in batch) / bytes_per_s
+                due = begun + limiter.reserve(sum(one.size_bytes for _, one in batch), begun)
                 await asyncio.sleep(max(min(due, end) - time.monotonic(), 0))
             looked += slot_export.section_size(machine, number)
             if looked >= STEP_ENTRIES:
@@ -388,7 +389,7 @@ class Scrubber:
     ) -> None:
         self._store = store
         self._lost = lost
-        self._bytes_per_s = bytes_per_s
+        self._limiter = RateLimiter(bytes_per_s)
 
     async def run(self) -> NoReturn:
         """Go on until cancelled."""
@@ -414,7 +415,7 @@ class Scrubber:
                 continue  # removed during the scan
             try:
                 async for piece in self._store.pieces(payload_id):
-                    await asyncio.sleep(len(piece) / self._bytes_per_s)
+                    await asyncio.sleep(self._limiter.reserve(len(piece), time.monotonic()))
             except ChecksumError:
                 if self._store.find(payload_id) is not None:
                     await self._store.spoiled(payload_id)

@@ -33,7 +33,7 @@ async def test_a_plan_is_shown_made_followed_and_cancelled() -> None:
     state = await asked.state(CALL_S)
     assert (state.progress.slots, state.progress.moved, state.bytes_per_s) == (HALF, 0, 77)
     assert state.driver == ""
-    with pytest.raises(InvalidArgumentError, match="slots move already"):
+    with pytest.raises(InvalidArgumentError, match="already in progress"):
         await asked.rebalance(RebalanceTarget(remove=(0,)), CALL_S)
     first = control.log.entries[0]
     control.log.walk(first, MoveStep.SWITCH)
@@ -50,7 +50,7 @@ async def test_a_plan_that_would_move_nothing_is_none() -> None:
 
 
 async def test_who_is_no_member_of_the_control_group_says_so() -> None:
-    with pytest.raises(UnavailableError, match="no replica"):
+    with pytest.raises(UnavailableError, match="not a member"):
         await rebalancing(None).state(CALL_S)
 
 

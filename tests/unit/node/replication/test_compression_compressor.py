@@ -26,7 +26,7 @@ from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request
 from kvorum.v1.frames import encode as encode_message
 from tests.unit.core.codecs.frames import normal
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, put_frame, stand
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, put_frame, stand, take
 
 TENSORS = replace(
     OPAQUE,
@@ -66,7 +66,7 @@ async def store(
     stream = PutStream(made.near, SPACE, opening, [True])
     for offset in range(0, len(data), MIB):
         run = data[offset : offset + MIB]
-        await stream.take(put_frame((0, offset, len(run)), payload=run))
+        await take(stream, put_frame((0, offset, len(run)), payload=run))
     return one.block.key
 
 

@@ -28,4 +28,7 @@ async def test_a_namespace_whose_blocks_stay_at_their_writers_has_no_values() ->
     ):
         with pytest.raises(InvalidArgumentError) as error:
             await refused
-        assert (error.value.field, bool(error.value.limit)) == ("ref.namespace", True)
+        assert (error.value.field, bool(error.value.limit or error.value.hint)) == (
+            "ref.namespace",
+            True,
+        )

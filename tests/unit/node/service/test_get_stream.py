@@ -14,7 +14,7 @@ from kvorum.node.service.get_stream import GetStream
 from kvorum.node.service.put_stream import PutStream
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand, take
 
 DATA = random.Random(7).randbytes(3 * MIB)
 
@@ -28,7 +28,9 @@ async def stored(made: Stand, *items: cache_pb2.PutItem, payload: bytes) -> None
         for offset in range(0, size, MIB):
             length = min(MIB, size - offset)
             at = start + offset
-            await stream.take(put_frame((index, offset, length), payload=payload[at : at + length]))
+            await take(
+                stream, put_frame((index, offset, length), payload=payload[at : at + length])
+            )
         start += size
     stream.abort()
 

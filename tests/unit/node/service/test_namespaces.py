@@ -25,7 +25,7 @@ STRONG = Policy(3, tier=common_pb2.TIER_STRONG)
 def test_what_does_not_go_with_the_tier_is_refused(fields: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as error:
         next_policy(namespace_pb2.NamespacePolicy(**fields), STRONG, 3)
-    assert (error.value.field, bool(error.value.limit)) == (field, True)
+    assert (error.value.field, bool(error.value.limit or error.value.hint)) == (field, True)
 
 
 def test_the_tier_stays() -> None:

@@ -26,7 +26,7 @@ from kvorum.node.service.interceptor import Context
 from kvorum.node.service.put_stream import PutStream, messages
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.node.stand import MIB, SPACE, Stand, item, opening, put_frame, stand
+from tests.unit.node.stand import MIB, SPACE, Stand, item, opening, put_frame, stand, take
 
 DATA = random.Random(6).randbytes(3_000)
 
@@ -43,7 +43,7 @@ def outcomes(stream: PutStream) -> list[Outcome | ErrorCode]:
 async def test_items_packed_into_one_message_are_stored() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:], 500, 1_500))
-    await stream.take(put_frame((0, 0, 1_000), (1, 0, 2_000), payload=DATA))
+    await take(stream, put_frame((0, 0, 1_000), (1, 0, 2_000), payload=DATA))
     assert outcomes(stream) == [Outcome.STORED, Outcome.STORED]
     assert made.open_grants == 0
     assert made.driver.engine.status().blocks == 2
@@ -57,7 +57,7 @@ async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
     stream = begun(made, item(DATA))
     monkeypatch.setattr(made.near, "tell_all", AsyncMock(side_effect=OverloadedError("busy")))
     with pytest.raises(OverloadedError):
-        await stream.take(put_frame((0, 0, len(DATA)), payload=DATA))
+        await take(stream, put_frame((0, 0, len(DATA)), payload=DATA))
     stream.abort()
     assert made.open_grants == 0
     assert made.driver.engine.status().used_bytes == 0
@@ -66,11 +66,12 @@ async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
 async def test_interleaved_items_are_stored() -> None:
     made = stand()
     stream = begun(made, item(DATA[:2_000]), item(DATA[2_000:]))
-    await stream.take(
-        put_frame((0, 0, 1_000), (1, 0, 500), payload=DATA[:1_000] + DATA[2_000:2_500])
+    await take(
+        stream, put_frame((0, 0, 1_000), (1, 0, 500), payload=DATA[:1_000] + DATA[2_000:2_500])
     )
-    await stream.take(
-        put_frame((1, 500, 500), (0, 1_000, 1_000), payload=DATA[2_500:] + DATA[1_000:2_000])
+    await take(
+        stream,
+        put_frame((1, 500, 500), (0, 1_000, 1_000), payload=DATA[2_500:] + DATA[1_000:2_000]),
     )
     assert outcomes(stream) == [Outcome.STORED, Outcome.STORED]
 
@@ -79,9 +80,9 @@ async def test_memory_is_taken_only_for_bytes_that_came() -> None:
     """Goal: announcing much and sending nothing holds nothing."""
     made = stand()
     stream = begun(made, *(item(bytes(MIB)) for _ in range(100)))
-    await stream.take(put_frame((5, 0, 0), payload=b""))
+    await take(stream, put_frame((5, 0, 0), payload=b""))
     assert made.driver.engine.status().used_bytes == 0
-    await stream.take(put_frame((7, 0, 10), payload=bytes(10)))
+    await take(stream, put_frame((7, 0, 10), payload=bytes(10)))
     assert made.driver.engine.status().staged_bytes == MIB
     stream.abort()
     assert made.driver.engine.status().used_bytes == 0
@@ -92,7 +93,7 @@ async def test_a_stream_that_ends_early_refuses_what_is_incomplete(sent: int) ->
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:]))
     first, second = DATA[:1_000][:sent], DATA[1_000:][: max(sent - 1_000, 0)]
-    await stream.take(put_frame((0, 0, len(first)), (1, 0, len(second)), payload=first + second))
+    await take(stream, put_frame((0, 0, len(first)), (1, 0, len(second)), payload=first + second))
     complete = Outcome.STORED if sent >= 1_000 else ErrorCode.INVALID_ARGUMENT
     assert outcomes(stream) == [complete, ErrorCode.INVALID_ARGUMENT]
     error = stream.results()[1]
@@ -107,7 +108,7 @@ async def test_a_wrong_checksum_refuses_one_item_and_no_other() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]), item(DATA[2_000:]))
     wrong = DATA[:1_000] + b"x" * 1_000 + DATA[2_000:]
-    await stream.take(put_frame((0, 0, 1_000), (1, 0, 1_000), (2, 0, 1_000), payload=wrong))
+    await take(stream, put_frame((0, 0, 1_000), (1, 0, 1_000), (2, 0, 1_000), payload=wrong))
     assert outcomes(stream) == [Outcome.STORED, ErrorCode.CHECKSUM, Outcome.STORED]
     assert isinstance(stream.results()[1], ChecksumError)
     assert made.driver.engine.status().blocks == 2
@@ -116,8 +117,8 @@ async def test_a_wrong_checksum_refuses_one_item_and_no_other() -> None:
 async def test_bytes_out_of_order_refuse_one_item_and_what_follows_of_it_is_passed_over() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]))
-    await stream.take(put_frame((0, 500, 500), (1, 0, 1_000), payload=DATA[500:2_000]))
-    await stream.take(put_frame((0, 0, 500), payload=DATA[:500]))
+    await take(stream, put_frame((0, 500, 500), (1, 0, 1_000), payload=DATA[500:2_000]))
+    await take(stream, put_frame((0, 0, 500), payload=DATA[:500]))
     assert outcomes(stream) == [ErrorCode.INVALID_ARGUMENT, Outcome.STORED]
 
 
@@ -126,7 +127,7 @@ async def test_what_is_stored_already_is_said_so_and_its_bytes_are_passed_over()
     one = item(DATA)
     for expected in (Outcome.STORED, Outcome.ALREADY_STORED):
         stream = begun(made, one)
-        await stream.take(put_frame((0, 0, 3_000), payload=DATA))
+        await take(stream, put_frame((0, 0, 3_000), payload=DATA))
         assert outcomes(stream) == [expected]
     assert made.driver.engine.status().used_bytes == 3_072
 
@@ -134,7 +135,7 @@ async def test_what_is_stored_already_is_said_so_and_its_bytes_are_passed_over()
 async def test_an_item_of_another_shard_is_refused_and_the_others_go_on() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]), owned=[False, True])
-    await stream.take(put_frame((0, 0, 1_000), (1, 0, 1_000), payload=DATA[:2_000]))
+    await take(stream, put_frame((0, 0, 1_000), (1, 0, 1_000), payload=DATA[:2_000]))
     assert outcomes(stream) == [ErrorCode.NOT_OWNER, Outcome.STORED]
     assert isinstance(stream.results()[0], NotOwnerError)
 
@@ -143,7 +144,7 @@ async def test_an_item_that_finds_no_room_is_refused_and_the_others_go_on() -> N
     """Method: the first item is larger than the arena; the second fits."""
     made = stand(memory=MIB)
     stream = begun(made, item(bytes(2 * MIB)), item(DATA))
-    await stream.take(put_frame((0, 0, 10), (1, 0, 3_000), payload=bytes(10) + DATA))
+    await take(stream, put_frame((0, 0, 10), (1, 0, 3_000), payload=bytes(10) + DATA))
     results = outcomes(stream)
     assert results[1] is Outcome.STORED
     assert isinstance(stream.results()[0], ArenaFullError | TooLargeError)
@@ -166,11 +167,11 @@ async def test_a_message_that_does_not_fit_the_stream_ends_it(
 ) -> None:
     made = stand()
     stream = begun(made, item(DATA), item(DATA))
-    await stream.take(put_frame((0, 0, 100), payload=DATA[:100]))
+    await take(stream, put_frame((0, 0, 100), payload=DATA[:100]))
     with pytest.raises(InvalidArgumentError) as caught:
-        await stream.take(frame)
+        await take(stream, frame)
     assert caught.value.field == field
-    assert caught.value.limit
+    assert caught.value.limit or caught.value.hint
     stream.abort()
     assert made.open_grants == 0
     assert made.driver.engine.status().used_bytes == 0

@@ -28,7 +28,7 @@ from kvorum.node.service.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand, take
 
 DATA = random.Random(8).randbytes(3 * MIB)
 Messages = list[Frame[replication_pb2.ReplicateRequest]]
@@ -49,7 +49,7 @@ async def stored(made: Stand, data: bytes, *sizes: int) -> cache_pb2.PutItem:
     stream = PutStream(made.near, SPACE, opening(one), [True])
     for offset in range(0, len(data), MIB):
         run = data[offset : offset + MIB]
-        await stream.take(put_frame((0, offset, len(run)), payload=run))
+        await take(stream, put_frame((0, offset, len(run)), payload=run))
     return one
 
 

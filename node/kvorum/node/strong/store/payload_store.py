@@ -14,7 +14,6 @@ import os
 from collections import Counter
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
     Iterable,
@@ -26,16 +25,18 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeVar
 
 from kvorum.core.errors import (
     ArenaFullError,
     ChecksumError,
     InternalError,
     InvalidArgumentError,
+    KvorumError,
     TooLargeError,
 )
-from kvorum.node.runtime import looked_at
+from kvorum.node.storage.files import write_all
+from kvorum.node.storage.group_commit import GroupCommit
 from kvorum.node.strong.payload import (
     GRANULE_BYTES,
     Payload,
@@ -55,7 +56,6 @@ from kvorum.node.strong.store.segments import (
     Segments,
     disk_errors,
     read_at,
-    write_at,
 )
 
 _LOG: Final = logging.getLogger(__name__)
@@ -65,7 +65,6 @@ BATCH_RECORDS_MAX: Final = 512
 _LANES: Final = 2
 """Concurrent batches: the next is written while one is being synced."""
 
-Work: TypeAlias = "Callable[[Callable[[], list[CommitResult]]], Awaitable[list[CommitResult]]]"
 
 PIECE_BYTES: Final = 1 << 20
 """Maximum chunk size of a read."""
@@ -89,72 +88,6 @@ class IncomingPayload:
         self.held: memoryview | None = None
 
 
-class Syncing:
-    """Group commit for completed payloads.
-
-    Args:
-        segments: the files to write.
-        run_in_thread: runs a blocking call.
-        on_result: called on the event loop for each payload, even if its caller was cancelled.
-    """
-
-    def __init__(
-        self,
-        segments: Segments,
-        work: Work,
-        settle: Callable[[CompletedPayload, CommitResult], None],
-    ) -> None:
-        self._segments = segments
-        self._work = work
-        self._settle = settle
-        self._waiting: list[tuple[CompletedPayload, asyncio.Future[None]]] = []
-        self._lanes: set[asyncio.Task[None]] = set()
-
-    async def commit(self, whole: CompletedPayload) -> None:
-        """Make a payload durable, raising whatever `on_result` raises.
-
-        Cancellation does not stop the commit, so the index learns of every record on disk.
-        """
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        done.add_done_callback(looked_at)
-        self._waiting.append((whole, done))
-        if len(self._lanes) < _LANES:
-            self._lanes.add(asyncio.ensure_future(self._run()))
-        await asyncio.shield(done)
-
-    async def end(self) -> None:
-        """Wait for pending commits."""
-        while self._lanes:
-            await asyncio.wait(self._lanes)
-
-    async def _run(self) -> None:
-        try:
-            while self._waiting:
-                batch = self._waiting[:BATCH_RECORDS_MAX]
-                del self._waiting[:BATCH_RECORDS_MAX]
-                records = [whole for whole, _ in batch]
-                outcomes = await self._committed(records)
-                for (whole, done), outcome in zip(batch, outcomes, strict=True):
-                    try:
-                        self._settle(whole, outcome)
-                    except Exception as error:  # noqa: BLE001  # passed to the caller
-                        done.set_exception(error)
-                    else:
-                        done.set_result(None)
-        finally:
-            task = asyncio.current_task()
-            if task is not None:  # not in a callback: the next commit must start a new task
-                self._lanes.discard(task)
-
-    async def _committed(self, records: list[CompletedPayload]) -> list[CommitResult]:
-        try:
-            return await self._work(partial(self._segments.commit, records))
-        except Exception as error:  # noqa: BLE001  # otherwise the callers would wait forever
-            _LOG.exception("payload commit failed")
-            failed = PayloadDiskError(f"cannot write payloads: {error}", field="state_dir")
-            return [CommitResult(None, failed)] * len(records)
-
-
 class PayloadStore:
     """Stores, reads and removes payloads. Create it with `open` and use it on one event loop.
 
@@ -173,7 +106,9 @@ class PayloadStore:
         self.places = PayloadIndex()
         self._segments = segments
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="payload")
-        self._syncing = Syncing(segments, self.work, self._settle)
+        self._group_commit = GroupCommit(
+            self._commit_batch, items_max=BATCH_RECORDS_MAX, concurrency=_LANES
+        )
         self._checkpoints = recovery.Checkpointer(segments, self.work)
         self._readers: Counter[Extent] = Counter()
         self._doomed: set[Extent] = set()  # removed, but still being read
@@ -215,7 +150,7 @@ class PayloadStore:
 
     async def close(self) -> None:
         """Finish pending work, write a checkpoint and unlock the directory."""
-        await self._syncing.end()
+        await self._group_commit.drain()
         await self._checkpoints.end(self.places)
         await asyncio.to_thread(self._pool.shutdown, wait=True)
         await asyncio.to_thread(self._segments.close)
@@ -299,7 +234,7 @@ class PayloadStore:
                 incoming.extent = self._segments.reserve(incoming.offset + size)
                 incoming.fd = self._segments.open(incoming.extent.segment)
             with disk_errors("write a payload"):
-                write_at(incoming.fd, [data], incoming.extent.offset + incoming.offset + start)
+                write_all(incoming.fd, [data], incoming.extent.offset + incoming.offset + start)
 
         try:
             incoming.busy = self._pool.submit(write)
@@ -328,10 +263,21 @@ class PayloadStore:
         whole = CompletedPayload(
             payload, incoming.offset, incoming.held, incoming.extent, incoming.fd
         )
-        await self._syncing.commit(whole)
+        if (error := await self._group_commit.submit(whole)) is not None:
+            raise error
 
-    def _settle(self, whole: CompletedPayload, outcome: CommitResult) -> None:
-        """Add a committed payload to the index, or raise its error."""
+    async def _commit_batch(self, records: list[CompletedPayload]) -> list[KvorumError | None]:
+        """Write, sync and index payloads, even those whose callers were cancelled."""
+        try:
+            results = await self.work(partial(self._segments.commit, records))
+        except Exception as error:  # noqa: BLE001  # the state of the disk is unknown
+            _LOG.exception("payload commit failed")
+            failed = PayloadDiskError(f"cannot write payloads: {error}", field="state_dir")
+            results = [CommitResult(None, failed)] * len(records)
+        return list(map(self._settle, records, results))
+
+    def _settle(self, whole: CompletedPayload, outcome: CommitResult) -> KvorumError | None:
+        """Add a committed payload to the index, or return its error."""
         extent, error = outcome
         if error is None and self.broken is not None:  # a concurrent sync received the disk error
             error = self.broken
@@ -343,14 +289,14 @@ class PayloadStore:
                 self.used_bytes -= replaced.extent.room_bytes
                 self._let_go([replaced.extent])
             self._checkpoints.changed(self.places, 1)
-            return
+            return None
         self.used_bytes -= room_bytes(whole.offset + whole.payload.size_bytes)
         if isinstance(error, PayloadDiskError):
-            self._break(error)
-            self._check_disk()
+            self.broken = self.broken or error
+            return PayloadDiskError(self.broken.message, field=self.broken.field)
         if extent is not None:
             self._let_go([extent])
-        raise error or InternalError("payload commit returned neither an extent nor an error")
+        return error or InternalError("payload commit returned neither an extent nor an error")
 
     def abort(self, incoming: IncomingPayload) -> None:
         """Abort an unfinished payload. Has no effect after `finish` or `abort`."""

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ArenaFullError, ChecksumError
+from kvorum.node.storage.files import atomic_write
 from kvorum.node.strong.payload import GRANULE_BYTES, Payload
 from kvorum.node.strong.store.index import PARTS, Extent, IndexEntry, PayloadIndex
 from kvorum.node.strong.store.segments import (
@@ -34,7 +35,6 @@ from kvorum.node.strong.store.segments import (
     Segments,
     disk_errors,
     punch,
-    sync_folder,
 )
 
 FIRST: Final = Extent(0, 1, 0)
@@ -181,19 +181,13 @@ def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> N
         ArenaFullError: the disk is full; the previous checkpoint is intact.
         PayloadDiskError: the disk failed.
     """
-    aside = folder / f"{NAME}.new"
     head = _HEAD.pack(_MAGIC, since.extent.segment, since.extent.granule, since.batch, 0)[:-4]
-    with disk_errors("write the payload index"):
-        with aside.open("wb", buffering=1 << 20) as file:
-            file.write(head + crc32c(head).to_bytes(4, "little"))
-            for number, part in places.encoded():
-                file.write(_PART.pack(number, len(part), crc32c(part)))
-                file.write(part)
-            file.write(_PART.pack(PARTS, 0, 0))
-            file.flush()
-            os.fdatasync(file.fileno())
-        aside.rename(folder / NAME)
-        sync_folder(folder)
+    with disk_errors("write the payload index"), atomic_write(folder / NAME) as file:
+        file.write(head + crc32c(head).to_bytes(4, "little"))
+        for number, part in places.encoded():
+            file.write(_PART.pack(number, len(part), crc32c(part)))
+            file.write(part)
+        file.write(_PART.pack(PARTS, 0, 0))
 
 
 def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:

@@ -8,7 +8,6 @@ finds every record that was reported durable and no incomplete one.
 from __future__ import annotations
 
 import ctypes
-import errno
 import fcntl
 import hashlib
 import os
@@ -22,8 +21,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums, crc32c
 from kvorum.core.errors import ArenaFullError, ChecksumError, UnavailableError
+from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
 from kvorum.node.strong.payload import (
     GRANULE_BYTES,
     Payload,
@@ -34,7 +34,6 @@ from kvorum.node.strong.payload import (
 )
 from kvorum.node.strong.store.index import Extent
 
-_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2
 
@@ -68,25 +67,14 @@ def disk_errors(action: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        code = errno.errorcode.get(error.errno or 0, "EIO")
-        if error.errno in _NO_SPACE:
+        code = errno_name(error)
+        if error.errno in NO_SPACE_ERRNOS:
             raise ArenaFullError(
                 f"cannot {action}: {code}",
                 field="state_dir",
                 hint="free space on the disk of state_dir",
             ) from error
         raise PayloadDiskError(f"cannot {action}: {code}", field="state_dir") from error
-
-
-def write_at(fd: int, pieces: list[memoryview], offset: int) -> None:
-    """Write a few buffers consecutively at `offset`, retrying short writes."""
-    while pieces:
-        done = os.pwritev(fd, pieces, offset)
-        offset += done
-        while pieces and done >= pieces[0].nbytes:
-            done -= pieces.pop(0).nbytes
-        if pieces:
-            pieces[0] = pieces[0][done:]
 
 
 def read_at(fd: int, size: int, offset: int) -> bytearray:
@@ -97,16 +85,11 @@ def read_at(fd: int, size: int, offset: int) -> bytearray:
         PayloadDiskError: the disk failed.
     """
     data = bytearray(size)
-    left = memoryview(data)
-    with disk_errors("read a payload"):
-        while left.nbytes:
-            done = os.preadv(fd, [left], offset)
-            if not done:
-                raise ChecksumError(
-                    f"payload is truncated: {left.nbytes} of {size} bytes are missing",
-                    field="payload",
-                )
-            left, offset = left[done:], offset + done
+    try:
+        with disk_errors("read a payload"):
+            read_all(fd, [memoryview(data)], offset)
+    except EOFError as error:
+        raise ChecksumError(f"payload is truncated: {error}", field="payload") from error
     return data
 
 
@@ -119,19 +102,6 @@ def punch(fd: int, offset: int, size: int) -> None:
     if _fallocate(fd, _PUNCH_HOLE | _KEEP_SIZE, offset, size):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
-
-
-def sync_folder(path: Path) -> None:
-    """Make the names in a folder durable.
-
-    Raises:
-        OSError: the disk failed.
-    """
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 Refusal = PayloadDiskError | ArenaFullError
@@ -193,7 +163,7 @@ class Segments:
             ) from error
         try:
             with disk_errors("open the payload directory"):
-                sync_folder(path.parent)  # or a power loss could lose the whole directory
+                sync_path(path.parent)  # or a power loss could lose the whole directory
                 _check_folder(path)
         except BaseException:
             os.close(self._fd)
@@ -367,7 +337,7 @@ class Segments:
                 fd, pieces = files[extent.segment], [record.data or memoryview(b"")]
             head = encode_head(record.payload, self.seal(fd, extent), batch, durable)
             with disk_errors("write a payload"):
-                write_at(fd, [memoryview(head), *pieces], extent.offset)
+                write_all(fd, [memoryview(head), *pieces], extent.offset)
         except (PayloadDiskError, ArenaFullError) as error:
             return CommitResult(extent, error)
         return CommitResult(extent, None)
@@ -459,9 +429,7 @@ class PayloadVerifier:
     def __init__(self, payload: Payload, *, hashed: bool = True) -> None:
         self._payload = payload
         self._digest = hashlib.sha256() if hashed else None
-        self._frame = 0
-        self._left = payload.frame_sizes[0]
-        self._crc = 0
+        self._sums = FrameSums(payload.frame_sizes)
 
     def read(self, fd: int, offset: int, size: int) -> memoryview:
         """Read and verify the next chunk from a file."""
@@ -477,32 +445,12 @@ class PayloadVerifier:
         """
         if self._digest is not None:
             self._digest.update(data)
-        while data.nbytes:
-            if not self._left:
-                raise ChecksumError("more bytes came than were announced", field="payload")
-            piece = data[: self._left]
-            self._crc = crc32c(piece, self._crc)
-            self._left -= piece.nbytes
-            data = data[piece.nbytes :]
-            if not self._left:
-                self._end_frame()
-
-    def _end_frame(self) -> None:
-        sizes = self._payload.frame_sizes
-        if self._crc != self._payload.frame_crc32c[self._frame]:
-            raise ChecksumError(
-                f"frame {self._frame} of {len(sizes)} has another CRC-32C than announced",
-                field="payload",
-            )
-        self._frame += 1
-        self._crc = 0
-        if self._frame < len(sizes):
-            self._left = sizes[self._frame]
+        self._sums.update(data)
+        self._sums.verify(self._payload.frame_crc32c)
 
     def finish(self) -> bytes:
         """Return the digest, or raise `ChecksumError` if it is wrong or bytes are missing."""
         digest = b"" if self._digest is None else self._digest.digest()
-        is_whole = self._frame == len(self._payload.frame_sizes)
-        if not is_whole or self._payload.digest not in (b"", digest):
+        if not self._sums.complete or self._payload.digest not in (b"", digest):
             raise ChecksumError("payload is incomplete or has the wrong digest", field="payload")
         return digest

@@ -226,7 +226,7 @@ def test_what_is_removed_stays_until_it_is_read(tmp_path: Path) -> None:
 
 def test_a_folder_of_an_earlier_form_is_refused(tmp_path: Path) -> None:
     (tmp_path / f"{'0f' * 16}.0").write_bytes(b"KVP1")
-    with pytest.raises(PayloadDiskError, match=r"before 1\.0"):
+    with pytest.raises(PayloadDiskError, match=r"older format"):
         run(opened(tmp_path))
 
 
@@ -353,7 +353,7 @@ def test_a_caller_that_is_cancelled_leaves_what_was_begun_whole(tmp_path: Path) 
     async def scenario() -> None:
         store = await opened(tmp_path)
         task = asyncio.create_task(staged(store, octets(100)))
-        while not store._syncing._lanes:
+        while not store._group_commit._workers:
             await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait((task,))

@@ -59,7 +59,7 @@ class Watch:
             monkeypatch.setattr(os, name, self._before(getattr(os, name)))
         for name in ("fsync", "fdatasync"):
             monkeypatch.setattr(os, name, self._syncing(getattr(os, name)))
-        for name in ("rename", "unlink"):
+        for name in ("rename", "replace", "unlink"):
             monkeypatch.setattr(Path, name, self._before(getattr(Path, name)))
         for module in (segments, recovery):
             monkeypatch.setattr(module, "punch", self._before(disk.punch))
