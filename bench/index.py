@@ -145,7 +145,7 @@ def resident_elsewhere(arguments: argparse.Namespace) -> float:
     command = [sys.executable, "-m", "bench.index", "--resident", f"--keys={arguments.keys}"]
     command += [f"--size={arguments.size}", f"--chain={arguments.chain}"]
     command += [f"--policy={arguments.policy}"]
-    env = {**os.environ, **runtime.environment()}
+    env = {**os.environ, **runtime.malloc_environment()}
     done = subprocess.run(command, env=env, check=True, capture_output=True, text=True, timeout=600)
     return float(done.stdout)
 

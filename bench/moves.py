@@ -36,7 +36,7 @@ from kvorum.cli.chaos.checks import ReplicaComparer
 from kvorum.cli.chaos.report import Criterion
 from kvorum.client import AsyncAdmin, NamespacePolicy
 from kvorum.core import limits
-from kvorum.node.migration.eventual import REST_S
+from kvorum.node.migration.eventual import GRACE_S
 from kvorum.placement import DEFAULT_TENANT, ClusterFile, ClusterMap, Move, plan
 from kvorum.placement.moves import batches
 from kvorum.placement.plan import apply
@@ -218,7 +218,7 @@ def main() -> None:
     parser.add_argument("--rate", type=float, default=50.0, help="eventual reads a second")
     parser.add_argument("--strong-rate", type=float, default=4.0, help="of each strong kind")
     parser.add_argument("--seconds", type=float, default=10.0, help="of load before the move")
-    parser.add_argument("--rest-s", type=float, default=REST_S, help="former owners serve on")
+    parser.add_argument("--rest-s", type=float, default=GRACE_S, help="former owners serve on")
     parser.add_argument("--throttle-mib", type=int, default=0, help="in place of the default")
     parser.add_argument("--nice", type=int, default=15, help="by which nodes yield to clients")
     parser.add_argument("--folder", type=Path, help="keeps the nodes' logs; a new one")

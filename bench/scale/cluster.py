@@ -145,9 +145,9 @@ class Cluster:
     def lag(self) -> int:
         """Blocks that some node has not taken from another yet."""
         return sum(
-            len(link.pipe)
+            len(link.queue)
             for node in self.nodes.values()
-            for link in node.replicator.links.values()
+            for link in node.replicator.streams.values()
         )
 
     def client(self, zone: str, settings: ClientSettings) -> AsyncClient:

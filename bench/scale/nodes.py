@@ -182,7 +182,7 @@ class Node:
         """
         for peer in peers:
             if peer != self.member:
-                self.membership.heard(peer.name, INCARNATION, draining=False)
+                self.membership.record_response(peer.name, INCARNATION, draining=False)
         self.driver.on_effect = self.replicator.offer
         await self.replicator.run()
 

@@ -102,12 +102,12 @@ def _memory_file(capacity: int) -> int:
     try:
         file = memfd.create("kvorum-arena")
     except OSError as error:
-        raise _refused(capacity, error) from error
+        raise _allocation_error(capacity, error) from error
     try:
         os.ftruncate(file, ARENA_HEAD_BYTES + capacity)
     except OSError as error:
         os.close(file)
-        raise _refused(capacity, error) from error
+        raise _allocation_error(capacity, error) from error
     return file
 
 
@@ -120,11 +120,11 @@ def _map(capacity: int, file: int) -> mmap.mmap:
                 mapping[offset] = 0
     except (OSError, ValueError) as error:
         os.close(file)
-        raise _refused(capacity, error) from error
+        raise _allocation_error(capacity, error) from error
     return mapping
 
 
-def _refused(capacity: int, error: Exception) -> InvalidArgumentError:
+def _allocation_error(capacity: int, error: Exception) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"cannot allocate an arena of {capacity} bytes: {error}", field="memory"
     )

@@ -37,10 +37,10 @@ class Authenticator:
     """Maps the token digests of a cluster file to callers."""
 
     def __init__(self, cluster: ClusterFile) -> None:
-        parties = {_digest(cluster.peer_token): _PEER, _digest(cluster.admin_token): _ADMIN}
-        parties |= {tenant.token_sha256: Caller(tenant.name) for tenant in cluster.tenants}
-        self._parties: Mapping[str, Caller] = parties
-        self._nobody = Caller(DEFAULT_TENANT) if cluster.is_open else None
+        callers = {_digest(cluster.peer_token): _PEER, _digest(cluster.admin_token): _ADMIN}
+        callers |= {tenant.token_sha256: Caller(tenant.name) for tenant in cluster.tenants}
+        self._callers: Mapping[str, Caller] = callers
+        self._anonymous = Caller(DEFAULT_TENANT) if cluster.is_open else None
 
     def caller(self, metadata: Metadata) -> Caller:
         """Authenticate a request.
@@ -49,7 +49,7 @@ class Authenticator:
             UnauthenticatedError: the token is missing or unknown.
         """
         token = _bearer(metadata)
-        found = self._nobody if token is None else self._parties.get(_digest(token))
+        found = self._anonymous if token is None else self._callers.get(_digest(token))
         if found is None:
             raise UnauthenticatedError(
                 "missing bearer token" if token is None else "invalid bearer token",

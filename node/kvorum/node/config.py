@@ -34,7 +34,7 @@ UNIX_PATH_BYTES_MAX: Final = 107
 _PID_MAX: Final = 2**22
 
 COMPRESSIONS: Final = ("auto", "on", "off")
-BACK_ENDS: Final = ("embedded", "etcd")
+BACKENDS: Final = ("embedded", "etcd")
 HEARTBEAT_DEADLINE_S: Final = 1.0
 
 
@@ -278,11 +278,11 @@ class NodeConfig:
             )
 
     def _check_consensus(self) -> None:
-        if self.consensus not in BACK_ENDS:
+        if self.consensus not in BACKENDS:
             raise InvalidArgumentError(
                 f"unknown consensus backend {shown(self.consensus)}",
                 field="consensus",
-                limit="one of " + ", ".join(BACK_ENDS),
+                limit="one of " + ", ".join(BACKENDS),
             )
         if (self.consensus == "etcd") != bool(self.etcd_endpoints):
             raise InvalidArgumentError(
@@ -446,7 +446,11 @@ def load_config(
         InvalidArgumentError: a name is unknown, a value has the wrong type, or validation fails.
     """
     given = {name: value for name, value in flags.items() if value is not None}
-    merged = _known(_table(toml_text)) | _known(_named(environment or {})) | _known(given)
+    merged = (
+        _check_names(_from_toml(toml_text))
+        | _check_names(_from_environment(environment or {}))
+        | _check_names(given)
+    )
     missing = [f.name for f in fields(NodeConfig) if f.default is MISSING and f.name not in merged]
     for name in missing:
         raise InvalidArgumentError(
@@ -456,7 +460,7 @@ def load_config(
     return NodeConfig(**values)  # type: ignore[arg-type]  # each parser returns its field's type
 
 
-def _table(toml_text: str) -> Mapping[str, object]:
+def _from_toml(toml_text: str) -> Mapping[str, object]:
     try:
         return tomllib.loads(toml_text)
     except tomllib.TOMLDecodeError as error:
@@ -467,7 +471,7 @@ def _table(toml_text: str) -> Mapping[str, object]:
         ) from error
 
 
-def _named(environment: Mapping[str, str]) -> Mapping[str, object]:
+def _from_environment(environment: Mapping[str, str]) -> Mapping[str, object]:
     return {
         key.removeprefix(ENVIRONMENT_PREFIX).lower(): value
         for key, value in environment.items()
@@ -475,7 +479,7 @@ def _named(environment: Mapping[str, str]) -> Mapping[str, object]:
     }
 
 
-def _known(values: Mapping[str, object]) -> dict[str, object]:
+def _check_names(values: Mapping[str, object]) -> dict[str, object]:
     names = {field.name for field in fields(NodeConfig)}
     for name in values:
         if name not in names:
@@ -500,7 +504,7 @@ def _parse(name: str, value: object) -> object:
     }
     is_flag = isinstance(value, bool) == (kind == "bool")
     if not is_flag or kind not in wanted or not isinstance(value, wanted[kind]):
-        raise _wrong(name, kind)
+        raise _type_error(name, kind)
     return value
 
 
@@ -508,13 +512,13 @@ def _number(name: str, text: str, parse: Callable[[str], object], kind: str) -> 
     try:
         return parse(text)
     except ValueError:
-        raise _wrong(name, kind) from None
+        raise _type_error(name, kind) from None
 
 
 def _flag(name: str, text: str) -> bool:
     found = _FLAGS.get(text.strip().lower())
     if found is None:
-        raise _wrong(name, "bool")
+        raise _type_error(name, "bool")
     return found
 
 
@@ -527,7 +531,7 @@ _FROM_TEXT: Final[Mapping[str, Callable[[str, str], object]]] = {
 }
 
 
-def _wrong(name: str, kind: str) -> InvalidArgumentError:
+def _type_error(name: str, kind: str) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"{name} has the wrong type",
         field=name,

@@ -29,14 +29,14 @@ _LOG: Final = logging.getLogger(__name__)
 START_S: Final = 300.0
 """Startup timeout of the data process, which includes reading the cold tier's footers."""
 
-END_S: Final = 10.0
+STOP_S: Final = 10.0
 """Shutdown timeout before the data process is killed. The cold tier is synced by then."""
 
 _POLL_S: Final = 0.01
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
-PAUSE_S: Final = 0.05
+LAG_REPORT_S: Final = 0.05
 """Minimum interval between lag reports, which bounds their cost under heavy replication."""
 
 
@@ -73,11 +73,11 @@ class DataProcessHandle:
         try:
             await self.driver.watch()
         except UnavailableError as error:
-            status = await _ended(self._process, 1.0)
+            status = await _wait_exit(self._process, 1.0)
             how = "" if status is None else f" with status {status}"
             raise UnavailableError(f"{error.message}{how}; stopping the node") from error
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop the process and wait for it to exit."""
         self.driver.close()
         await _reap(self._process)
@@ -125,7 +125,7 @@ def data_settings(
         has_peers=len(cluster.map.members) > 1,
         incarnation=identity.incarnation,
         map_digest=identity.map_digest,
-        slots=runs_of(slots),
+        slots=slot_runs(slots),
         capacity_bytes=config.capacity_bytes,
         part_bytes_max=config.part_bytes_max,
         index_bytes_max=config.index_max,
@@ -145,7 +145,7 @@ def data_settings(
         state_dir=str(config.state_folder),
         cold_dir=config.cold_dir,
         cold_bytes_max=config.cold_max,
-        restore_after_s=_hearing_s(config, cluster),
+        restore_after_s=_first_heartbeat_s(config, cluster),
         cold_store=config.cold_store,
         offload=config.offload,
         scrub_bytes_per_s=config.scrub_max,
@@ -153,20 +153,22 @@ def data_settings(
     )
 
 
-def runs_of(slots: SlotMap) -> tuple[tuple[int, int], ...]:
+def slot_runs(slots: SlotMap) -> tuple[tuple[int, int], ...]:
     """Return the slot owners as the (count, shard) runs that the data process expects."""
     return tuple((run.count, run.shard) for run in slots.runs())
 
 
-def _hearing_s(config: NodeConfig, cluster: ClusterFile) -> float:
+def _first_heartbeat_s(config: NodeConfig, cluster: ClusterFile) -> float:
     """Return the time by which every live peer has answered a first heartbeat."""
     if len(cluster.map.members) == 1:
         return 0.0
     return config.heartbeat_s + 2 * HEARTBEAT_DEADLINE_S
 
 
-def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subprocess.Popen[bytes]:
-    descriptors = (port.fileno(), arena.file, aside.fileno())
+def _spawn(
+    port: socket.socket, arena: Arena, area_socket: socket.socket
+) -> subprocess.Popen[bytes]:
+    descriptors = (port.fileno(), arena.file, area_socket.fileno())
     command = [sys.executable, "-m", "kvorum.node.data", *map(str, descriptors)]
     try:
         # Same process group, so that signals to the group reach the whole node.
@@ -176,7 +178,7 @@ def _spawn(port: socket.socket, arena: Arena, aside: socket.socket) -> subproces
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=descriptors,
-                env={**os.environ, **runtime.environment()},
+                env={**os.environ, **runtime.malloc_environment()},
             )
     except OSError as error:
         raise UnavailableError(f"cannot start the data process: {error}") from error
@@ -193,17 +195,17 @@ def _signals_blocked() -> Iterator[None]:
 
 
 async def _reap(process: subprocess.Popen[bytes]) -> int | None:
-    """Wait for a stopping process to exit, and kill it after `END_S`."""
+    """Wait for a stopping process to exit, and kill it after `STOP_S`."""
     try:
-        status = await _ended(process, END_S)
+        status = await _wait_exit(process, STOP_S)
         if status is None:
             _LOG.warning("data process did not exit, killing it")
     finally:
         process.kill()  # no effect if it has exited
-    return status if status is not None else await _ended(process, END_S)
+    return status if status is not None else await _wait_exit(process, STOP_S)
 
 
-async def _ended(process: subprocess.Popen[bytes], timeout_s: float) -> int | None:
+async def _wait_exit(process: subprocess.Popen[bytes], timeout_s: float) -> int | None:
     """Return the exit status, or None if the process is still running after `timeout_s`."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
@@ -220,21 +222,21 @@ class LagReporter:
 
     def __init__(self, lifecycle: Lifecycle, tell: Callable[[int], Awaitable[None]]) -> None:
         self._lifecycle = lifecycle
-        self._tell = tell
+        self._report = tell
         self._changed = asyncio.Event()
         lifecycle.on_lag = self._changed.set
 
     async def run(self) -> NoReturn:
         """Report changes until cancelled."""
-        told = 0
+        reported = 0
         while True:
             await self._changed.wait()
             self._changed.clear()
-            if (since_ms := self._lifecycle.behind_since_ms) != told:
+            if (since_ms := self._lifecycle.behind_since_ms) != reported:
                 try:
-                    await self._tell(since_ms)
-                    told = since_ms
+                    await self._report(since_ms)
+                    reported = since_ms
                 except KvorumError as error:
                     _LOG.debug("lag report failed: since_ms=%d: %s", since_ms, error)
                     self._changed.set()
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(LAG_REPORT_S)

@@ -112,7 +112,7 @@ class Driver:
     def __init__(self, engine: Engine, arena: Arena, clock: Clock) -> None:
         self.engine = engine
         self.clock = clock
-        self.on_effect: Callable[[Effect], None] = _refuse
+        self.on_effect: Callable[[Effect], None] = _no_handler
         self._arena = arena
 
     def tell(self, event: Event[ReplyT]) -> ReplyT:
@@ -145,14 +145,14 @@ class Driver:
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
         """See `AsyncDriver.namespace`."""
-        return existing(identity, self.engine.namespace(identity))
+        return require_namespace(identity, self.engine.namespace(identity))
 
     def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """See `AsyncDriver.snapshot`."""
         return self.engine.snapshot(namespace, key, self.clock.now_ms())
 
 
-def existing(identity: NamespaceId, record: NamespaceRecord | None) -> NamespaceRecord:
+def require_namespace(identity: NamespaceId, record: NamespaceRecord | None) -> NamespaceRecord:
     """Return `record` if it is a live namespace.
 
     Raises:
@@ -167,7 +167,7 @@ def existing(identity: NamespaceId, record: NamespaceRecord | None) -> Namespace
     return record
 
 
-def unheard(error: NamespaceNotFoundError) -> UnavailableError:
+def not_synced(error: NamespaceNotFoundError) -> UnavailableError:
     """Return the retryable form of `error`, for a node that has no control state yet."""
     return UnavailableError(
         f"{error.message}, but this node has not synced with the control group yet",
@@ -176,5 +176,5 @@ def unheard(error: NamespaceNotFoundError) -> UnavailableError:
     )
 
 
-def _refuse(effect: Effect) -> None:
+def _no_handler(effect: Effect) -> None:
     raise InternalError(f"no handler for effect {type(effect).__name__}")

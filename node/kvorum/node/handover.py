@@ -19,7 +19,7 @@ AREA: Final = Struct("<Q")
 
 
 @dataclass(frozen=True, slots=True)
-class Handover:
+class ForwardedPut:
     """A store whose payload is in a staging area.
 
     Attributes:
@@ -42,7 +42,7 @@ class Handover:
 
 
 @dataclass(frozen=True, slots=True)
-class Handed(Event[None]):
+class ForwardedPutResult(Event[None]):
     """The per-item results of a forwarded store."""
 
     number: int

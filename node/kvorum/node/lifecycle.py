@@ -36,7 +36,7 @@ class Lifecycle:
 
     def __init__(self, identity: NodeIdentity, clock: Clock) -> None:
         self.identity = identity
-        self.born_ms = clock.now_ms()
+        self.started_ms = clock.now_ms()
         self.draining = False
         self._clock = clock
         self._announced_ms: dict[str, int] = {}
@@ -51,12 +51,12 @@ class Lifecycle:
                 hint="store on another replica",
             )
 
-    def announced(self, peer: str, happened_ms: int) -> None:
+    def record_lag(self, peer: str, happened_ms: int) -> None:
         """Record that `peer` started to replicate a write made at `happened_ms`."""
         self._announced_ms[peer] = happened_ms
         self.on_lag()
 
-    def caught_up(self, peer: str) -> None:
+    def clear_lag(self, peer: str) -> None:
         """Record that everything `peer` started to replicate has been applied."""
         if self._announced_ms.pop(peer, None) is not None:
             self.on_lag()

@@ -35,11 +35,11 @@ def run(
         UnavailableError: the listen address cannot be bound.
     """
     cluster = ClusterFile.parse(cluster_file_text)
-    runtime.prepare()
+    runtime.tune_malloc()
     runtime.run(_serve(config, cluster, ready))
 
 
-def draw_incarnation(unix_ns: int) -> int:
+def new_incarnation(unix_ns: int) -> int:
     """Return an incarnation number derived from the time, with about 1 ms resolution."""
     return unix_ns >> 20
 
@@ -48,7 +48,7 @@ async def _serve(
     config: NodeConfig, cluster: ClusterFile, ready: Callable[[str, str], None] | None
 ) -> None:
     node = Node(
-        config, cluster, Clock(time.time_ns, time.monotonic_ns), draw_incarnation(time.time_ns())
+        config, cluster, Clock(time.time_ns, time.monotonic_ns), new_incarnation(time.time_ns())
     )
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:

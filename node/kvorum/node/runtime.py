@@ -38,13 +38,13 @@ def run(main: Coroutine[Any, Any, None]) -> None:
         uvloop.run(main)
 
 
-def looked_at(done: asyncio.Future[Any]) -> None:
+def ignore_exception(done: asyncio.Future[Any]) -> None:
     """Mark a future's exception as retrieved, so that the loop does not log it."""
     if not done.cancelled():
         done.exception()
 
 
-def prepare() -> bool:
+def tune_malloc() -> bool:
     """Tune malloc for the control process and return whether that took effect.
 
     Call it before any thread is started.
@@ -55,7 +55,7 @@ def prepare() -> bool:
     return tuned and single
 
 
-def environment() -> Mapping[str, str]:
+def malloc_environment() -> Mapping[str, str]:
     """Return the glibc malloc variables for the data process. Other C libraries ignore them."""
     if os.environ.get(SWITCH) == "0":
         return {}

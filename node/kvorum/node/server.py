@@ -22,7 +22,13 @@ from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.data_launcher import DataProcessHandle, LagReporter, data_settings, launch, runs_of
+from kvorum.node.data_launcher import (
+    DataProcessHandle,
+    LagReporter,
+    data_settings,
+    launch,
+    slot_runs,
+)
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Effect,
@@ -131,20 +137,20 @@ class ServerDependencies:
     """The components that a node's gRPC services use."""
 
     config: NodeConfig
-    desk: ServiceContext
+    node: ServiceContext
     membership: Membership
     replicator: Replicator
-    repairer: AntiEntropy
+    anti_entropy: AntiEntropy
     strong: StrongHost
-    moving: MigrationHost
+    migration: MigrationHost
     drain: Drain
 
 
 def make_server(
-    offer: ServerDependencies,
+    deps: ServerDependencies,
     address: str,
     child: DataProcessHandle,
-    checks: health.aio.HealthServicer,
+    health_service: health.aio.HealthServicer,
 ) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
     """Return an unstarted server and the services whose streams to close before stopping it.
 
@@ -152,11 +158,11 @@ def make_server(
         InvalidArgumentError: a TLS file cannot be read.
         UnavailableError: `address` cannot be bound.
     """
-    config, view = offer.config, offer.desk.groups.view
-    guard = CallInterceptor(offer.desk.admission, config.call_s_max, lambda: view.revision > 0)
-    server = grpc.aio.server(interceptors=(guard,), options=_OPTIONS)
-    ending = _add_services(offer, frames.generic_only(server), child)
-    health_pb2_grpc.add_HealthServicer_to_server(checks, server)
+    config, view = deps.config, deps.node.groups.view
+    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
+    server = grpc.aio.server(interceptors=(interceptor,), options=_OPTIONS)
+    streaming = _add_services(deps, frames.generic_only(server), child)
+    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
@@ -167,54 +173,54 @@ def make_server(
             server.add_insecure_port(address)
     except RuntimeError as error:
         raise UnavailableError(f"cannot listen on {address}: {error}", field="listen") from error
-    return server, ending
+    return server, streaming
 
 
 def _add_services(
-    offer: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
+    deps: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
 ) -> tuple[StreamingService, ...]:
     """Register every service and return those with long-lived streams."""
-    config, desk = offer.config, offer.desk
-    replication = ReplicationService(desk, offer.membership, offer.replicator.resend)
-    groups = GroupService(desk.gatekeeper, desk.groups)
+    config, node = deps.config, deps.node
+    replication = ReplicationService(node, deps.membership, deps.replicator.resend)
+    groups = GroupService(node.authorizer, node.groups)
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
-    raft_pb2_grpc.add_RaftServiceServicer_to_server(desk.groups.raft, server)
-    blocks = StrongBlocks(offer.strong, desk.lifecycle, config.call_s_max)
-    strong = StrongService(desk, lambda: offer.strong.store)
-    passages = PassageService(desk.gatekeeper, offer.strong)
+    raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
+    blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
+    strong = StrongService(node, lambda: deps.strong.store)
+    passages = PassageService(node.authorizer, deps.strong)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
     frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
-    cache = CacheService(desk, config.part_bytes_max, blocks)
+    cache = CacheService(node, config.part_bytes_max, blocks)
     frames.serve_cache_frames(server, cache.Get, cache.Put)
-    handed = ForwardedPuts(desk.driver, child.driver.areas.find, cache.put_staged)
-    child.driver.on_handover = handed.take
+    forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
+    child.driver.on_handover = forwarded.start
     frames.serve_replication_frames(server, replication.Replicate)
     cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
     replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
-    host, _ = split_address(desk.lifecycle.identity.member.address)
+    host, _ = split_address(node.lifecycle.identity.member.address)
     bulk_pb2_grpc.add_BulkServiceServicer_to_server(
-        BulkService(desk, host, child.endpoints), server
+        BulkService(node, host, child.endpoints), server
     )
-    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(desk), server)
+    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(node), server)
     cluster = ClusterService(
-        desk,
-        offer.membership,
-        offer.replicator,
-        offer.drain,
+        node,
+        deps.membership,
+        deps.replicator,
+        deps.drain,
         lambda: resident_bytes() + child.private_bytes,
         lambda: {
-            **offer.strong.counters(),
-            **offer.replicator.counters(),
-            **offer.repairer.counters(),
-            **offer.moving.bridges.counters(),
+            **deps.strong.counters(),
+            **deps.replicator.counters(),
+            **deps.anti_entropy.counters(),
+            **deps.migration.streams.counters(),
         },
     )
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
-    moves = MoveService(desk.gatekeeper, offer.moving.departing)
+    moves = MoveService(node.authorizer, deps.migration.executor)
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
-    shards = ShardService(desk.gatekeeper, offer.moving.rebalancing)
+    shards = ShardService(node.authorizer, deps.migration.rebalancer)
     shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)
-    named = NamedService(desk, offer.strong)
+    named = NamedService(node, deps.strong)
     named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
     return replication, groups, named, cluster, strong
 
@@ -243,7 +249,7 @@ class Node:
         self.address = config.listen or member.address
         self._config = config
         self._cluster = cluster
-        self._ending = asyncio.Event()
+        self._draining = asyncio.Event()
         self._stopping = asyncio.Event()
         self._health = health.aio.HealthServicer()
         self._admission = Admission(config)
@@ -259,43 +265,43 @@ class Node:
         self._arena = Arena(config.capacity_bytes)
         self._driver = RemoteDriver(self._arena, clock)
         self._channels = PeerChannels(config, cluster.peer_token)
-        self._atlas = ClusterMapStore(cluster, config.state_folder, self._tell_map)
-        self._standing = ServedSlots(member.shard, self._atlas.map, self._tell_slots)
+        self._map_store = ClusterMapStore(cluster, config.state_folder, self._apply_map)
+        self._served_slots = ServedSlots(member.shard, self._map_store.map, self._apply_slots)
         self._groups = Groups(
-            config, cluster, self._channels, self._driver, self._atlas, self._standing
+            config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
         self._control = ControlClient(self._groups, cluster.map, member.name)
         self._strong = StrongHost(config, cluster, self._channels, self._groups)
-        timekeeping = ClockSkewEstimator(clock, self._driver.tell)
+        skew_estimator = ClockSkewEstimator(clock, self._driver.tell)
         self._heartbeats = Heartbeats(
             others,
             self._channels,
             self._lifecycle,
             self._membership,
             config.heartbeat_s,
-            timekeeping,
+            skew_estimator,
         )
         self._replicator = Replicator(
             config, cluster.map, self._driver, self._channels, self._lifecycle, self._membership
         )
         self._pruner = PrefixPruner(
-            self._standing, self._driver, self._channels, self._lifecycle, self._membership
+            self._served_slots, self._driver, self._channels, self._lifecycle, self._membership
         )
-        self._driver.on_effect = self._carry
-        self._driver.on_lost = self._replicator.lost
-        self._repairer = AntiEntropy(
+        self._driver.on_effect = self._route_effect
+        self._driver.on_lost = self._replicator.count_lost
+        self._anti_entropy = AntiEntropy(
             config,
-            self._standing,
+            self._served_slots,
             self._replicator,
             self._driver,
             self._channels,
             self._lifecycle,
         )
-        self._moving = MigrationHost(
+        self._migration = MigrationHost(
             MigrationContext(
                 config,
                 self._groups,
-                self._standing,
+                self._served_slots,
                 self._driver,
                 self._channels,
                 self._lifecycle,
@@ -305,18 +311,25 @@ class Node:
         own = LocalNode(member, incarnation)
         self._workers: dict[str, Worker] = {
             "heartbeats": self._heartbeats,
-            "timekeeping": timekeeping,
+            "clock skew": skew_estimator,
             "replicator": self._replicator,
             "pruner": self._pruner,
-            "repairer": self._repairer,
-            "spreading": HotSlotMonitor(self._membership, self._standing, self._driver),
-            "lagging": LagReporter(self._lifecycle, lambda at: self._driver.tell(SetBehind(at))),
+            "anti-entropy": self._anti_entropy,
+            "hot slots": HotSlotMonitor(self._membership, self._served_slots, self._driver),
+            "lag reporter": LagReporter(
+                self._lifecycle, lambda at: self._driver.tell(SetBehind(at))
+            ),
             "control view": self._groups.view,
             "housekeeping": Housekeeper(
-                self._groups, self._control, self._atlas, cluster.namespaces, own, self._membership
+                self._groups,
+                self._control,
+                self._map_store,
+                cluster.namespaces,
+                own,
+                self._membership,
             ),
             "strong tier": self._strong,
-            "moving": self._moving,
+            "migration": self._migration,
         }
 
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
@@ -331,14 +344,14 @@ class Node:
         """
         name = self._lifecycle.identity.member.name
         try:
-            identity, slots = self._lifecycle.identity, self._atlas.map.slots
+            identity, slots = self._lifecycle.identity, self._map_store.map.slots
             settings = data_settings(self._config, self._cluster, identity, slots)
             child = await launch(self._arena, settings, self._driver)
             try:
                 await self._serve(child, ready)
             finally:
                 await self._channels.close()
-                await child.end()
+                await child.stop()
         finally:
             self._arena.close()
             _LOG.info("node stopped: name=%s", name)
@@ -348,7 +361,7 @@ class Node:
     ) -> None:
         for spec in self._cluster.namespaces:
             await self._driver.tell(ApplyNamespace(_first_record(spec)))
-        server, ending = make_server(self._offer(), self.address, child, self._health)
+        server, streaming = make_server(self._dependencies(), self.address, child, self._health)
         for service in SERVICES:
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
         name = self._lifecycle.identity.member.name
@@ -361,7 +374,7 @@ class Node:
                 ready(name, self.address)
             await self._run(child)
         finally:
-            for service in ending:
+            for service in streaming:
                 service.end()
             await self._groups.close()
             await self._strong.close()
@@ -373,7 +386,7 @@ class Node:
             tasks = [
                 group.create_task(worker.run(), name=name) for name, worker in self._workers.items()
             ]
-            tasks.append(group.create_task(self._end(), name="end"))
+            tasks.append(group.create_task(self._drain_and_stop(), name="end"))
             watching = asyncio.ensure_future(child.watch())
             stopping = asyncio.ensure_future(self._stopping.wait())
             try:
@@ -395,28 +408,28 @@ class Node:
             _LOG.warning("failed to stop writes in the data process: %s", error)
         await self._replicator.flush(STOP_GRACE_S)
 
-    def _carry(self, effect: Effect) -> None:
+    def _route_effect(self, effect: Effect) -> None:
         """Route an engine effect to the pruner, the replicator and any migration targets."""
         # A remote store can bring an evicted segment back, so its successors stay useful.
         if isinstance(effect, SegmentEvicted) and not self._config.cold_store:
             self._pruner.offer(effect)
         self._replicator.offer(effect)
-        self._moving.bridges.offer(effect)
+        self._migration.streams.offer(effect)
 
-    async def _tell_map(self, cluster_map: ClusterMap) -> None:
-        await self._standing.adopt(cluster_map)
+    async def _apply_map(self, cluster_map: ClusterMap) -> None:
+        await self._served_slots.adopt(cluster_map)
 
-    async def _tell_slots(self, slots: SlotMap) -> None:
-        await self._driver.tell(SetSlots(runs_of(slots)))
+    async def _apply_slots(self, slots: SlotMap) -> None:
+        await self._driver.tell(SetSlots(slot_runs(slots)))
 
-    def _offer(self) -> ServerDependencies:
-        gatekeeper = Authorizer(self._lifecycle.identity, Authenticator(self._cluster))
-        desk = ServiceContext(
+    def _dependencies(self) -> ServerDependencies:
+        authorizer = Authorizer(self._lifecycle.identity, Authenticator(self._cluster))
+        node = ServiceContext(
             self._cluster,
-            self._atlas,
-            self._standing,
+            self._map_store,
+            self._served_slots,
             self._driver,
-            gatekeeper,
+            authorizer,
             self._lifecycle,
             self._admission,
             self._groups,
@@ -424,12 +437,12 @@ class Node:
         )
         return ServerDependencies(
             self._config,
-            desk,
+            node,
             self._membership,
             self._replicator,
-            self._repairer,
+            self._anti_entropy,
             self._strong,
-            self._moving,
+            self._migration,
             self.drain,
         )
 
@@ -463,12 +476,12 @@ class Node:
 
     def shut_down(self) -> None:
         """Drain, then stop. A second call stops immediately."""
-        if self._ending.is_set():
+        if self._draining.is_set():
             self.stop()
-        self._ending.set()
+        self._draining.set()
 
-    async def _end(self) -> None:
-        await self._ending.wait()
+    async def _drain_and_stop(self) -> None:
+        await self._draining.wait()
         await self.drain()
         self.stop()
 

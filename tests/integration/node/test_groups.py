@@ -183,7 +183,7 @@ async def test_bad_commands_are_refused_before_they_are_proposed() -> None:
 
 async def test_a_drain_hands_leadership_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when a drain returns, its node leads nothing: nobody has to wait to find out."""
-    monkeypatch.setattr(host, "HAND_OVER_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(host, "TRANSFER_TIMEOUT_S", CALL_S)  # on a machine however slow
     async with running(local_file(3), NAMES) as nodes:
         await until(lambda: leader_of(nodes) is not None)
         leader = leader_of(nodes)

@@ -54,8 +54,8 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: one copy is asked for; clients in all three zones read it again and again."""
-    monkeypatch.setattr(hot_slot_monitor, "LOOK_S", 0.1)
-    monkeypatch.setattr(cluster, "QUIET_S", 0.1)
+    monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 0.1)
+    monkeypatch.setattr(cluster, "KEEPALIVE_S", 0.1)
     monkeypatch.setattr(membership, "READS_MIN", 8)
     settings: dict[str, Any] = {"repair_s": 0.2, "heartbeat_s": 0.1}
     async with (
@@ -102,7 +102,7 @@ async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: the pipe to a zone that need not hold the slot loses an overwrite and a delete."""
-    monkeypatch.setattr(hot_slot_monitor, "LOOK_S", 3_600.0)
+    monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 3_600.0)
     settings: dict[str, Any] = {"repair_s": 0.1, "heartbeat_s": 0.1}
     async with (
         running(with_namespace(local_file(3), 1), NAMES, **settings) as nodes,
@@ -133,7 +133,7 @@ async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
             await callers[home].put([anew], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
         await eventually(partial(reads, callers[other], [one], [anew.data]))
 
-        link, lost = replicator.links[NAMES[other]], list[object]()
+        link, lost = replicator.streams[NAMES[other]], list[object]()
         with monkeypatch.context() as patched:
             patched.setattr(link, "offer", lost.append)
             await callers[home].on_blocks("Delete", [one])

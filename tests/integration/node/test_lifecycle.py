@@ -185,7 +185,7 @@ async def test_more_reads_than_may_be_served_are_refused_at_once() -> None:
 async def until_inside(node: Node, count: int) -> None:
     """Wait until so many stores are being served."""
     async with asyncio.timeout(CALL_S):
-        while node._admission.puts.inside != count:
+        while node._admission.puts.active != count:
             await asyncio.sleep(0.01)
 
 
@@ -258,7 +258,7 @@ async def test_what_a_node_acknowledged_until_its_end_is_elsewhere_then(
     ):
         load = Load(client)
         async with AsyncExitStack() as stack, running(file, names[:1]) as [ending]:
-            links = [*ending._replicator.links.values(), *other._replicator.links.values()]
+            links = [*ending._replicator.streams.values(), *other._replicator.streams.values()]
             async with asyncio.timeout(CALL_S):
                 while not all(link.connected for link in links):
                     await asyncio.sleep(0.02)

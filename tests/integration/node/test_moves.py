@@ -175,7 +175,7 @@ async def cluster(file: ClusterFile) -> AsyncIterator[tuple[Rig, Load]]:
             await load.store()
         rig = Rig(nodes, admin.shards)
         await rig.until(lambda: rig.control.machine.slots is not None)  # its first map
-        links = [link for node in nodes for link in node._replicator.links.values()]
+        links = [link for node in nodes for link in node._replicator.streams.values()]
         await rig.until(lambda: all(link.connected for link in links))
         yield rig, load
 
@@ -184,7 +184,7 @@ async def cluster(file: ClusterFile) -> AsyncIterator[tuple[Rig, Load]]:
 def large_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (placement_moves, machine_moves, machine_passages, migration):
         monkeypatch.setattr(module, "BATCH_SLOTS_MAX", limits.SLOTS // 4)
-    monkeypatch.setattr(eventual, "REST_S", 0.5)
+    monkeypatch.setattr(eventual, "GRACE_S", 0.5)
 
 
 @pytest.mark.timeout(900)

@@ -55,7 +55,7 @@ async def all_up(nodes: list[Node]) -> None:
             node._membership.incarnation(name)
             for node in nodes
             for name in NAMES
-            if node._membership.knows(name)
+            if node._membership.is_peer(name)
         ):
             await asyncio.sleep(0.02)
 

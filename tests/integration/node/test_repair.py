@@ -48,7 +48,7 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
         own = [[part(DATA) for _ in range(15)] for _ in nodes]
         with monkeypatch.context() as patched:
             for node, peer in zip(nodes, NAMES[1::-1], strict=True):
-                patched.setattr(node._replicator.links[peer], "offer", lambda _: None)
+                patched.setattr(node._replicator.streams[peer], "offer", lambda _: None)
             await one.put([*own[0], deleted, overwritten, contested])
             await other.put([*own[1], deleted, overwritten, replace(contested, data=b"later")])
             await other.put([later], condition=cache_pb2.PUT_CONDITION_OVERWRITE)

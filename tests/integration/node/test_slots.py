@@ -48,7 +48,7 @@ async def give_all(nodes: list[Node], shard: int) -> None:
     body = set_slots(control.machine.epoch, SlotMap((shard,) * limits.SLOTS))
     result = await control.submit(Kind.SET_SLOTS, body, CALL_S)
     assert result.outcome is Outcome.OK
-    await nodes[0]._control.settle(control.machine.revision, CALL_S)
+    await nodes[0]._control.wait_applied(control.machine.revision, CALL_S)
     epoch = control.machine.epoch
     shards = [node._groups.shard.machine for node in nodes]
     await until(lambda: all(machine.ownership.epoch == epoch for machine in shards))

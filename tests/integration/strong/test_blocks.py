@@ -121,10 +121,10 @@ def test_the_minority_refuses_and_a_replica_says_how_old_it_is(tmp_path: Path) -
             await stored(zones[0])
             zones.log.cut.add(1)
             with pytest.raises(UnavailableError):
-                await zones[1].tier.settle(common_pb2.READ_CONSISTENCY_LINEARIZABLE, 1.0)
+                await zones[1].tier.prepare_read(common_pb2.READ_CONSISTENCY_LINEARIZABLE, 1.0)
             (refused,) = await put(zones[1], (item(b"x", bytes(64)), b"x"))
             assert isinstance(refused, UnavailableError)
-            age = await zones[1].tier.settle(common_pb2.READ_CONSISTENCY_REPLICA, 1.0)
+            age = await zones[1].tier.prepare_read(common_pb2.READ_CONSISTENCY_REPLICA, 1.0)
             assert age is not None
             states = zones[1].tier.look_up(NAMESPACE, [KEY], [0], 128)
             assert states[0].version
@@ -154,7 +154,7 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
             await stored(zones[0])
             tasks = [asyncio.create_task(zone.tier.run()) for zone in zones.zones]
             await until(lambda: zones.log.machines[0].manifests.under_replicated == 0)
-            place = zones[0].store.find(next(zones[0].store.places.ids()))
+            place = zones[0].store.find(next(zones[0].store.index.ids()))
             assert place is not None
             with next((tmp_path / "z0").glob("*.seg")).open("r+b") as file:
                 file.seek(place.extent.offset + len(DATA) // 2)
@@ -162,7 +162,7 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
             assert (await get(zones[0]))[0] == DATA
             assert zones[0].store.corrupt == 1
             await until(lambda: len(zones[0].store) == 1)
-            payload_id = next(zones[0].store.places.ids())
+            payload_id = next(zones[0].store.index.ids())
             assert bytes((await zones[0].store.load(payload_id))[1]) == DATA
             for task in tasks:
                 task.cancel()
@@ -173,8 +173,8 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
 def test_a_zone_that_missed_a_block_fetches_it_and_says_so(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
-            peers = zones[0].ground.peers
-            object.__setattr__(zones[0].ground, "peers", peers[:1])
+            peers = zones[0].context.peers
+            object.__setattr__(zones[0].context, "peers", peers[:1])
             result = await stored(zones[0])
             assert result.zones == 0b011
             assert len(zones[2].store) == 0
@@ -190,7 +190,7 @@ def test_a_zone_that_missed_a_block_fetches_it_and_says_so(tmp_path: Path) -> No
 def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
-            peers = zones[0].ground.peers
+            peers = zones[0].context.peers
 
             async def calls() -> list[Any]:
                 await until(lambda: all(peer._idle for peer in peers))
@@ -208,7 +208,7 @@ def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
 
 
 async def _collected(zones: Zones) -> int:
-    return sum([await PayloadCollector(zone.ground, 0.0).cycle() for zone in zones.zones])
+    return sum([await PayloadCollector(zone.context, 0.0).cycle() for zone in zones.zones])
 
 
 def test_only_what_no_commit_can_name_any_more_is_collected(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_only_what_no_commit_can_name_any_more_is_collected(tmp_path: Path) -> N
 def test_a_commit_that_comes_after_the_collection_is_late(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
-            group = zones[0].ground.group
+            group = zones[0].context.group
             submit = group.submit
 
             async def late(kind: Kind, body: bytes, deadline_s: float, **kwargs: Any) -> Result:
@@ -292,8 +292,8 @@ def test_a_payload_that_the_manifest_does_not_name_is_never_served(tmp_path: Pat
             await stored(zones[0])
             store = zones[0].store
             await until(lambda: len(store) == 1)  # the other zones may have been first
-            payload_id = next(store.places.ids())
-            head = await store.head(payload_id)
+            payload_id = next(store.index.ids())
+            head = await store.read_header(payload_id)
             other = b"other"
             incoming = store.begin(
                 replace(head, frame_sizes=(len(other),), frame_crc32c=(crc32c(other),))
@@ -316,7 +316,7 @@ def test_a_disk_that_fails_under_another_store_leaves_this_one_to_the_other_zone
 
             async def write_once(*arguments: Any, **options: Any) -> None:
                 await write(*arguments, **options)
-                store.broken = PayloadDiskError("cannot make payloads durable: EIO")
+                store.failure = PayloadDiskError("cannot make payloads durable: EIO")
 
             monkeypatch.setattr(store, "write", write_once)
             assert (await stored(zones[0])).zones == 0b110

@@ -38,14 +38,14 @@ class Pair:
         self._shards = shards
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
-        return await self._shards[shard][0].ground.group.submit(kind, body, 10.0)
+        return await self._shards[shard][0].context.group.submit(kind, body, 10.0)
 
     async def export(
         self, shard: int, slots: Sequence[int], after: int
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
         answers: asyncio.Queue[strong_pb2.ExportSlotsResponse] = asyncio.Queue()
-        gatekeeper = SimpleNamespace(peer=lambda *_: None)
-        service = PassageService(cast("Any", gatekeeper), cast("Any", self._shards[shard][1]))
+        authorizer = SimpleNamespace(peer=lambda *_: None)
+        service = PassageService(cast("Any", authorizer), cast("Any", self._shards[shard][1]))
         request = strong_pb2.ExportSlotsRequest(slots=slots, after_revision=after)
         await service.ExportSlots(request, cast("Any", SimpleNamespace(write=answers.put)))
         while not answers.empty():
@@ -54,7 +54,7 @@ class Pair:
     async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
         end = time.monotonic() + 30.0
         return [
-            await zone.tier.arrivals.fetch(slots, bytes_per_s, end)
+            await zone.tier.migration_fetcher.fetch(slots, bytes_per_s, end)
             for zone in self._shards[shard].zones
         ]
 
@@ -84,16 +84,18 @@ async def check_reads(shard: Zones) -> None:
     for zone in shard.zones:
         assert (await get(zone, OTHER_KEY))[0] == DATA
         assert (await get(zone, part=1))[0] == b"right"
-        value = zone.tier.naming.find(VALUE)
+        value = zone.tier.named_values.find(VALUE)
         assert value is not None
-        assert await zone.tier.naming.load(value, 10.0) == DATA
+        assert await zone.tier.named_values.load(value, 10.0) == DATA
 
 
 async def move(source: Zones, target: Zones) -> None:
     target.know(source)
     moving = Moving(source, target)
     await put(source[0], (item(DATA, OTHER_KEY), DATA))
-    await source[1].tier.naming.put(VALUE, memoryview(DATA), (Condition.OVERWRITE, 0), 0, 10.0)
+    await source[1].tier.named_values.put(
+        VALUE, memoryview(DATA), (Condition.OVERWRITE, 0), 0, 10.0
+    )
     await moving.act(Action.IMPORT)
     await put(source[0], (item(b"left", part=0, parts=2), b"left"))
     (stored,) = await put(source[0], (item(b"right", part=1, parts=2), b"right"))
@@ -123,7 +125,7 @@ async def check_end(source: Zones, target: Zones) -> None:
     async with asyncio.timeout(30):
         while any(len(zone.store) for zone in source.zones):
             for zone in source.zones:
-                await PayloadCollector(zone.ground, 0.0).cycle()
+                await PayloadCollector(zone.context, 0.0).cycle()
     assert (await get(target[0]))[0] == b"new"
     assert (await get(target[0], OTHER_KEY))[0] == DATA
 

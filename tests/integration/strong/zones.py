@@ -125,7 +125,7 @@ class FakeGroup:
 
 class Zone:
     tier: StrongTier
-    ground: StrongContext
+    context: StrongContext
     store: PayloadStore
     server: grpc.aio.Server
     service: StrongService
@@ -162,7 +162,7 @@ class Zones:
             zone.store = await PayloadStore.open(self._folder / f"z{at}", self._capacity)
             zone.server = grpc.aio.server()
             desk = SimpleNamespace(
-                gatekeeper=SimpleNamespace(peer=lambda *_: None),
+                authorizer=SimpleNamespace(peer=lambda *_: None),
                 lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             )
             service = zone.service = StrongService(desk, lambda zone=zone: zone.store)
@@ -180,11 +180,11 @@ class Zones:
             peers = [
                 PeerClient(m, bit, channels, b"") for bit, m in enumerate(members) if bit != at
             ]
-            zone.ground = StrongContext(
+            zone.context = StrongContext(
                 cast("Group[ShardMachine]", FakeGroup(self.log, at)), zone.store, members, at,
                 peers, lambda _: self.entry, lambda: [self.entry],
             )  # fmt: skip
-            zone.tier = StrongTier(zone.ground, self._shard)
+            zone.tier = StrongTier(zone.context, self._shard)
         minimum = min(self._count, 2)
         owned = Ownership(1, minimum, self._count, slot_bits(set(self._slots)))
         self.log.run(Kind.OWN, owned.encode())
@@ -193,10 +193,10 @@ class Zones:
     def know(self, other: Zones) -> None:
         """Let every zone ask the members of another shard."""
         channels = cast("PeerChannels", SimpleNamespace(metadata=(), open=self._open))
-        members = other.zones[0].ground.members
+        members = other.zones[0].context.members
         far = [PeerClient(member, bit, channels, b"") for bit, member in enumerate(members)]
         for zone in self.zones:
-            object.__setattr__(zone.ground, "far", lambda _: far)
+            object.__setattr__(zone.context, "far", lambda _: far)
 
     def _open(self, member: Member) -> grpc.aio.Channel:
         channel = grpc.aio.insecure_channel(member.address)
@@ -271,7 +271,7 @@ async def get(
             data.extend(piece)
 
     end = time.monotonic() + 20.0
-    staleness = await zone.tier.settle(common_pb2.READ_CONSISTENCY_UNSPECIFIED, 20.0)
+    staleness = await zone.tier.prepare_read(common_pb2.READ_CONSISTENCY_UNSPECIFIED, 20.0)
     wanted = cache_pb2.GetItem(
         block=common_pb2.BlockRef(key=key, slot=5),
         part=part,

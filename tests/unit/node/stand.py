@@ -183,7 +183,7 @@ async def take(stream: PutStream, frame: Frame[cache_pb2.PutRequest]) -> None:
     async def frames() -> AsyncIterator[Frame[cache_pb2.PutRequest]]:
         yield frame
 
-    await stream.take_all(frames())
+    await stream.receive(frames())
 
 
 def put_frame(*runs: tuple[int, int, int], payload: bytes) -> Frame[cache_pb2.PutRequest]:

@@ -32,14 +32,14 @@ async def test_changes_are_told_together_and_again_where_that_failed() -> None:
 
     task = asyncio.create_task(LagReporter(lifecycle, tell).run())
     await asyncio.sleep(0.01)
-    lifecycle.announced("b", 500)
+    lifecycle.record_lag("b", 500)
     async with asyncio.timeout(10):
         while len(told) < 2:
             await asyncio.sleep(0.005)
         for happened_ms in range(300, 400):
-            lifecycle.announced("c", happened_ms)
-        lifecycle.caught_up("c")
-        lifecycle.caught_up("b")
+            lifecycle.record_lag("c", happened_ms)
+        lifecycle.clear_lag("c")
+        lifecycle.clear_lag("b")
         await caught_up.wait()
     assert told == [500, 500, 0]
     task.cancel()

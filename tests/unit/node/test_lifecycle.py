@@ -31,14 +31,14 @@ def test_staleness_is_the_age_of_the_oldest_that_is_announced_and_not_here() -> 
     lifecycle, time = made()
     now_ms = Clock(time).now_ms()
     assert lifecycle.answerer().staleness_ms == 0
-    lifecycle.announced("b", now_ms - 500)
-    lifecycle.announced("c", now_ms - 200)
+    lifecycle.record_lag("b", now_ms - 500)
+    lifecycle.record_lag("c", now_ms - 200)
     time.pass_ms(100)
     assert lifecycle.answerer().staleness_ms == 600
-    lifecycle.caught_up("b")
+    lifecycle.clear_lag("b")
     assert lifecycle.answerer().staleness_ms == 300
-    lifecycle.caught_up("c")
-    lifecycle.caught_up("c")
+    lifecycle.clear_lag("c")
+    lifecycle.clear_lag("c")
     assert lifecycle.answerer().staleness_ms == 0
 
 
@@ -46,20 +46,20 @@ def test_who_watches_the_lag_hears_of_every_change() -> None:
     lifecycle, _ = made()
     heard: list[int] = []
     lifecycle.on_lag = lambda: heard.append(lifecycle.behind_since_ms)
-    lifecycle.announced("b", 500)
-    lifecycle.announced("c", 200)
-    lifecycle.caught_up("c")
-    lifecycle.caught_up("c")
-    lifecycle.caught_up("b")
-    lifecycle.announced("b", -5)
+    lifecycle.record_lag("b", 500)
+    lifecycle.record_lag("c", 200)
+    lifecycle.clear_lag("c")
+    lifecycle.clear_lag("c")
+    lifecycle.clear_lag("b")
+    lifecycle.record_lag("b", -5)
     assert heard == [500, 200, 500, 0, 1]
 
 
 def test_a_time_that_cannot_be_right_does_not_break_the_answer() -> None:
     lifecycle, time = made()
-    lifecycle.announced("b", 0)
+    lifecycle.record_lag("b", 0)
     assert lifecycle.answerer().staleness_ms == 2**32 - 1
-    lifecycle.announced("b", Clock(time).now_ms() + 5_000)
+    lifecycle.record_lag("b", Clock(time).now_ms() + 5_000)
     assert lifecycle.answerer().staleness_ms == 0
 
 

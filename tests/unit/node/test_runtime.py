@@ -23,15 +23,15 @@ def test_glibc_is_tuned_unless_told_otherwise(
     if switch is not None:
         monkeypatch.setenv(malloc.SWITCH, switch)
     assert malloc.tune() is GLIBC
-    assert runtime.prepare() is GLIBC
+    assert runtime.tune_malloc() is GLIBC
 
 
 def test_the_environment_can_keep_the_allocator_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVORUM_MALLOC_TUNING", "0")
     assert not malloc.set_option(-1, 128 << 20)
     assert not malloc.tune()
-    assert not runtime.prepare()
-    assert runtime.environment() == {}
+    assert not runtime.tune_malloc()
+    assert runtime.malloc_environment() == {}
 
 
 def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,7 +41,7 @@ def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
     go, each with something small behind it that stays.
     """
     monkeypatch.delenv(malloc.SWITCH, raising=False)
-    environment = runtime.environment()
+    environment = runtime.malloc_environment()
     assert set(environment) >= {"MALLOC_ARENA_MAX", "MALLOC_MMAP_THRESHOLD_"}
     if not GLIBC:
         return

@@ -20,7 +20,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
 )
-from kvorum.node.driver import unheard
+from kvorum.node.driver import not_synced
 from kvorum.v1 import bulk
 
 _EPOCH_BYTES = 8
@@ -98,7 +98,7 @@ class Role:
         """Return what a caller is told: a node just born does not know what there is."""
         if self.informed or not isinstance(error, NamespaceNotFoundError):
             return error
-        return unheard(error)
+        return not_synced(error)
 
     def drained(self) -> DrainingError:
         """Return the error of a store that comes while the node drains."""

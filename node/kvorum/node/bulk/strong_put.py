@@ -19,7 +19,7 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import Outgoing
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.staging import Staging
-from kvorum.node.handover import AREA, Handed, Handover
+from kvorum.node.handover import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 
 HANDED_MAX: Final = 256
@@ -44,7 +44,7 @@ class Handing:
         tell: tells it of a store, or that the area of a number is gone.
     """
 
-    def __init__(self, aside: socket.socket, tell: Callable[[Handover | int], None]) -> None:
+    def __init__(self, aside: socket.socket, tell: Callable[[ForwardedPut | int], None]) -> None:
         aside.setblocking(False)
         self._aside = aside
         self._tell = tell
@@ -84,7 +84,7 @@ class Handing:
         self._waiting[number] = _Store(done, size)
         self._bytes += size
         self._tell(
-            Handover(
+            ForwardedPut(
                 number,
                 staging.number,
                 space.namespace,
@@ -111,7 +111,7 @@ class Handing:
         self._areas = staging.number = number
         staging.on_close = lambda: self._tell(number)
 
-    def answered(self, told: Handed) -> None:
+    def answered(self, told: ForwardedPutResult) -> None:
         """Take what became of a store."""
         store = self._waiting.pop(told.number, None)
         if store is None:

@@ -30,7 +30,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 PERIOD_S: Final = 1.0
 
-RETELL: Final = 5
+RESEND_ROUNDS: Final = 5
 """Rounds after which an unchanged skew is sent again.
 
 The engine may have loaded future timestamps from disk since.
@@ -48,21 +48,21 @@ _OTHERS_MIN: Final = 2
 class ClockSkewEstimator:
     """Reports the offset between cluster time and this node's steady clock to the engine."""
 
-    def __init__(self, clock: Clock, tell: Callable[[SetSkew], Awaitable[None]]) -> None:
+    def __init__(self, clock: Clock, report: Callable[[SetSkew], Awaitable[None]]) -> None:
         self._clock = clock
-        self._tell = tell
-        self._heard: dict[str, tuple[int, int]] = {}
+        self._report = report
+        self._samples: dict[str, tuple[int, int]] = {}
 
-    def heard(self, name: str, unix_ms: int, took_ms: float) -> None:
+    def record_sample(self, name: str, unix_ms: int, round_trip_ms: float) -> None:
         """Record a peer's wall-clock time, from a response with round-trip time `took_ms`."""
         now_ms = self._clock.now_ms()
-        self._heard[name] = now_ms, unix_ms + round(took_ms / 2) - now_ms
+        self._samples[name] = now_ms, unix_ms + round(round_trip_ms / 2) - now_ms
 
     def skew(self) -> SetSkew:
         """Return the current estimate."""
         now_ms = self._clock.now_ms()
         own_ms = self._clock.unix_ms() - now_ms
-        others = [skew for at_ms, skew in self._heard.values() if now_ms - at_ms <= FRESH_MS]
+        others = [skew for at_ms, skew in self._samples.values() if now_ms - at_ms <= FRESH_MS]
         if len(others) < _OTHERS_MIN:
             # Without a majority, the wall clock is trusted only if it agrees with the steady clock.
             return SetSkew(own_ms, is_sure=abs(own_ms) <= AHEAD_MS_MAX)
@@ -71,16 +71,19 @@ class ClockSkewEstimator:
 
     async def run(self) -> NoReturn:
         """Update the estimate until cancelled."""
-        told, looks = SetSkew(0, is_sure=False), 0
+        reported, rounds = SetSkew(0, is_sure=False), 0
         while True:
-            skew, looks = self.skew(), looks + 1
-            is_news = abs(skew.skew_ms - told.skew_ms) >= CHANGE_MS or skew.is_sure != told.is_sure
-            if is_news or looks >= RETELL:
-                if abs(skew.skew_ms - told.skew_ms) >= AHEAD_MS_MAX:
-                    _LOG.warning("clock skew changed by %d ms", skew.skew_ms - told.skew_ms)
+            skew, rounds = self.skew(), rounds + 1
+            has_changed = (
+                abs(skew.skew_ms - reported.skew_ms) >= CHANGE_MS
+                or skew.is_sure != reported.is_sure
+            )
+            if has_changed or rounds >= RESEND_ROUNDS:
+                if abs(skew.skew_ms - reported.skew_ms) >= AHEAD_MS_MAX:
+                    _LOG.warning("clock skew changed by %d ms", skew.skew_ms - reported.skew_ms)
                 try:
-                    await self._tell(skew)
-                    told, looks = skew, 0
+                    await self._report(skew)
+                    reported, rounds = skew, 0
                 except KvorumError as error:
                     _LOG.debug("clock skew report failed: %s", error)
             await asyncio.sleep(PERIOD_S)
@@ -96,14 +99,14 @@ class Heartbeats:
         lifecycle: Lifecycle,
         membership: Membership,
         interval_s: float,
-        timekeeping: ClockSkewEstimator,
+        skew_estimator: ClockSkewEstimator,
     ) -> None:
         self._members = members
         self._metadata = channels.metadata
         self._lifecycle = lifecycle
         self._membership = membership
         self._interval_s = interval_s
-        self._timekeeping = timekeeping
+        self._skew_estimator = skew_estimator
         self._errors: dict[str, str] = {}
         self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
             member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
@@ -114,30 +117,30 @@ class Heartbeats:
         """Send heartbeats until cancelled."""
         async with asyncio.TaskGroup() as group:
             for member in self._members:
-                group.create_task(self._beat_on(member), name=f"heartbeat {member.name}")
+                group.create_task(self._run_for(member), name=f"heartbeat {member.name}")
 
-    async def _beat_on(self, member: Member) -> None:
+    async def _run_for(self, member: Member) -> None:
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + self._interval_s
             try:
-                await self._beat(member)
+                await self._send(member)
             except grpc.aio.AioRpcError as error:
-                self._note(member, status.from_rpc_error(error, member.name))
+                self._log_change(member, status.from_rpc_error(error, member.name))
             except KvorumError as error:
-                self._note(member, error)
+                self._log_change(member, error)
             else:
-                self._note(member, None)
+                self._log_change(member, None)
             await asyncio.sleep(max(due - loop.time(), 0))
 
-    async def _beat(self, member: Member) -> None:
+    async def _send(self, member: Member) -> None:
         request = replication_pb2.HelloRequest(
             context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
             draining=self._lifecycle.draining,
         )
         loop = asyncio.get_running_loop()
-        begun_s = loop.time()
+        started_s = loop.time()
         response = await self._stubs[member.name].Hello(
             request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
         )
@@ -146,13 +149,15 @@ class Heartbeats:
             raise UnavailableError(
                 f"expected {member.name} at {member.address}, got {answerer.node}", field="address"
             )
-        self._membership.heard(member.name, answerer.incarnation, draining=response.draining)
-        self._membership.hot.heard(member.name, response.hot_slots)
+        self._membership.record_response(
+            member.name, answerer.incarnation, draining=response.draining
+        )
+        self._membership.hot.record_report(member.name, response.hot_slots)
         if response.unix_ms:
-            took_ms = 1_000 * (loop.time() - begun_s)
-            self._timekeeping.heard(member.name, response.unix_ms, took_ms)
+            took_ms = 1_000 * (loop.time() - started_s)
+            self._skew_estimator.record_sample(member.name, response.unix_ms, took_ms)
 
-    def _note(self, member: Member, error: KvorumError | None) -> None:
+    def _log_change(self, member: Member, error: KvorumError | None) -> None:
         """Log only changes of state, not every failed heartbeat."""
         text = "" if error is None else type(error).__name__
         if text == self._errors.get(member.name, ""):

@@ -36,10 +36,10 @@ SHARE_MAX: Final = 1 / 4
 READS_MIN: Final = 256
 """Minimum block reads in about two minutes; below it, extra copies cost more than they save."""
 
-_COOL: Final = 1 / 4
+_COOL_DOWN_SHARE: Final = 1 / 4
 _LOG: Final = logging.getLogger(__name__)
 
-LOOK_S: Final = 5.0
+MEASURE_S: Final = 5.0
 
 
 class HotSlots:
@@ -56,8 +56,8 @@ class HotSlots:
         self.enabled = enabled
         self.own: frozenset[int] = frozenset()
         self.slots: frozenset[int] = frozenset()
-        self.here: tuple[int, ...] = ()
-        self._told: dict[str, frozenset[int]] = {}
+        self.served: tuple[int, ...] = ()
+        self._reports: dict[str, frozenset[int]] = {}
 
     def measure(self, reads: Iterable[tuple[int, int]], total: int, slots: int) -> None:
         """Update `own` from recent local reads.
@@ -69,34 +69,34 @@ class HotSlots:
         """
         if self.enabled:
             share = min(max(OVER_MEAN / max(slots, 1), SHARE_MIN), SHARE_MAX)
-            least = max(total * share, READS_MIN)
+            threshold = max(total * share, READS_MIN)
             self.own = frozenset(
                 slot
                 for slot, count in reads
-                if count >= (least * _COOL if slot in self.slots else least)
+                if count >= (threshold * _COOL_DOWN_SHARE if slot in self.slots else threshold)
             )
-            self._join()
+            self._merge()
 
-    def heard(self, name: str, slots: Collection[int]) -> None:
+    def record_report(self, name: str, slots: Collection[int]) -> None:
         """Replace the hot slots reported by another member."""
         if not self.enabled:
             return
-        told = frozenset(slot for slot in list(slots)[:HOT_MAX] if slot < limits.SLOTS)
-        if told == self._told.get(name, frozenset()):
+        reported = frozenset(slot for slot in list(slots)[:HOT_MAX] if slot < limits.SLOTS)
+        if reported == self._reports.get(name, frozenset()):
             return
-        if told:
-            self._told[name] = told
+        if reported:
+            self._reports[name] = reported
         else:
-            del self._told[name]
-        self._join()
+            del self._reports[name]
+        self._merge()
 
     @property
-    def tellers(self) -> tuple[str, ...]:
+    def reporters(self) -> tuple[str, ...]:
         """The other members that report any hot slot."""
-        return tuple(self._told)
+        return tuple(self._reports)
 
-    def _join(self) -> None:
-        self.slots = self.own.union(*self._told.values())
+    def _merge(self) -> None:
+        self.slots = self.own.union(*self._reports.values())
 
 
 class MemberState(enum.IntEnum):
@@ -110,7 +110,7 @@ class MemberState(enum.IntEnum):
 
 @dataclass(slots=True)
 class _Member:
-    heard_ms: int
+    last_response_ms: int
     incarnation: int = 0
     draining: bool = False
 
@@ -129,24 +129,24 @@ class Membership:
         self.hot = hot or HotSlots(enabled=False)
         self._clock = clock
         self._down_after_ms = down_after_ms
-        born_ms = clock.now_ms()
+        started_ms = clock.now_ms()
         self._members = {
-            member.name: _Member(born_ms)
+            member.name: _Member(started_ms)
             for member in cluster_map.members
             if member.name != own_name
         }
 
-    def heard(self, name: str, incarnation: int, *, draining: bool) -> bool:
+    def record_response(self, name: str, incarnation: int, *, draining: bool) -> bool:
         """Record a heartbeat response; return whether the member has restarted.
 
         Raises:
             IncarnationError: the incarnation is stale.
         """
-        born_again = self.called(name, incarnation, draining=draining)
-        self._members[name].heard_ms = self._clock.now_ms()
-        return born_again
+        restarted = self.record_request(name, incarnation, draining=draining)
+        self._members[name].last_response_ms = self._clock.now_ms()
+        return restarted
 
-    def called(self, name: str, incarnation: int, *, draining: bool) -> bool:
+    def record_request(self, name: str, incarnation: int, *, draining: bool) -> bool:
         """Record a request from a member; return whether it has restarted.
 
         This does not mark it up: a member that can send but cannot be reached is of no use.
@@ -156,10 +156,10 @@ class Membership:
         """
         self.require_current(name, incarnation)
         member = self._members[name]
-        born_again = incarnation > member.incarnation
+        restarted = incarnation > member.incarnation
         member.incarnation = incarnation
         member.draining = draining
-        return born_again
+        return restarted
 
     def require_current(self, name: str, incarnation: int) -> None:
         """Raise `IncarnationError` if a later incarnation of the member is known."""
@@ -173,9 +173,9 @@ class Membership:
 
     def silent_ms(self, name: str) -> int:
         """Return the time since the member's last response, or since this node started."""
-        return self._clock.now_ms() - self._members[name].heard_ms
+        return self._clock.now_ms() - self._members[name].last_response_ms
 
-    def knows(self, name: str) -> bool:
+    def is_peer(self, name: str) -> bool:
         """Return whether `name` is another member of the cluster."""
         return name in self._members
 
@@ -214,7 +214,7 @@ class AbsenceTracker:
         self._membership = membership
         self._after_ms = round(after_s * 1000)
 
-    def look(self) -> frozenset[str]:
+    def refresh(self) -> frozenset[str]:
         """Recompute and return `names`."""
         self.names = frozenset(
             peer.name
@@ -231,30 +231,32 @@ class HotSlotMonitor:
     of hot slots through `WatchTopology`.
     """
 
-    def __init__(self, membership: Membership, standing: ServedSlots, driver: AsyncDriver) -> None:
+    def __init__(
+        self, membership: Membership, served_slots: ServedSlots, driver: AsyncDriver
+    ) -> None:
         self._membership = membership
-        self._standing = standing
+        self._served_slots = served_slots
         self._driver = driver
 
     async def run(self) -> None:
         """Run until cancelled, or return immediately if hot slots are disabled."""
         while self._membership.hot.enabled:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(MEASURE_S)
             try:
-                await self._look()
+                await self._update()
             except KvorumError as error:
                 _LOG.warning("hot slot update failed: %s", error)
 
-    async def _look(self) -> None:
+    async def _update(self) -> None:
         hot, known = self._membership.hot, self._membership.hot.own
         status = await self._driver.status()
         hot.measure(status.hot_slots, status.recent_reads, status.recent_slots)
         if hot.own != known:
             _LOG.info("hot slots: %s", ", ".join(map(str, sorted(hot.own))) or "none")
-        for name in hot.tellers:
+        for name in hot.reporters:
             if self._membership.state(name) is MemberState.DOWN:
-                hot.heard(name, ())
-        here = tuple(sorted(filter(self._standing.serves, hot.slots)))
-        if here != hot.here:
+                hot.record_report(name, ())
+        here = tuple(sorted(filter(self._served_slots.serves, hot.slots)))
+        if here != hot.served:
             await self._driver.tell(SetHotSlots(here))
-            hot.here = here
+            hot.served = here

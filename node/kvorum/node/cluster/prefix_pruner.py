@@ -72,13 +72,13 @@ class PrefixPruner:
 
     def __init__(
         self,
-        standing: ServedSlots,
+        served_slots: ServedSlots,
         driver: AsyncDriver,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,
     ) -> None:
-        self._standing = standing
+        self._served_slots = served_slots
         self._driver = driver
         self._channels = channels
         self._identity = lifecycle.identity
@@ -113,7 +113,7 @@ class PrefixPruner:
         self, namespace: NamespaceId, lost: Sequence[SegmentEvicted]
     ) -> Sequence[SegmentEvicted]:
         """Prune the successors of segments without a copy; return those with no known copy."""
-        cluster_map, started_ms = self._standing.map, self._driver.clock.now_ms()
+        cluster_map, started_ms = self._served_slots.map, self._driver.clock.now_ms()
         # This node is checked too: a client may have stored the segment again.
         for member in cluster_map.shard_members(self._identity.member.shard):
             request = replication_pb2.PruneRequest()

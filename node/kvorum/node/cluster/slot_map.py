@@ -28,7 +28,7 @@ FILE: Final = "slots"
 _MAGIC: Final = b"KVS1"
 _DIGEST_BYTES: Final = 32
 
-Tell: TypeAlias = Callable[[ClusterMap], Awaitable[None]]
+MapListener: TypeAlias = Callable[[ClusterMap], Awaitable[None]]
 """Applies a map to the data process."""
 
 SlotsListener: TypeAlias = Callable[[SlotMap], Awaitable[None]]
@@ -42,13 +42,13 @@ class ClusterMapStore:
         map: the map with the newest known epoch. Read it again for each request.
     """
 
-    def __init__(self, cluster: ClusterFile, folder: Path, tell: Tell) -> None:
+    def __init__(self, cluster: ClusterFile, folder: Path, listener: MapListener) -> None:
         self.map = cluster.map
         self._digest = cluster.digest()
         self._path = folder / FILE
-        self._tell = tell
+        self._listener = listener
         self._changed = asyncio.Event()
-        self._recollect()
+        self._load()
 
     async def adopt(self, epoch: int, slots: SlotMap) -> None:
         """Switch to a map from the control group, unless it is stale.
@@ -60,26 +60,26 @@ class ClusterMapStore:
             if epoch < self.map.epoch:
                 _LOG.warning("ignoring stale cluster map: epoch=%d known=%d", epoch, self.map.epoch)
             return
-        fresh = self._successor(epoch, slots)
-        if fresh is None:
+        new_map = self._with_slots(epoch, slots)
+        if new_map is None:
             return
         try:
-            await asyncio.to_thread(self._keep, fresh)
+            await asyncio.to_thread(self._persist, new_map)
         except OSError as error:  # the map is still valid in memory
             _LOG.warning("failed to persist cluster map: epoch=%d: %s", epoch, error)
-        await self._tell(fresh)
-        self.map = fresh
+        await self._listener(new_map)
+        self.map = new_map
         _LOG.info("cluster map changed: epoch=%d", epoch)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    async def after(self, epoch: int) -> ClusterMap:
+    async def wait_newer(self, epoch: int) -> ClusterMap:
         """Wait for a map newer than `epoch`. The caller sets the timeout."""
         while self.map.epoch <= epoch:
             await self._changed.wait()
         return self.map
 
-    def _successor(self, epoch: int, slots: SlotMap) -> ClusterMap | None:
+    def _with_slots(self, epoch: int, slots: SlotMap) -> ClusterMap | None:
         """Return a map with the same members and new slots, or None if that is invalid."""
         try:
             return ClusterMap(self.map.cluster, epoch, self.map.members, slots)
@@ -87,7 +87,7 @@ class ClusterMapStore:
             _LOG.error("cluster map does not match the cluster file: epoch=%d: %s", epoch, error)
             return None
 
-    def _recollect(self) -> None:
+    def _load(self) -> None:
         """Load the persisted map if it belongs to this cluster and is newer."""
         try:
             data = read_checksummed(self._path, _MAGIC)
@@ -98,10 +98,10 @@ class ClusterMapStore:
             _LOG.warning("failed to load the persisted cluster map: %s", error)
             return
         if epoch > self.map.epoch:
-            self.map = self._successor(epoch, slots) or self.map
+            self.map = self._with_slots(epoch, slots) or self.map
 
-    def _keep(self, fresh: ClusterMap) -> None:
-        body = self._digest + encode_slots(fresh.epoch, fresh.slots)
+    def _persist(self, new_map: ClusterMap) -> None:
+        body = self._digest + encode_slots(new_map.epoch, new_map.slots)
         write_checksummed(self._path, _MAGIC, body)
 
 
@@ -115,15 +115,15 @@ class ServedSlots:
         forward_targets: for each outgoing slot, the shard to which writes are forwarded.
     """
 
-    def __init__(self, shard: int, cluster_map: ClusterMap, tell: SlotsListener) -> None:
+    def __init__(self, shard: int, cluster_map: ClusterMap, listener: SlotsListener) -> None:
         self.map = cluster_map
         self.slots = cluster_map.slots
         self.moves: dict[int, MoveEntry] = {}
-        self.onward: dict[int, int] = {}
+        self.forward_targets: dict[int, int] = {}
         self._shard = shard
-        self._tell = tell
-        self._left: set[int] = set()
-        self._settling = asyncio.Lock()
+        self._listener = listener
+        self._released: set[int] = set()
+        self._lock = asyncio.Lock()
 
     def serves(self, slot: int) -> bool:
         """Return whether this node serves a slot."""
@@ -136,9 +136,9 @@ class ServedSlots:
             KvorumError: the data process was not updated; the next change retries.
         """
         self.map = cluster_map
-        await self._settle()
+        await self._recompute()
 
-    async def shift(self, number: int, entry: MoveEntry | None) -> None:
+    async def update_move(self, number: int, entry: MoveEntry | None) -> None:
         """Apply the new state of a migration batch; None removes the batch.
 
         Raises:
@@ -152,28 +152,28 @@ class ServedSlots:
         else:
             return
         if entry is None or entry.is_over:
-            self._left.discard(number)
-        await self._settle()
+            self._released.discard(number)
+        await self._recompute()
 
-    async def leave(self, number: int) -> None:
+    async def release(self, number: int) -> None:
         """Stop serving a batch's slots, except those that this shard owns.
 
         Raises:
             KvorumError: see `adopt`.
         """
-        self._left.add(number)
-        await self._settle()
+        self._released.add(number)
+        await self._recompute()
 
-    async def _settle(self) -> None:
-        async with self._settling:
+    async def _recompute(self) -> None:
+        async with self._lock:
             moving = {number: (one.batch, one.step) for number, one in self.moves.items()}
-            staying = (one for number, one in moving.items() if number not in self._left)
+            staying = (one for number, one in moving.items() if number not in self._released)
             slots = served(self.map.slots, self._shard, staying)
             if slots != self.slots:
-                await self._tell(slots)
+                await self._listener(slots)
                 self.slots = slots
             # Includes released batches: a store that began before the release may finish after it.
-            self.onward = {
+            self.forward_targets = {
                 slot: batch.target
                 for batch, step in moving.values()
                 if batch.source == self._shard and step in COPYING | SWITCHED

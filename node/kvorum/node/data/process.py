@@ -39,7 +39,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
-from kvorum.node.handover import Handed, Handover
+from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
     CloseSession,
     EndWrites,
@@ -192,14 +192,14 @@ class DataProcess:
             SetBehind: lambda asked: setattr(self._role, "behind_since_ms", asked.since_ms),
             ApplyNamespace: self._apply_namespace,
             Settle: lambda _: self._settle(),
-            Handed: self._handed,
+            ForwardedPutResult: self._handed,
         }
 
-    def _hand(self, told: Handover | int) -> None:
+    def _hand(self, told: ForwardedPut | int) -> None:
         if self._port is not None:  # the bulk plane may serve before the port does
             self._port.hand(told)
 
-    def _handed(self, told: Handed) -> None:
+    def _handed(self, told: ForwardedPutResult) -> None:
         if self._handing is not None:
             self._handing.answered(told)
 

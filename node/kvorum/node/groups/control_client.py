@@ -19,7 +19,7 @@ _LOG: Final = logging.getLogger(__name__)
 SETTLE_S: Final = 1.0
 """How long a response waits for other nodes to apply a change."""
 
-HEAR_S: Final = 3.0
+SYNC_TIMEOUT_S: Final = 3.0
 """How long a request waits for a newly started node to sync with the control group."""
 
 
@@ -39,7 +39,7 @@ class ControlClient:
             self._shards.setdefault(member.shard, []).append(member.name)
         self._own_shard = cluster_map.member(own_name).shard
 
-    async def decide(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
+    async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
         """Submit a command; return its result and a control revision that includes it.
 
         Raises:
@@ -51,32 +51,34 @@ class ControlClient:
         if control is not None:
             result = await control.submit(kind, body, deadline_s)
             return result, control.machine.revision
-        return await self._far(self._controllers, CONTROL, (kind, body), deadline_s)
+        return await self._submit_remote(self._controllers, CONTROL, (kind, body), deadline_s)
 
-    async def heard(self, deadline_s: float) -> bool:
+    async def wait_synced(self, deadline_s: float) -> bool:
         """Wait briefly for the first sync with the control group; return whether it happened."""
         view = self._groups.view
         if not view.revision:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(deadline_s / 2, HEAR_S)):
-                    await view.reached(1)
+                async with asyncio.timeout(min(deadline_s / 2, SYNC_TIMEOUT_S)):
+                    await view.wait_applied(1)
         return view.revision > 0
 
-    async def tell_shards(self, what: tuple[int, int, int], deadline_s: float) -> None:
+    async def update_shards(self, command: tuple[int, int, int], deadline_s: float) -> None:
         """Apply a namespace's (number, generation, quota in bytes) in every shard's group.
 
         Raises:
             KvorumError: a shard has not applied it. Its leader's housekeeping will.
         """
-        body = set_namespace(*what)
-        await asyncio.gather(*(self._tell_shard(one, body, deadline_s) for one in self._shards))
+        body = set_namespace(*command)
+        await asyncio.gather(*(self._update_shard(one, body, deadline_s) for one in self._shards))
 
-    async def _tell_shard(self, shard: int, body: bytes, deadline_s: float) -> None:
+    async def _update_shard(self, shard: int, body: bytes, deadline_s: float) -> None:
         if shard == self._own_shard:
             result = await self._groups.shard.submit(Kind.SET_NAMESPACE, body, deadline_s)
         else:
             names, group = self._shards[shard], shard_group(shard)
-            result, _ = await self._far(names, group, (Kind.SET_NAMESPACE, body), deadline_s)
+            result, _ = await self._submit_remote(
+                names, group, (Kind.SET_NAMESPACE, body), deadline_s
+            )
         if result.outcome not in (Outcome.OK, Outcome.STALE_GENERATION):  # a later one applies
             raise UnavailableError(
                 f"shard {shard} rejected the namespace update: {result.outcome.name}",
@@ -84,8 +86,8 @@ class ControlClient:
                 retry_after_s=0.5,
             )
 
-    async def _far(
-        self, names: list[str], group: str, what: tuple[Kind, bytes], deadline_s: float
+    async def _submit_remote(
+        self, names: list[str], group: str, command: tuple[Kind, bytes], deadline_s: float
     ) -> tuple[Result, int]:
         """Submit a command through the members of a group that has no local replica."""
         ends_s = asyncio.get_running_loop().time() + deadline_s
@@ -96,7 +98,7 @@ class ControlClient:
                 break
             share_s = left_s / (len(names) - position)
             try:
-                result, revision = await self._groups.calls.submit(name, group, what, share_s)
+                result, revision = await self._groups.client.submit(name, group, command, share_s)
             except OutcomeUnknownError:
                 names.append(names.pop(0))  # try another member first next time
                 raise
@@ -106,7 +108,7 @@ class ControlClient:
                 return Result.decode(result), revision
         raise last
 
-    async def settle(self, revision: int, deadline_s: float) -> frozenset[str]:
+    async def wait_applied(self, revision: int, deadline_s: float) -> frozenset[str]:
         """Wait until this node has applied `revision`, and briefly for all others.
 
         Returns:
@@ -115,10 +117,10 @@ class ControlClient:
         Raises:
             UnavailableError: this node did not apply it in time.
         """
-        others = asyncio.gather(*(self._settled(name, revision) for name in self.others))
+        others = asyncio.gather(*(self._wait_node(name, revision) for name in self.others))
         try:
             async with asyncio.timeout(deadline_s):
-                await self._groups.view.reached(revision)
+                await self._groups.view.wait_applied(revision)
             return frozenset(filter(None, await others))
         except TimeoutError:
             raise UnavailableError(
@@ -129,10 +131,10 @@ class ControlClient:
         finally:
             others.cancel()
 
-    async def _settled(self, name: str, revision: int) -> str:
+    async def _wait_node(self, name: str, revision: int) -> str:
         """Return `name` once that node has applied `revision`, or "" if it times out."""
         try:
-            await self._groups.calls.settle(name, revision, SETTLE_S)
+            await self._groups.client.wait_applied(name, revision, SETTLE_S)
         except KvorumError as error:
             _LOG.info(
                 "node has not applied revision: node=%s revision=%d: %s", name, revision, error

@@ -22,17 +22,17 @@ from kvorum.node.groups.replica import AppliedIndex
 from kvorum.node.ipc.messages import SetInformed
 from kvorum.placement import SlotMap
 
-STEP_CHANGES_MAX: Final = 256
-STEP_BYTES_MAX: Final = 2 << 20
+UPDATE_CHANGES_MAX: Final = 256
+UPDATE_BYTES_MAX: Final = 2 << 20
 
 _LOG: Final = logging.getLogger(__name__)
 
-_AGAIN_S: Final = 0.2
+_RETRY_S: Final = 0.2
 SILENCE_S_MAX: Final = 5.0
 """Timeout before switching to another source. A live source sends an update every second."""
-Adopt = Callable[[int, SlotMap], Awaitable[None]]
-"""Applies an epoch's slot map; see `ClusterMapStore.adopt`."""
-Shift = Callable[[int, MoveEntry | None], Awaitable[None]]
+OnSlotMap = Callable[[int, SlotMap], Awaitable[None]]
+"""Applies an epoch's slot map; see `ClusterMapStore.on_slot_map`."""
+OnMove = Callable[[int, MoveEntry | None], Awaitable[None]]
 """Applies or removes a migration batch; see `ServedSlots.update_move`."""
 
 
@@ -59,24 +59,24 @@ class ControlFeed:
     def __init__(self, control: Group[ControlMachine]) -> None:
         self._changes = ChangeNotifier(control)
 
-    async def steps(self, revision: int) -> AsyncIterator[ControlUpdate]:
+    async def updates(self, revision: int) -> AsyncIterator[ControlUpdate]:
         """Yield the changes after `revision`, and then new ones indefinitely.
 
         A follower at revision 0, or too far behind, first gets a full snapshot. An empty update is
         sent after each idle second.
         """
-        pace = KeepaliveTimer()
-        async for machine in self._changes.rounds():
-            told = False
-            while not told:
-                changes = machine.feed.since(revision, STEP_CHANGES_MAX) if revision else None
-                told = changes is None or len(changes) < STEP_CHANGES_MAX
-                if not pace.is_due(has_news=changes != []):
+        keepalive = KeepaliveTimer()
+        async for machine in self._changes.changes():
+            caught_up = False
+            while not caught_up:
+                changes = machine.feed.since(revision, UPDATE_CHANGES_MAX) if revision else None
+                caught_up = changes is None or len(changes) < UPDATE_CHANGES_MAX
+                if not keepalive.is_due(has_changes=changes != []):
                     continue
                 if changes is None:
                     revision = machine.revision
-                    for step in _pages(machine.everything(), revision):
-                        yield step
+                    for update in _pages(machine.everything(), revision):
+                        yield update
                 else:
                     revision = changes[-1].revision if changes else revision
                     yield ControlUpdate(tuple(changes), revision)
@@ -84,12 +84,12 @@ class ControlFeed:
 
 def _pages(changes: list[Change], revision: int) -> Iterator[ControlUpdate]:
     page: list[Change] = []
-    room = STEP_BYTES_MAX
+    room = UPDATE_BYTES_MAX
     for change in changes:
         size = len(change.name) + len(change.value)
         if size > room and page:
             yield ControlUpdate(tuple(page), revision, whole=True, more=True)
-            page, room = [], STEP_BYTES_MAX
+            page, room = [], UPDATE_BYTES_MAX
         page.append(change)
         room -= size
     yield ControlUpdate(tuple(page), revision, whole=True)
@@ -109,15 +109,17 @@ class ControlView:
         quotas: bytes allowed per node, by tenant.
     """
 
-    def __init__(self, source: Source, driver: AsyncDriver, adopt: Adopt, shift: Shift) -> None:
+    def __init__(
+        self, source: Source, driver: AsyncDriver, on_slot_map: OnSlotMap, on_move: OnMove
+    ) -> None:
         self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
         self.nodes: dict[str, NodeEntry] = {}
         self.leaders: dict[int, LeaderEntry] = {}
         self.quotas: dict[str, int] = {}
         self._source = source
         self._driver = driver
-        self._adopt = adopt
-        self._shift = shift
+        self._on_slot_map = on_slot_map
+        self._on_move = on_move
         self._moves: set[int] = set()
         self._applied = AppliedIndex(0)
         self._seen: set[tuple[int, bytes]] = set()
@@ -128,9 +130,9 @@ class ControlView:
         """The applied control revision; 0 before the first sync."""
         return self._applied.index
 
-    async def reached(self, revision: int) -> None:
+    async def wait_applied(self, revision: int) -> None:
         """Wait until `revision` is applied. The caller sets the timeout."""
-        await self._applied.reached(revision)
+        await self._applied.wait_applied(revision)
 
     async def run(self) -> None:
         """Follow the control group until cancelled."""
@@ -138,84 +140,84 @@ class ControlView:
             try:
                 await self._follow()
             except (KvorumError, TimeoutError) as error:
-                self._note(f"{type(error).__name__}: {error}")
-            await asyncio.sleep(_AGAIN_S)
+                self._log_change(f"{type(error).__name__}: {error}")
+            await asyncio.sleep(_RETRY_S)
 
     async def _follow(self) -> None:
-        steps = self._source(self.revision)
+        updates = self._source(self.revision)
         try:
             while True:
                 async with asyncio.timeout(SILENCE_S_MAX):
-                    step = await anext(steps, None)
-                if step is None:
+                    update = await anext(updates, None)
+                if update is None:
                     raise UnavailableError("the control feed ended")
-                await self._take(step)
-                self._note("")
+                await self._apply_update(update)
+                self._log_change("")
         finally:
-            close = getattr(steps, "aclose", None)
+            close = getattr(updates, "aclose", None)
             if close is not None:
                 await close()
 
-    def _note(self, failed: str) -> None:
+    def _log_change(self, failed: str) -> None:
         """Log only when the error changes, not on every attempt."""
         if failed and failed != self._failed:
             _LOG.warning("control feed failed: %s", failed)
         self._failed = failed
 
-    async def _take(self, step: ControlUpdate) -> None:
-        for change in step.changes:
-            await self._change(change)
-            if step.whole:
+    async def _apply_update(self, update: ControlUpdate) -> None:
+        for change in update.changes:
+            await self._apply_change(change)
+            if update.whole:
                 self._seen.add((change.kind, change.name))
-        if step.more:
+        if update.more:
             return
-        if step.whole:
-            await self._end_the_unseen()
+        if update.whole:
+            await self._delete_unseen()
             self._seen.clear()
         if not self.revision:
             await self._driver.tell(SetInformed())
-        self._applied.advance(step.revision)
+        self._applied.advance(update.revision)
 
-    async def _change(self, change: Change) -> None:
+    async def _apply_change(self, change: Change) -> None:
         try:
             if change.kind == NAMESPACE:
-                await self._take_namespace(NamespaceEntry.decode(change.value))
+                await self._apply_namespace(NamespaceEntry.decode(change.value))
             elif change.kind == NODE:
-                self._take_node(change)
+                self._apply_node(change)
             elif change.kind == QUOTA:
                 value = ValueEntry.decode(change.value).value if change.value else b""
-                await self._take_quota(change.name.decode(), int.from_bytes(value, "little"))
+                await self._apply_quota(change.name.decode(), int.from_bytes(value, "little"))
             elif change.kind == LEADER:
                 shard = int.from_bytes(change.name, "big")
                 self.leaders[shard] = LeaderEntry.decode(change.value)
             elif change.kind == SLOTS:
-                await self._adopt(*decode_slots(change.value))
+                await self._on_slot_map(*decode_slots(change.value))
             elif change.kind == MOVE:
                 entry = MoveEntry.decode(change.value) if change.value else None
-                await self._take_move(int.from_bytes(change.name, "big"), entry)
+                await self._apply_move(int.from_bytes(change.name, "big"), entry)
         except MalformedError as error:  # written by a newer release
             _LOG.error("cannot decode control change: kind=%d: %s", change.kind, error)
 
-    def _take_node(self, change: Change) -> None:
+    def _apply_node(self, change: Change) -> None:
         name = change.name.decode()
         if change.value:
             self.nodes[name] = NodeEntry.decode(change.value)
         else:
             self.nodes.pop(name, None)
 
-    async def _take_move(self, number: int, entry: MoveEntry | None) -> None:
-        await self._shift(number, entry)
+    async def _apply_move(self, number: int, entry: MoveEntry | None) -> None:
+        await self._on_move(number, entry)
         self._moves.discard(number)
         if entry is not None:
             self._moves.add(number)
 
-    async def _take_quota(self, tenant: str, quota_bytes: int) -> None:
+    async def _apply_quota(self, tenant: str, quota_bytes: int) -> None:
         await self._driver.tell(SetQuota(tenant, quota_bytes))
         self.quotas.pop(tenant, None)
         if quota_bytes:
             self.quotas[tenant] = quota_bytes
 
-    async def _take_namespace(self, entry: NamespaceEntry) -> None:
+    async def _apply_namespace(self, entry: NamespaceEntry) -> None:
         record = record_of(entry)
         await self._driver.tell(ApplyNamespace(record))
         if entry.deleted:
@@ -223,18 +225,18 @@ class ControlView:
         else:
             self.namespaces[record.id] = entry
 
-    async def _end_the_unseen(self) -> None:
+    async def _delete_unseen(self) -> None:
         """Delete whatever a full snapshot did not contain, not even as a tombstone."""
         for tenant in list(self.quotas):
             if (QUOTA, tenant.encode()) not in self._seen:
-                await self._take_quota(tenant, 0)
+                await self._apply_quota(tenant, 0)
         for number in list(self._moves):
             if (MOVE, name_of(number)) not in self._seen:
-                await self._take_move(number, None)
+                await self._apply_move(number, None)
         for entry in list(self.namespaces.values()):
             if (NAMESPACE, entry.key) not in self._seen:
                 ended = entry._replace(deleted=1, revision=entry.revision + 1)
-                await self._take_namespace(ended)
+                await self._apply_namespace(ended)
 
 
 def record_of(entry: NamespaceEntry) -> NamespaceRecord:

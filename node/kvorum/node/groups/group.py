@@ -20,7 +20,7 @@ CONTROL_SHARD: Final = 0
 
 M = TypeVar("M", bound=Machine)
 
-QUIET_S: Final = 1.0
+KEEPALIVE_S: Final = 1.0
 """Longest wait for a change, and the interval between keepalives."""
 
 
@@ -117,12 +117,12 @@ class KeepaliveTimer:
         self._loop = asyncio.get_running_loop()
         self._due_s = self._loop.time()
 
-    def is_due(self, *, has_news: bool) -> bool:
+    def is_due(self, *, has_changes: bool) -> bool:
         """Return whether to send now, and restart the timer if so."""
         now_s = self._loop.time()
-        if not has_news and now_s < self._due_s:
+        if not has_changes and now_s < self._due_s:
             return False
-        self._due_s = now_s + QUIET_S
+        self._due_s = now_s + KEEPALIVE_S
         return True
 
 
@@ -132,19 +132,19 @@ class ChangeNotifier(Generic[M]):
     def __init__(self, group: Group[M]) -> None:
         self._group = group
         self._changed = asyncio.Event()
-        group.subscribe(self._hear)
+        group.subscribe(self._on_event)
 
-    def _hear(self, _: Event) -> None:
+    def _on_event(self, _: Event) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def rounds(self) -> AsyncIterator[M]:
+    async def changes(self) -> AsyncIterator[M]:
         """Yield the machine now, after each event, and at least every `KEEPALIVE_S`."""
         while True:
             changed = self._changed
             yield self._group.machine
             try:
-                async with asyncio.timeout(QUIET_S):
+                async with asyncio.timeout(KEEPALIVE_S):
                     await changed.wait()
             except TimeoutError:
                 pass

@@ -27,7 +27,7 @@ from kvorum.placement import ClusterFile, ClusterMap, Member
 
 _LOG: Final = logging.getLogger(__name__)
 
-HAND_OVER_S: Final = 2.0
+TRANSFER_TIMEOUT_S: Final = 2.0
 """Timeout for one leadership transfer."""
 
 
@@ -109,19 +109,19 @@ class Groups:
         cluster: ClusterFile,
         channels: PeerChannels,
         driver: AsyncDriver,
-        atlas: ClusterMapStore,
-        standing: ServedSlots,
+        map_store: ClusterMapStore,
+        served_slots: ServedSlots,
     ) -> None:
         self.raft = RaftService(None if config.tls else cluster.peer_token)
-        self.calls = GroupClient(cluster.map.members, channels, cluster.digest())
+        self.client = GroupClient(cluster.map.members, channels, cluster.digest())
         self._backends = Backends(config, cluster.map, channels, self.raft)
         self._member = cluster.map.member(config.name)
         self._folder = config.state_folder
         self._shard: ReplicaGroup[ShardMachine] | None = None
         self._control: ReplicaGroup[ControlMachine] | None = None
-        self._feeding: ControlFeed | None = None
+        self._feed: ControlFeed | None = None
         self._controllers = [one.name for one in members_of(cluster.map, CONTROL_SHARD)]
-        self.view = ControlView(self._steps, driver, atlas.adopt, standing.shift)
+        self.view = ControlView(self._updates, driver, map_store.adopt, served_slots.update_move)
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:
@@ -146,23 +146,23 @@ class Groups:
         Raises:
             UnavailableError: this node is not a member of the control group.
         """
-        if self._feeding is None:
+        if self._feed is None:
             raise UnavailableError("this node is not a member of the control group", field="group")
-        return self._feeding
+        return self._feed
 
-    def _steps(self, revision: int) -> AsyncIterator[ControlUpdate]:
+    def _updates(self, revision: int) -> AsyncIterator[ControlUpdate]:
         """Return control updates from the local replica if there is one, else from a member."""
-        if self._feeding is not None:
-            return self._feeding.steps(revision)
+        if self._feed is not None:
+            return self._feed.updates(revision)
         self._controllers.append(self._controllers.pop(0))  # rotate on each attempt
-        return self._far_steps(self._controllers[0], revision)
+        return self._remote_updates(self._controllers[0], revision)
 
-    async def _far_steps(self, name: str, revision: int) -> AsyncIterator[ControlUpdate]:
-        async for step in self.calls.follow(name, revision):
+    async def _remote_updates(self, name: str, revision: int) -> AsyncIterator[ControlUpdate]:
+        async for update in self.client.follow(name, revision):
             changes = tuple(
-                Change(one.revision, one.kind, one.name, one.value) for one in step.changes
+                Change(one.revision, one.kind, one.name, one.value) for one in update.changes
             )
-            yield ControlUpdate(changes, step.revision, step.whole, step.more)
+            yield ControlUpdate(changes, update.revision, update.whole, update.more)
 
     def all(self) -> tuple[ReplicaGroup[ShardMachine] | ReplicaGroup[ControlMachine], ...]:
         """Return the groups that are open."""
@@ -195,15 +195,15 @@ class Groups:
                 hint="choose a writable directory",
             ) from error
         shard = self._member.shard
-        self._shard = await self._opened(shard_group(shard), shard, "shard", ShardMachine())
+        self._shard = await self._open_group(shard_group(shard), shard, "shard", ShardMachine())
         if shard == CONTROL_SHARD:
-            self._control = await self._opened(CONTROL, shard, "control", ControlMachine())
-            self._feeding = ControlFeed(self._control)
+            self._control = await self._open_group(CONTROL, shard, "control", ControlMachine())
+            self._feed = ControlFeed(self._control)
 
-    async def _opened(self, name: str, shard: int, folder: str, machine: M) -> ReplicaGroup[M]:
+    async def _open_group(self, name: str, shard: int, folder: str, machine: M) -> ReplicaGroup[M]:
         consensus = await self._backends.start(name, shard, self._folder / folder, machine)
         _LOG.info("group opened: group=%s applied=%d", name, machine.applied)
-        return ReplicaGroup(name, consensus, machine, self.calls)
+        return ReplicaGroup(name, consensus, machine, self.client)
 
     async def hand_over(self) -> None:
         """Transfer leadership of each group that this node leads to its most up-to-date peer."""
@@ -219,7 +219,7 @@ class Groups:
                 continue
             to = max(sorted(peers), key=peers.__getitem__)
             try:
-                await group.transfer(to, HAND_OVER_S)
+                await group.transfer(to, TRANSFER_TIMEOUT_S)
                 _LOG.info("leadership transferred: group=%s to=%s", group.name, to)
             except KvorumError as error:
                 _LOG.warning(

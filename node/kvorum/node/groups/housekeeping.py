@@ -44,9 +44,9 @@ from kvorum.placement import ClusterMap, Member, NamespaceSpec
 
 _LOG: Final = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.5
+INTERVAL_S: Final = 0.5
 """Interval between runs of each step."""
-TICK_LOOKS: Final = 10
+TICK_ROUNDS: Final = 10
 """Rounds between log time ticks. Values may outlive their TTL by this long."""
 _CALL_S: Final = 5.0
 ZONES_MIN: Final = 2
@@ -62,15 +62,15 @@ class LocalNode:
 
 
 @dataclass(slots=True)
-class _Done:
+class _Progress:
     """Completed work that need not be repeated, mostly per leadership term."""
 
     joined: bool = False
-    born_term: int = 0
-    told_term: int = 0
-    looks: int = 0
+    bootstrapped_term: int = 0
+    announced_term: int = 0
+    rounds: int = 0
     part: int = 0
-    sure_terms: dict[str, int] = field(default_factory=dict)
+    barrier_terms: dict[str, int] = field(default_factory=dict)
 
 
 class Housekeeper:
@@ -80,39 +80,39 @@ class Housekeeper:
         self,
         groups: Groups,
         control: ControlClient,
-        atlas: ClusterMapStore,
+        map_store: ClusterMapStore,
         namespaces: Sequence[NamespaceSpec],
         own: LocalNode,
         membership: Membership,
     ) -> None:
         self._groups = groups
         self._control = control
-        self._atlas = atlas
+        self._map_store = map_store
         self._namespaces = namespaces
         self._own = own
         self._membership = membership
-        self._done = _Done()
+        self._progress = _Progress()
         self._failed: dict[str, str] = {}
 
     async def run(self) -> None:
         """Go on until cancelled."""
         async with asyncio.TaskGroup() as group:
             for step in (self._join, self._lead_control, self._lead_shard, self._tick):
-                group.create_task(self._again(step), name=f"groups{step.__name__}")
+                group.create_task(self._repeat(step), name=f"groups{step.__name__}")
 
-    async def _again(self, step: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         while True:
-            epoch = self._atlas.map.epoch
+            epoch = self._map_store.map.epoch
             try:
                 await step()
                 self._failed.pop(step.__name__, None)
             except KvorumError as error:
-                self._note(step.__name__, error)
+                self._log_change(step.__name__, error)
             with contextlib.suppress(TimeoutError):  # a new map ends the wait early
-                async with asyncio.timeout(LOOK_S):
-                    await self._atlas.after(epoch)
+                async with asyncio.timeout(INTERVAL_S):
+                    await self._map_store.wait_newer(epoch)
 
-    def _note(self, step: str, error: KvorumError) -> None:
+    def _log_change(self, step: str, error: KvorumError) -> None:
         """Log only when the error changes, not on every attempt."""
         kind = type(error).__name__
         if self._failed.get(step) != kind:
@@ -123,15 +123,15 @@ class Housekeeper:
 
     async def _join(self) -> None:
         """Register this incarnation with the control group."""
-        if self._done.joined:
+        if self._progress.joined:
             return
         body = join_node(self._own.member, self._own.incarnation)
-        result, _ = await self._control.decide(Kind.JOIN_NODE, body, _CALL_S)
+        result, _ = await self._control.submit(Kind.JOIN_NODE, body, _CALL_S)
         if result.outcome is Outcome.OK:
-            self._done.joined = True
+            self._progress.joined = True
         elif result.outcome is not Outcome.NOT_FOUND:  # NOT_FOUND: not bootstrapped yet
             _LOG.error("control group rejected this node: %s", result.outcome.name)
-            self._done.joined = True
+            self._progress.joined = True
 
     # The control group's leader
 
@@ -139,17 +139,17 @@ class Housekeeper:
         control = self._groups.control
         if control is None or not control.is_leader:
             return
-        term = await self._make_sure(control)
-        if self._done.born_term != term:
-            await self._bear()
-            self._done.born_term = term
-        await self._mark()
+        term = await self._catch_up(control)
+        if self._progress.bootstrapped_term != term:
+            await self._bootstrap()
+            self._progress.bootstrapped_term = term
+        await self._mark_nodes()
 
-    async def _bear(self) -> None:
+    async def _bootstrap(self) -> None:
         """Initialize the control group from the cluster file, where it has no state yet."""
         control = self._groups.control
         assert control is not None  # noqa: S101  # the caller is its leader
-        cluster_map = self._atlas.map
+        cluster_map = self._map_store.map
         if control.machine.slots is None:
             body = Bootstrap(
                 cluster_map.cluster, cluster_map.epoch, cluster_map.slots, cluster_map.members
@@ -160,16 +160,16 @@ class Housekeeper:
             if control.machine.namespaces.table.get(_key(spec)) is None:
                 await control.submit(Kind.CREATE_NAMESPACE, _created(spec), _CALL_S)
 
-    async def _mark(self) -> None:
+    async def _mark_nodes(self) -> None:
         """Record observed node health, one transition at a time: SUSPECT precedes DOWN."""
         control = self._groups.control
         if control is None:
             return
         for entry in control.machine.registry.nodes.records():
             name = entry.member.name
-            if name == self._own.member.name or not self._membership.knows(name):
+            if name == self._own.member.name or not self._membership.is_peer(name):
                 continue
-            wanted = _wanted(entry.state, self._membership.state(name))
+            wanted = _next_state(entry.state, self._membership.state(name))
             if wanted is not None:
                 body = mark_node(name, entry.incarnation, wanted)
                 await control.submit(Kind.MARK_NODE, body, _CALL_S)
@@ -180,15 +180,15 @@ class Housekeeper:
         shard = self._groups.shard
         if not shard.is_leader:
             return
-        await self._make_sure(shard)
-        cluster_map = self._atlas.map
+        await self._catch_up(shard)
+        cluster_map = self._map_store.map
         if shard.machine.ownership.epoch < cluster_map.epoch:
             ownership = ownership_of(cluster_map, self._own.member.shard)
             # During a switch, this commit would delay the transitions that blocked writes wait for.
             if not shard.machine.territory.is_switching_to(ownership):
                 await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
         await self._set_namespaces(shard)
-        await self._tell_leader(shard)
+        await self._announce_leader(shard)
         await self._sweep(shard)
 
     async def _set_namespaces(self, shard: Group[ShardMachine]) -> None:
@@ -203,14 +203,14 @@ class Housekeeper:
                     Kind.SET_NAMESPACE, set_namespace(entry.number, *wanted), _CALL_S
                 )
 
-    async def _tell_leader(self, shard: Group[ShardMachine]) -> None:
+    async def _announce_leader(self, shard: Group[ShardMachine]) -> None:
         term = shard.status().term
-        if self._done.told_term == term:
+        if self._progress.announced_term == term:
             return
         body = set_leader(self._own.member.shard, self._own.member.name, term)
-        result, _ = await self._control.decide(Kind.SET_LEADER, body, _CALL_S)
+        result, _ = await self._control.submit(Kind.SET_LEADER, body, _CALL_S)
         if result.outcome is not Outcome.NOT_FOUND:
-            self._done.told_term = term
+            self._progress.announced_term = term
 
     async def _sweep(self, shard: Group[ShardMachine]) -> None:
         """Remove expired entries from one partition of each table.
@@ -218,8 +218,8 @@ class Housekeeper:
         Each command costs every replica an fsync, so blocks are swept only if some are dead. Named
         values are always swept, which also advances the log time that expires them.
         """
-        part, machine = self._done.part, shard.machine
-        self._done.part = (part + 1) % manifests.PARTS
+        part, machine = self._progress.part, shard.machine
+        self._progress.part = (part + 1) % manifests.PARTS
         if machine.manifests.has_dead(part, machine.clock_ms):
             await shard.submit(Kind.SWEEP, sweep(BLOCKS_TABLE, part), _CALL_S)
         if len(machine.named):
@@ -229,21 +229,21 @@ class Housekeeper:
 
     # Any leader
 
-    async def _make_sure(self, group: Group[Any]) -> int:
+    async def _catch_up(self, group: Group[Any]) -> int:
         """Return the term, once this replica has applied all entries from earlier terms.
 
         Later entries come from this leader, so one barrier per term is enough.
         """
         term = group.status().term
-        if self._done.sure_terms.get(group.name) != term:
+        if self._progress.barrier_terms.get(group.name) != term:
             await group.barrier(_CALL_S)
-            self._done.sure_terms[group.name] = term
+            self._progress.barrier_terms[group.name] = term
         return term
 
     async def _tick(self) -> None:
         """Advance log time in idle groups."""
-        self._done.looks += 1
-        if self._done.looks % TICK_LOOKS:
+        self._progress.rounds += 1
+        if self._progress.rounds % TICK_ROUNDS:
             return
         for group in self._groups.all():
             if group.is_leader:
@@ -272,7 +272,7 @@ def _created(spec: NamespaceSpec) -> bytes:
     return create_namespace(spec.tenant, spec.name, spec.fingerprint.canonical(), policy)
 
 
-def _wanted(state: NodeState, seen: MemberState) -> NodeState | None:
+def _next_state(state: NodeState, seen: MemberState) -> NodeState | None:
     """Return the next state to record for a node, or None for no change."""
     if seen is MemberState.UNKNOWN:
         return None

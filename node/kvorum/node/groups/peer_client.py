@@ -65,7 +65,7 @@ class GroupClient:
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError as error:
-            raise _outcome(error, name) from error
+            raise _proposal_error(error, name) from error
         return response.index, response.result
 
     async def barrier(self, name: str, group: str, timeout_s: float) -> int:
@@ -82,7 +82,7 @@ class GroupClient:
         return response.index
 
     async def submit(
-        self, name: str, group: str, what: tuple[int, bytes], timeout_s: float
+        self, name: str, group: str, command: tuple[int, bytes], timeout_s: float
     ) -> tuple[bytes, int]:
         """Submit a (kind, body) command through the group member `name`.
 
@@ -93,7 +93,7 @@ class GroupClient:
             OutcomeUnknownError: no response arrived, or the member does not know the outcome.
             KvorumError: it was not applied.
         """
-        kind, body = what
+        kind, body = command
         request = group_pb2.SubmitRequest(
             context=self._request_context, group=group, kind=kind, body=body
         )
@@ -102,10 +102,10 @@ class GroupClient:
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError as error:
-            raise _outcome(error, name) from error
+            raise _proposal_error(error, name) from error
         return response.result, response.revision
 
-    async def settle(self, name: str, revision: int, timeout_s: float) -> None:
+    async def wait_applied(self, name: str, revision: int, timeout_s: float) -> None:
         """Wait until the node `name` has applied a control revision.
 
         Raises:
@@ -144,19 +144,19 @@ class GroupClient:
         return stub
 
 
-def _outcome(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
+def _proposal_error(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
     """Convert a failed proposal to an error. The outcome is unknown unless the member says so."""
     found = status.from_rpc_error(error, name)
     has_detail = any(key == status.DETAILS_KEY for key, _ in error.trailing_metadata() or ())
     if isinstance(found, OutcomeUnknownError):
         return found
-    if has_detail and (found.code in _DEFINITE or _was_refused(found)):
+    if has_detail and (found.code in _DEFINITE or _was_not_proposed(found)):
         return found
     return OutcomeUnknownError(
         f"no result from {name}, so the command may have been applied: {found}"
     )
 
 
-def _was_refused(error: KvorumError) -> bool:
+def _was_not_proposed(error: KvorumError) -> bool:
     """Whether the member proposed nothing, as it lacks the group or had no time left."""
     return type(error) in (UnavailableError, DeadlineError) and error.field == "group"

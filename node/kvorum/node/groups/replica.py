@@ -38,7 +38,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.groups.peer_client import GroupClient
-from kvorum.node.runtime import looked_at
+from kvorum.node.runtime import ignore_exception
 
 DEADLINE_MS_MAX: Final = 110_000
 """Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""
@@ -76,7 +76,7 @@ class Session:
     async def submit(self, kind: Kind, body: bytes, ends_s: float, until_ms: int | None) -> Result:
         """Apply a command once; see `Group.submit`. `ends_s` is in event loop time."""
         for _ in range(2):  # the second attempt uses a new session
-            sequencer = self._sequencer or await self._opened(ends_s)
+            sequencer = self._sequencer or await self._open(ends_s)
             result = await self._in_session(sequencer, (kind, body), ends_s, until_ms)
             if result is not None:
                 return result
@@ -85,7 +85,7 @@ class Session:
         raise UnavailableError("a new session expired before its first command", field="group")
 
     async def _in_session(
-        self, sequencer: Sequencer, what: tuple[Kind, bytes], ends_s: float, until_ms: int | None
+        self, sequencer: Sequencer, request: tuple[Kind, bytes], ends_s: float, until_ms: int | None
     ) -> Result | None:
         """Return the result, or None if the session expired before the command was proposed."""
         if until_ms is None:
@@ -93,21 +93,21 @@ class Session:
             until_ms = self._now_ms() + min(max(round(left_s * 1000), 1), DEADLINE_MS_MAX)
         proposal = sequencer.begin(until_ms)
         try:
-            command = proposal.command(*what)
+            command = proposal.command(*request)
             check_command(command)
             attempts = ProposalRetrier(self._propose)
             result = Result.decode(await attempts.run(command, ends_s))
         finally:
             sequencer.end(proposal.sequence)
         if result.outcome is Outcome.SESSION_EXPIRED:
-            if attempts.is_open:
+            if attempts.in_doubt:
                 raise OutcomeUnknownError(
                     "the session expired before the command's outcome was known"
                 )
             return None
         return _checked(result)
 
-    async def _opened(self, ends_s: float) -> Sequencer:
+    async def _open(self, ends_s: float) -> Sequencer:
         async with self._opening:
             if self._sequencer is not None:
                 return self._sequencer
@@ -139,7 +139,7 @@ class ProposalRetrier:
     """
 
     def __init__(self, propose: Propose) -> None:
-        self.is_open = False
+        self.in_doubt = False
         self._propose = propose
 
     async def run(self, command: bytes, ends_s: float) -> bytes:
@@ -155,19 +155,19 @@ class ProposalRetrier:
             try:
                 return await self._propose(command, ends_s)
             except OutcomeUnknownError as error:
-                self.is_open = True
+                self.in_doubt = True
                 last: Exception = error
             except (UnavailableError, OverloadedError) as error:
-                if isinstance(error, OverloadedError) and not self.is_open:
+                if isinstance(error, OverloadedError) and not self.in_doubt:
                     raise
                 last = error
             wait_s = backoff.next_s()
             if loop.time() + wait_s >= ends_s:
-                raise self._gave_up(last) from last
+                raise self._final_error(last) from last
             await asyncio.sleep(wait_s)
 
-    def _gave_up(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
-        if self.is_open:
+    def _final_error(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
+        if self.in_doubt:
             return OutcomeUnknownError(f"the command's outcome is unknown: {last}")
         return UnavailableError(
             f"the command was not committed: {last}", field="group", retry_after_s=0.5
@@ -215,7 +215,7 @@ class AppliedIndex:
             if not future.done():
                 future.set_result(None)
 
-    async def reached(self, index: int) -> None:
+    async def wait_applied(self, index: int) -> None:
         """Wait until `index` is applied. The caller sets the timeout."""
         if index <= self.index:
             return
@@ -231,8 +231,8 @@ class CoalescedCall:
     for the next one. `call` must have its own timeout.
     """
 
-    def __init__(self, ask: Callable[[], Awaitable[int]]) -> None:
-        self._ask = ask
+    def __init__(self, call: Callable[[], Awaitable[int]]) -> None:
+        self._call = call
         self._current: asyncio.Task[int] | None = None
         self._next: asyncio.Task[int] | None = None
 
@@ -240,31 +240,31 @@ class CoalescedCall:
         """Return the result, or raise the error, of a call that starts after this one."""
         if self._next is None:
             self._next = asyncio.ensure_future(self._run(self._current))
-            self._next.add_done_callback(looked_at)
+            self._next.add_done_callback(ignore_exception)
         return await asyncio.shield(self._next)
 
     async def _run(self, before: asyncio.Task[int] | None) -> int:
         if before is not None and not before.done():
             await asyncio.wait((before,))
         self._current, self._next = self._next, None
-        return await self._ask()
+        return await self._call()
 
 
 class ReplicaGroup(Generic[M]):
     """Implements `Group` on top of a `Consensus` replica."""
 
-    def __init__(self, name: str, consensus: Consensus, machine: M, calls: GroupClient) -> None:
+    def __init__(self, name: str, consensus: Consensus, machine: M, client: GroupClient) -> None:
         self.name = name
         self.machine = machine
         self._consensus = consensus
-        self._calls = calls
+        self._client = client
         self._loop = asyncio.get_running_loop()
         self._stamper = Stamper(machine.clock_ms, self._elapsed_ms())
         self._session = Session(self._propose, lambda: self.now_ms)
-        self._rounds = CoalescedCall(self._confirmed)
-        self._led = asyncio.Event()
+        self._read_index_calls = CoalescedCall(self._request_read_index)
+        self._leader_known = asyncio.Event()
         self._applied = AppliedIndex(consensus.status().applied_index)
-        consensus.subscribe(self._hear)
+        consensus.subscribe(self._on_event)
 
     def _elapsed_ms(self) -> int:
         return round(self._loop.time() * 1000)
@@ -339,9 +339,9 @@ class ReplicaGroup(Generic[M]):
                         index = await self._barrier(ends_s)
                     except (UnavailableError, DeadlineError) as error:
                         last = error
-                        await self._wait_led()
+                        await self._wait_for_leader()
                     else:
-                        await self._applied.reached(index)
+                        await self._applied.wait_applied(index)
                         return
         except TimeoutError:
             raise UnavailableError(
@@ -352,19 +352,19 @@ class ReplicaGroup(Generic[M]):
 
     async def _barrier(self, ends_s: float) -> int:
         if self.is_leader:
-            return await self.confirm(ends_s - self._loop.time())
-        return await self._rounds.join()
+            return await self.read_index(ends_s - self._loop.time())
+        return await self._read_index_calls.join()
 
-    async def _confirmed(self) -> int:
+    async def _request_read_index(self) -> int:
         """Request a read index from the current leader, once."""
         leader = self.leader()
         if self.is_leader:
-            return await self.confirm(ROUND_S)
-        return await self._calls.barrier(self._other(leader), self.name, ROUND_S)
+            return await self.read_index(ROUND_S)
+        return await self._client.barrier(self._require_leader(leader), self.name, ROUND_S)
 
     # Leader-only operations
 
-    async def confirm(self, deadline_s: float) -> int:
+    async def read_index(self, deadline_s: float) -> int:
         """Confirm leadership and return the index that a linearizable read must see.
 
         Raises:
@@ -402,35 +402,35 @@ class ReplicaGroup(Generic[M]):
             return result
         leader = self.leader()
         if leader is None:
-            await self._wait_led(attempt_s)
+            await self._wait_for_leader(attempt_s)
             leader = self.leader()
-        index, result = await self._calls.propose(
-            self._other(leader), self.name, command, attempt_s
+        index, result = await self._client.propose(
+            self._require_leader(leader), self.name, command, attempt_s
         )
         try:
             async with asyncio.timeout_at(ends_s):
-                await self._applied.reached(index)
+                await self._applied.wait_applied(index)
         except TimeoutError:
             pass  # committed, although this replica has not applied it yet
         return result
 
-    def _other(self, leader: str | None) -> str:
+    def _require_leader(self, leader: str | None) -> str:
         """Return `leader` if it is a known member, else raise `NotLeaderError`."""
-        if leader is None or not self._calls.knows(leader):
+        if leader is None or not self._client.knows(leader):
             raise NotLeaderError(f"{self.name} has no leader", field="group", leader=leader)
         return leader
 
-    async def _wait_led(self, timeout_s: float = 0.1) -> None:
+    async def _wait_for_leader(self, timeout_s: float = 0.1) -> None:
         """Wait up to 0.1 s for a leader to be elected."""
-        self._led.clear()
+        self._leader_known.clear()
         try:
             async with asyncio.timeout(min(timeout_s, 0.1)):
-                await self._led.wait()
+                await self._leader_known.wait()
         except TimeoutError:
             pass
 
-    def _hear(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         if isinstance(event, AppliedThrough):
             self._applied.advance(event.index)
         elif isinstance(event, LeaderChanged) and event.leader is not None:
-            self._led.set()
+            self._leader_known.set()

@@ -35,7 +35,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
-from kvorum.node.driver import existing
+from kvorum.node.driver import require_namespace
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Effect,
@@ -46,7 +46,7 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Snapshot,
 )
-from kvorum.node.handover import AREA, Handover
+from kvorum.node.handover import AREA, ForwardedPut
 from kvorum.node.ipc.codec import ERROR, Inbox, frame
 from kvorum.node.ipc.messages import (
     NUMBERS,
@@ -196,7 +196,7 @@ class RemoteDriver(asyncio.Protocol):
         self.clock = clock
         self.on_effect: Callable[[Effect], None] = _refuse
         self.on_lost: Callable[[int], None] = _note_lost
-        self.on_handover: Callable[[Handover], None] = _refuse
+        self.on_handover: Callable[[ForwardedPut], None] = _refuse
         self.areas = Areas()
         self.closed = asyncio.Event()
         self._arena = arena
@@ -269,7 +269,7 @@ class RemoteDriver(asyncio.Protocol):
         Raises:
             NamespaceNotFoundError: there is none of that name, or it was deleted.
         """
-        return existing(identity, self._records.get(identity))
+        return require_namespace(identity, self._records.get(identity))
 
     def record(self, identity: NamespaceId) -> NamespaceRecord | None:
         """Return the latest record of a namespace, its tombstone if it was deleted."""
@@ -440,7 +440,7 @@ class RemoteDriver(asyncio.Protocol):
             self.post(event)
 
 
-def _refuse(effect: Effect | Handover) -> None:
+def _refuse(effect: Effect | ForwardedPut) -> None:
     raise InternalError(f"nobody carries out {type(effect).__name__}")
 
 

@@ -23,7 +23,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
-from kvorum.node.handover import Handed, Handover
+from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.codec import Shape, reply_type
 
 
@@ -139,7 +139,7 @@ SHAPES: Final = {
     Answer.TOMBSTONE: Shape(ReplicateTombstone),
     Answer.REFETCH: Shape(Refetch),
     Answer.SEGMENT_EVICTED: Shape(SegmentEvicted),
-    Answer.HANDOVER: Shape(Handover),
+    Answer.HANDOVER: Shape(ForwardedPut),
     Answer.AREA_GONE: Shape(int),
     Answer.LOST: Shape(int),
     Answer.NAMESPACE: Shape(NamespaceRecord),
@@ -160,7 +160,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SetBehind,
     SetInformed,
     SetSlots,
-    Handed,
+    ForwardedPutResult,
 )
 
 

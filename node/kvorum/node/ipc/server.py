@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SegmentEvicted,
 )
-from kvorum.node.handover import Handover
+from kvorum.node.handover import ForwardedPut
 from kvorum.node.ipc.codec import ERROR, Inbox, frame
 from kvorum.node.ipc.messages import (
     REQUESTS,
@@ -108,9 +108,9 @@ class PortServer(asyncio.Protocol):
             self._lost_unsaid += 1
         self._waiting.append(_packed(effect))
 
-    def hand(self, told: Handover | int) -> None:
+    def hand(self, told: ForwardedPut | int) -> None:
         """Have the control process carry a store out, or forget a staging area."""
-        kind = Answer.HANDOVER if isinstance(told, Handover) else Answer.AREA_GONE
+        kind = Answer.HANDOVER if isinstance(told, ForwardedPut) else Answer.AREA_GONE
         self._send(frame(kind, 0, SHAPES[kind].encode(told)))
 
     def answer(self, number: int, identity: int, reply: object) -> None:

@@ -33,7 +33,7 @@ class MigrationContext:
     membership: Membership
 
 
-def throttle_of(machine: ControlMachine) -> int:
+def rate_limit_of(machine: ControlMachine) -> int:
     """Return the rate limit in bytes per second, shared by all migrations."""
     entry = machine.values.policies.get(POLICY.encode())
     return BYTES_PER_S if entry is None else int.from_bytes(entry.value, "little")

@@ -32,16 +32,16 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableErr
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import ChangeNotifier, Group
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.migration.context import MigrationContext, set_throttle, throttle_of
+from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
 from kvorum.placement.move_driver import Driver, Order, Progress, progress
 from kvorum.placement.moves import batches
 
-NAME: Final = "moves"
+LEASE_NAME: Final = "moves"
 TTL_S: Final = 5.0
 """Time after which another node takes over from a failed coordinator."""
 RENEW_S: Final = 1.0
-PATIENCE_MS: Final = 1_500
+FOLLOWER_DELAY_MS: Final = 1_500
 """How long control group followers leave a free lease to the leader.
 
 The leader commits faster, and strong writes are blocked during one commit per batch.
@@ -53,7 +53,7 @@ _LOG: Final = logging.getLogger(__name__)
 COMMIT_S: Final = 2.0
 """Timeout for committing a step before it is retried."""
 _BARRIER_S: Final = 5.0
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 
 
 EVENTUAL: Final = frozenset({Action.SETTLE, Action.CARRY, Action.COMPARE, Action.REST, Action.DROP})
@@ -78,18 +78,18 @@ class MigrationLease:
     @property
     def guard(self) -> LeaseGuard:
         """The guard for commands that are valid only under this lease."""
-        return LeaseGuard(NAME, self.token)
+        return LeaseGuard(LEASE_NAME, self.token)
 
-    def is_wanted(self) -> bool:
+    def should_acquire(self) -> bool:
         """Whether migrations are active and the lease has been free long enough to try for it."""
         machine = self._control.machine
         begun = [entry.changed_ms for entry in machine.moves.active()]
         if not begun:
             return False
-        held = machine.leases.table.get(NAME.encode())
+        held = machine.leases.table.get(LEASE_NAME.encode())
         free_ms = max(begun) if held is None else held.expires_ms
-        patience_ms = 0 if self._control.is_leader else PATIENCE_MS
-        return self._control.now_ms >= free_ms + patience_ms
+        delay_ms = 0 if self._control.is_leader else FOLLOWER_DELAY_MS
+        return self._control.now_ms >= free_ms + delay_ms
 
     async def acquire(self) -> bool:
         """Try to acquire the lease and return whether this node holds it.
@@ -97,28 +97,28 @@ class MigrationLease:
         Raises:
             KvorumError: the proposal failed or its outcome is unknown.
         """
-        body = acquire_lease(NAME, self._holder, round(TTL_S * 1000))
+        body = acquire_lease(LEASE_NAME, self._holder, round(TTL_S * 1000))
         result = await self._control.submit(Kind.ACQUIRE_LEASE, body, _CALL_S)
         if result.outcome is not Outcome.OK:
             return False
         self.token = _token(result)
         return True
 
-    async def keep(self) -> None:
+    async def keep_alive(self) -> None:
         """Renew the lease until it is lost, then raise `UnavailableError`."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + TTL_S
         while loop.time() < ends_s:
             await asyncio.sleep(RENEW_S)
-            asked_s = loop.time()
-            body = renew_lease(NAME, self.token, round(TTL_S * 1000))
+            sent_s = loop.time()
+            body = renew_lease(LEASE_NAME, self.token, round(TTL_S * 1000))
             try:
                 result = await self._control.submit(Kind.RENEW_LEASE, body, _CALL_S)
             except KvorumError:
                 continue  # retry until the lease expires
             if result.outcome is not Outcome.OK:
                 break
-            ends_s = asked_s + TTL_S
+            ends_s = sent_s + TTL_S
         raise UnavailableError("lost the migration lease", field="lease")
 
     async def release(self) -> None:
@@ -129,7 +129,9 @@ class MigrationLease:
         """
         token, self.token = self.token, 0
         if token:
-            await self._control.submit(Kind.RELEASE_LEASE, release_lease(NAME, token), _CALL_S)
+            await self._control.submit(
+                Kind.RELEASE_LEASE, release_lease(LEASE_NAME, token), _CALL_S
+            )
 
 
 def _token(result: Result) -> int:
@@ -161,7 +163,7 @@ class MigrationCoordinator:
     ) -> None:
         self._groups = groups
         self._lifecycle = lifecycle
-        self._carriers = ((eventual, EVENTUAL), (strong, STRONG))
+        self._migrators = ((eventual, EVENTUAL), (strong, STRONG))
         self._failed: dict[int, str] = {}
         self._frozen_ms: dict[int, int] = {}
 
@@ -171,55 +173,55 @@ class MigrationCoordinator:
         if control is None:
             return
         lease = MigrationLease(control, self._lifecycle.identity.member.name)
-        async for _ in ChangeNotifier(control).rounds():
-            if self._lifecycle.draining or not lease.is_wanted():
+        async for _ in ChangeNotifier(control).changes():
+            if self._lifecycle.draining or not lease.should_acquire():
                 continue
             try:
                 if await lease.acquire():
                     _LOG.info("migration lease acquired: token=%d", lease.token)
-                    await self._lead(control, lease)
+                    await self._coordinate(control, lease)
             except KvorumError as error:
                 _LOG.info("not coordinating migrations: %s", error)
 
-    async def _lead(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
+    async def _coordinate(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
         """Coordinate until all migrations finish or the lease is lost."""
-        keeping = asyncio.ensure_future(lease.keep())
+        renewal = asyncio.ensure_future(lease.keep_alive())
         driving = asyncio.ensure_future(self._drive(control, lease))
         try:
-            await asyncio.wait((keeping, driving), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((renewal, driving), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (keeping, driving):
+            for task in (renewal, driving):
                 task.cancel()
-            await asyncio.gather(keeping, driving, return_exceptions=True)
+            await asyncio.gather(renewal, driving, return_exceptions=True)
         if driving.cancelled():
-            keeping.result()  # raises the failure
+            renewal.result()  # raises the failure
         driving.result()
         await lease.release()
 
     async def _drive(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
         await control.barrier(_BARRIER_S)
-        driver, wake = Driver(lease.token, throttle_of(control.machine)), asyncio.Event()
-        under_way: dict[asyncio.Task[bool], Order] = {}
-        forget = control.subscribe(lambda _: wake.set())
+        driver, wake = Driver(lease.token, rate_limit_of(control.machine)), asyncio.Event()
+        running: dict[asyncio.Task[bool], Order] = {}
+        unsubscribe = control.subscribe(lambda _: wake.set())
         try:
             while any(control.machine.moves.active()) and not self._lifecycle.draining:
                 wake.clear()
                 driver.see(control.machine.moves.table.records())
-                driver.bytes_per_s = throttle_of(control.machine)
-                _collect(driver, under_way)
+                driver.bytes_per_s = rate_limit_of(control.machine)
+                _collect(driver, running)
                 for order in driver.orders(_now_ms()):
-                    task = asyncio.ensure_future(self._do(control, lease, order))
+                    task = asyncio.ensure_future(self._execute(control, lease, order))
                     task.add_done_callback(lambda _: wake.set())
-                    under_way[task] = order
-                await _rest(wake, driver.wake_ms())
+                    running[task] = order
+                await _wait(wake, driver.wake_ms())
         finally:
-            forget()
+            unsubscribe()
             self._frozen_ms.clear()
-            for task in under_way:
+            for task in running:
                 task.cancel()
-            await asyncio.gather(*under_way, return_exceptions=True)
+            await asyncio.gather(*running, return_exceptions=True)
 
-    async def _do(
+    async def _execute(
         self, control: Group[ControlMachine], lease: MigrationLease, order: Order
     ) -> bool:
         """Execute an order and return whether it definitely completed."""
@@ -233,7 +235,7 @@ class MigrationCoordinator:
                 else:
                     is_done = await self._act(order, order.todo)
         except (KvorumError, TimeoutError) as error:
-            self._note(order, f"{type(error).__name__}: {error}")
+            self._log_delay(order, f"{type(error).__name__}: {error}")
             return False
         except Exception:  # noqa: BLE001  # a bug here must not crash each lease holder in turn
             _LOG.exception(
@@ -249,9 +251,9 @@ class MigrationCoordinator:
         return is_done
 
     async def _act(self, order: Order, action: Action) -> bool:
-        for carrier, actions in self._carriers:
-            if action in actions and not await carrier.carry_out(order):
-                self._note(order, "not finished yet")
+        for migrator, actions in self._migrators:
+            if action in actions and not await migrator.carry_out(order):
+                self._log_delay(order, "not finished yet")
                 return False
         return True
 
@@ -263,31 +265,31 @@ class MigrationCoordinator:
         if result.outcome in (Outcome.OK, Outcome.ALREADY_STORED):
             _LOG.info("migration step committed: batch=%d step=%s", order.number, after.name)
             return True
-        self._note(order, result.outcome.name)  # cancelled, or the lease was lost
+        self._log_delay(order, result.outcome.name)  # cancelled, or the lease was lost
         return False
 
-    def _note(self, order: Order, why: str) -> None:
+    def _log_delay(self, order: Order, reason: str) -> None:
         """Log only when the reason changes, not on every attempt."""
-        text = f"{order.todo.name}: {why}"
+        text = f"{order.todo.name}: {reason}"
         if self._failed.get(order.number) != text:
             self._failed[order.number] = text
             _LOG.info("migration delayed: batch=%d todo=%s", order.number, text)
 
 
-def _collect(driver: Driver, under_way: dict[asyncio.Task[bool], Order]) -> None:
+def _collect(driver: Driver, running: dict[asyncio.Task[bool], Order]) -> None:
     """Report finished tasks to the driver and cancel those whose order was withdrawn."""
-    for task, order in list(under_way.items()):
+    for task, order in list(running.items()):
         if task.done():
-            del under_way[task]
+            del running[task]
             is_done = not task.cancelled() and task.result()
             driver.report(order, _now_ms(), is_done=is_done)
         elif not driver.is_wanted(order):
             task.cancel()
 
 
-async def _rest(wake: asyncio.Event, until_ms: int | None) -> None:
+async def _wait(wake: asyncio.Event, until_ms: int | None) -> None:
     """Wait for `wake`, until `until_ms` at the latest."""
-    until_s = asyncio.get_running_loop().time() + _LOOK_S
+    until_s = asyncio.get_running_loop().time() + _POLL_S
     try:
         async with asyncio.timeout_at(
             until_s if until_ms is None else min(until_s, until_ms / 1000)
@@ -344,7 +346,7 @@ class Rebalancer:
         self._groups = context.groups
 
     async def rebalance(
-        self, wish: RebalanceTarget, deadline_s: float, *, dry_run: bool = False
+        self, goal: RebalanceTarget, deadline_s: float, *, dry_run: bool = False
     ) -> Sequence[Batch]:
         """Plan and start the fewest moves that balance the slots; return the plan.
 
@@ -357,7 +359,7 @@ class Rebalancer:
             cluster_map = control.machine.cluster_map()
             if cluster_map is None:
                 break
-            planned = batches(planned_moves(cluster_map, wish))
+            planned = batches(planned_moves(cluster_map, goal))
             if not planned:
                 return planned
             if any(control.machine.moves.active()):
@@ -366,8 +368,8 @@ class Rebalancer:
                 )
             if dry_run:
                 return planned
-            if wish.bytes_per_s:
-                await self.throttle(wish.bytes_per_s, deadline_s)
+            if goal.bytes_per_s:
+                await self.throttle(goal.bytes_per_s, deadline_s)
             body = PlanMoves(cluster_map.epoch, planned).encode()
             result = await control.submit(Kind.PLAN_MOVES, body, deadline_s)
             if result.outcome is Outcome.OK:
@@ -385,11 +387,11 @@ class Rebalancer:
         machine, now_ms = control.machine, control.machine.clock_ms
         entries = machine.moves.table.records()
         owners = () if machine.slots is None else machine.slots.owners
-        held = machine.leases.table.get(NAME.encode())
+        held = machine.leases.table.get(LEASE_NAME.encode())
         return RebalanceStatus(
             entries,
             progress(entries, owners, now_ms),
-            throttle_of(machine),
+            rate_limit_of(machine),
             held.holder if held is not None and held.expires_ms > now_ms else "",
             now_ms,
         )
@@ -419,21 +421,21 @@ class Rebalancer:
         return control
 
 
-def planned_moves(cluster_map: ClusterMap, wish: RebalanceTarget) -> Sequence[Move]:
+def planned_moves(cluster_map: ClusterMap, goal: RebalanceTarget) -> Sequence[Move]:
     """Return the slot moves that reach `target`.
 
     Raises:
         InvalidArgumentError: a shard is unknown or lacks a zone, or no valid plan exists.
     """
     owners = cluster_map.slots.counts().keys()
-    for shard in (*wish.add, *wish.remove):
+    for shard in (*goal.add, *goal.remove):
         if shard not in cluster_map.shards:
             raise InvalidArgumentError(
                 f"unknown shard {shard}",
                 field="shards",
                 limit="one of " + ", ".join(map(str, cluster_map.shards[:32])),
             )
-    moves = plan(cluster_map.slots, (owners | set(wish.add)) - set(wish.remove), wish.weights)
+    moves = plan(cluster_map.slots, (owners | set(goal.add)) - set(goal.remove), goal.weights)
     for source, target in {(move.source, move.target) for move in moves}:
         zones = [{one.zone for one in cluster_map.shard_members(at)} for at in (source, target)]
         if not zones[0] <= zones[1]:

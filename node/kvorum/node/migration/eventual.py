@@ -17,16 +17,16 @@ from kvorum.v1 import shard_pb2, shard_pb2_grpc
 CALL_S: Final = 50.0
 """RPC timeout: a few seconds of work, and the rest for the replication queues to drain."""
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
-HEAR_S: Final = 5.0
+SYNC_TIMEOUT_S: Final = 5.0
 """Timeout for a node to apply a committed step."""
-REST_S: Final = 35.0
+GRACE_S: Final = 35.0
 """How long the old owner keeps serving after every node knows the new one.
 
 Clients that watch the topology are notified immediately; others poll every 30 seconds.
 """
-FEW: Final = 16
+MISSING_TOLERATED: Final = 16
 """Number of missing blocks that is attributed to concurrent writes."""
 
 _DELETES: Final = shard_pb2.BringScope.BRING_SCOPE_DELETES
@@ -42,7 +42,7 @@ class MoveClient:
         self._request_context = request_context(context.lifecycle.identity.map_digest)
         self._stubs: dict[str, shard_pb2_grpc.MoveServiceAsyncStub] = {}
 
-    async def bring(
+    async def backfill(
         self, member: Member, order: Order, scope: shard_pb2.BringScope.ValueType, share: int = 1
     ) -> shard_pb2.BringResponse:
         """Have a member backfill the other shard, at 1/`share` of the rate limit."""
@@ -51,7 +51,9 @@ class MoveClient:
         )
         return await self._call(member, self._stub(member).Bring, request)
 
-    async def leave(self, member: Member, order: Order, share: int = 1) -> shard_pb2.LeaveResponse:
+    async def drop_slots(
+        self, member: Member, order: Order, share: int = 1
+    ) -> shard_pb2.LeaveResponse:
         """Have a member drop a batch's slots."""
         request = shard_pb2.LeaveRequest(context=self._request_context, order=_order(order, share))
         return await self._call(member, self._stub(member).Leave, request)
@@ -59,9 +61,9 @@ class MoveClient:
     async def _call(
         self,
         member: Member,
-        method: Callable[..., Awaitable[AnswerT]],
+        method: Callable[..., Awaitable[ResponseT]],
         request: Any,  # noqa: ANN401  # depends on the method
-    ) -> AnswerT:
+    ) -> ResponseT:
         with rpc_errors(member.name):
             return await method(request, timeout=CALL_S, metadata=self._channels.metadata)
 
@@ -86,56 +88,56 @@ def _order(order: Order, share: int) -> shard_pb2.MoveOrder:
 class EventualMigrator:
     """The `TierMigrator` of the eventual tier."""
 
-    def __init__(self, context: MigrationContext, calls: MoveClient) -> None:
+    def __init__(self, context: MigrationContext, client: MoveClient) -> None:
         self._map = context.standing.map
         self._groups = context.groups
         self._own = context.lifecycle.identity.member
         self._membership = context.membership
-        self._calls = calls
+        self._client = client
 
     async def carry_out(self, order: Order) -> bool:
         """See `TierMigrator.carry_out`."""
         source, target, _ = order.batch
         match order.todo:
             case Action.SETTLE:
-                await self._heard([*self._up(source), *self._up(target)])
+                await self._wait_applied([*self._live_members(source), *self._live_members(target)])
             case Action.CARRY:
-                self._up(target)  # raises if no target member is up
-                await self._carry(order)
+                self._live_members(target)  # raises if no target member is up
+                await self._copy(order)
             case Action.COMPARE:
-                self._up(target)  # raises if no target member is up
+                self._live_members(target)  # raises if no target member is up
                 await self._compare(order)
             case Action.REST:
-                await self._heard([one for one in self._map.members if self._is_up(one)])
-                await asyncio.sleep(REST_S)
+                await self._wait_applied([one for one in self._map.members if self._is_up(one)])
+                await asyncio.sleep(GRACE_S)
             case Action.DROP:
                 await self._drop(order, target if order.step is MoveStep.CANCEL else source)
             case _:
                 return False
         return True
 
-    async def _heard(self, members: Sequence[Member]) -> None:
+    async def _wait_applied(self, members: Sequence[Member]) -> None:
         """Wait until `members` have applied the control group's current revision."""
         control = self._groups.control
         if control is None:
             raise UnavailableError("this node is not a member of the control group", field="group")
-        settle, revision = self._groups.calls.settle, control.machine.revision
-        await asyncio.gather(*(settle(one.name, revision, HEAR_S) for one in members))
+        settle, revision = self._groups.client.wait_applied, control.machine.revision
+        await asyncio.gather(*(settle(one.name, revision, SYNC_TIMEOUT_S) for one in members))
 
-    async def _carry(self, order: Order) -> None:
+    async def _copy(self, order: Order) -> None:
         """Send tombstones to all targets and blocks within each zone, with zones in parallel."""
-        members = self._up(order.batch.source)
+        members = self._live_members(order.batch.source)
 
-        async def carry(member: Member) -> None:
-            await self._calls.bring(member, order, _DELETES)
-            while (await self._calls.bring(member, order, _ZONE, len(members))).more:
+        async def copy(member: Member) -> None:
+            await self._client.backfill(member, order, _DELETES)
+            while (await self._client.backfill(member, order, _ZONE, len(members))).more:
                 pass
 
-        carrying = [asyncio.ensure_future(carry(member)) for member in members]
+        tasks = [asyncio.ensure_future(copy(member)) for member in members]
         try:
-            await asyncio.gather(*carrying)
+            await asyncio.gather(*tasks)
         finally:
-            for task in carrying:
+            for task in tasks:
                 task.cancel()
 
     async def _compare(self, order: Order) -> None:
@@ -146,23 +148,23 @@ class EventualMigrator:
         """
         before: int | None = None
         while True:
-            lacking = 0
-            for member in self._up(order.batch.source):
+            missing = 0
+            for member in self._live_members(order.batch.source):
                 more = True
                 while more:
-                    answer = await self._calls.bring(member, order, _ALL)
-                    lacking, more = lacking + answer.entries, answer.more
-            if lacking <= FEW or (before is not None and lacking >= before):
+                    response = await self._client.backfill(member, order, _ALL)
+                    missing, more = missing + response.entries, response.more
+            if missing <= MISSING_TOLERATED or (before is not None and missing >= before):
                 return
-            before = lacking
+            before = missing
 
     async def _drop(self, order: Order, shard: int) -> None:
         """Have the members of a shard drop the batch's blocks, one member at a time."""
-        for member in self._up(shard):
-            while (await self._calls.leave(member, order)).more:
+        for member in self._live_members(shard):
+            while (await self._client.drop_slots(member, order)).more:
                 pass
 
-    def _up(self, shard: int) -> list[Member]:
+    def _live_members(self, shard: int) -> list[Member]:
         """Return the members of a shard that are not known to be down."""
         found = [one for one in self._map.shard_members(shard) if self._is_up(one)]
         if not found:

@@ -33,7 +33,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
-from kvorum.node.replication.replicator import pipe_of
+from kvorum.node.replication.replicator import new_queue
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from kvorum.placement import Batch, Member, MoveStep
 from kvorum.placement.moves import Fence
@@ -41,11 +41,11 @@ from kvorum.v1 import shard_pb2
 
 IDLE_S: Final = 30.0
 """Idle time after which a stream is closed."""
-_LOOK_S: Final = 0.2
+_STREAM_CHECK_S: Final = 0.2
 
 WORK_S: Final = 5.0
 """Time after which a backfill call returns, so that the coordinator sees progress."""
-ARRIVE_S: Final = 20.0
+ACK_TIMEOUT_S: Final = 20.0
 """Timeout for the target to acknowledge the queued entries."""
 
 PASSES_MAX: Final = 16
@@ -55,7 +55,7 @@ _EVENTUAL: Final = 1
 _POLL_S: Final = 0.01
 
 
-_Lacking: TypeAlias = "AsyncGenerator[tuple[Member, Replicate], None]"
+_MissingBlocks: TypeAlias = "AsyncGenerator[tuple[Member, Replicate], None]"
 """Yields each missing block once per member, since a full member may never keep it."""
 BATCHES_MAX: Final = 1_024
 """Batches whose latest fence is kept; the least recently seen is discarded first."""
@@ -73,74 +73,76 @@ class MigrationStreams:
 
     def __init__(self, context: MigrationContext) -> None:
         self._context = context
-        self._standing = context.standing
-        self._links: dict[str, ReplicationStream] = {}
+        self._served_slots = context.standing
+        self._streams: dict[str, ReplicationStream] = {}
         self._used_s: dict[str, float] = {}
 
     def offer(self, effect: Effect) -> None:
         """Forward an engine effect if its slot is migrating to another shard."""
         if not isinstance(effect, Replicate | ReplicateTombstone):
             return
-        shard = self._standing.onward.get(effect.slot)
+        shard = self._served_slots.forward_targets.get(effect.slot)
         if shard is None:
             return
         if isinstance(effect, ReplicateTombstone):
-            targets = self._standing.map.shard_members(shard)
+            targets = self._served_slots.map.shard_members(shard)
         else:
-            homes = self._standing.map.homes(shard, effect.slot, effect.replicas)
-            others = self.takers(shard, effect.slot, effect.replicas)
+            homes = self._served_slots.map.homes(shard, effect.slot, effect.replicas)
+            others = self.targets(shard, effect.slot, effect.replicas)
             targets = tuple(dict.fromkeys((*homes, *others)))
         for member in targets:
-            self.link(member).offer(effect)
+            self.stream_to(member).offer(effect)
 
     def counters(self) -> dict[str, int]:
         """Return the migration traffic counters."""
-        return {"moved_bytes": sum(link.traffic.payload_bytes for link in self._links.values())}
+        return {
+            "moved_bytes": sum(stream.traffic.payload_bytes for stream in self._streams.values())
+        }
 
-    def takers(self, shard: int, slot: int, replicas: int) -> tuple[Member, ...]:
+    def targets(self, shard: int, slot: int, replicas: int) -> tuple[Member, ...]:
         """Return a slot's replicas in `shard`, with substitutes for members that are down.
 
         A substitute hands its copies off later; see `Handoff`.
         """
-        members = self._standing.map.shard_members(shard)
-        away = [member.name for member in members if not self.is_up(member)]
-        return self._standing.map.homes(shard, slot, replicas, away)
+        members = self._served_slots.map.shard_members(shard)
+        down = [member.name for member in members if not self.is_up(member)]
+        return self._served_slots.map.homes(shard, slot, replicas, down)
 
     def is_up(self, member: Member) -> bool:
         """Return whether a member is not known to be down."""
         return self._context.membership.state(member.name) is not MemberState.DOWN
 
-    def link(self, member: Member) -> ReplicationStream:
+    def stream_to(self, member: Member) -> ReplicationStream:
         """Return the stream to a member, creating it if needed. `run` connects it shortly."""
         self._used_s[member.name] = asyncio.get_running_loop().time()
-        link = self._links.get(member.name)
-        if link is None:
+        stream = self._streams.get(member.name)
+        if stream is None:
             context = self._context
-            link = self._links[member.name] = ReplicationStream(
+            stream = self._streams[member.name] = ReplicationStream(
                 member,
-                pipe_of(context.config),
+                new_queue(context.config),
                 context.channels,
                 context.driver,
                 context.lifecycle,
                 context.membership,
             )
-        return link
+        return stream
 
     async def run(self) -> None:
         """Start streams that are in use and stop idle ones, until cancelled."""
-        working: dict[str, asyncio.Task[None]] = {}
+        running: dict[str, asyncio.Task[None]] = {}
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
             while True:
-                for name, link in self._links.items():
-                    is_used = bool(len(link.pipe)) or loop.time() < self._used_s[name] + IDLE_S
-                    if is_used and name not in working:
-                        working[name] = group.create_task(
-                            link.run(), name=f"migration stream to {name}"
+                for name, stream in self._streams.items():
+                    is_used = bool(len(stream.queue)) or loop.time() < self._used_s[name] + IDLE_S
+                    if is_used and name not in running:
+                        running[name] = group.create_task(
+                            stream.run(), name=f"migration stream to {name}"
                         )
-                    elif not is_used and name in working:
-                        working.pop(name).cancel()
-                await asyncio.sleep(_LOOK_S)
+                    elif not is_used and name in running:
+                        running.pop(name).cancel()
+                await asyncio.sleep(_STREAM_CHECK_S)
 
 
 class BackfillRequest(NamedTuple):
@@ -158,7 +160,7 @@ class BackfillRequest(NamedTuple):
     shard: int
     bytes_per_s: int
     check: Callable[[], None]
-    for_good: bool = False
+    releasing: bool = False
     order: tuple[int, ...] = ()
 
 
@@ -172,29 +174,31 @@ class BackfillResult(NamedTuple):
 class Backfill:
     """Sends another shard the blocks and tombstones that it lacks."""
 
-    def __init__(self, context: MigrationContext, bridges: MigrationStreams) -> None:
+    def __init__(self, context: MigrationContext, streams: MigrationStreams) -> None:
         self._context = context
         self._map = context.standing.map
         self._driver = context.driver
-        self._bridges = bridges
+        self._streams = streams
         self._comparers: dict[str, ReplicaComparer] = {}
-        self._passes: dict[Hashable, _Lacking] = {}
+        self._passes: dict[Hashable, _MissingBlocks] = {}
 
-    async def deletes(self, cargo: BackfillRequest) -> int:
+    async def send_tombstones(self, request: BackfillRequest) -> int:
         """Queue the slots' tombstones for every live target member and return their number.
 
         Raises:
             KvorumError: the engine or a target failed, or `request.check` raised.
         """
-        deletes = await self._driver.tell(ListTombstones(tuple(cargo.slots)))
-        ration = BackfillThrottle(self._context.config, cargo.bytes_per_s)
-        for member in self._members(cargo.shard):
+        deletes = await self._driver.tell(ListTombstones(tuple(request.slots)))
+        throttle = BackfillThrottle(self._context.config, request.bytes_per_s)
+        for member in self._live_members(request.shard):
             for delete in deletes:
-                cargo.check()
-                await ration.offer(self._bridges.link(member), delete)
+                request.check()
+                await throttle.offer(self._streams.stream_to(member), delete)
         return len(deletes)
 
-    async def blocks(self, cargo: BackfillRequest, *, zone_only: bool = False) -> BackfillResult:
+    async def send_blocks(
+        self, request: BackfillRequest, *, zone_only: bool = False
+    ) -> BackfillResult:
         """Send missing blocks to the target shard's members, or only to the one in this zone.
 
         Returns once they have acknowledged the blocks. If `more` is set, the next call resumes.
@@ -203,51 +207,53 @@ class Backfill:
             KvorumError: a member is unreachable, or `request.check` raised.
         """
         own, entries = self._context.lifecycle.identity.member, 0
-        ration, loop = (
-            BackfillThrottle(self._context.config, cargo.bytes_per_s),
+        throttle, loop = (
+            BackfillThrottle(self._context.config, request.bytes_per_s),
             asyncio.get_running_loop(),
         )
         ends_s = loop.time() + WORK_S
         members = [
-            one for one in self._members(cargo.shard) if not zone_only or one.zone == own.zone
+            one
+            for one in self._live_members(request.shard)
+            if not zone_only or one.zone == own.zone
         ]
-        name = cargo.order, cargo.shard, tuple(cargo.slots), zone_only
-        lacking, more = self._passes.pop(name, None) or self._pass(members, cargo), False
+        name = request.order, request.shard, tuple(request.slots), zone_only
+        missing_blocks, more = self._passes.pop(name, None) or self._pass(members, request), False
         try:
-            async for member, block in lacking:
-                cargo.check()
-                await ration.offer(self._bridges.link(member), block)
+            async for member, block in missing_blocks:
+                request.check()
+                await throttle.offer(self._streams.stream_to(member), block)
                 entries += 1
                 if more := loop.time() >= ends_s:
                     break
             for member in members:
-                await self._arrived(self._bridges.link(member), cargo)
+                await self._wait_acknowledged(self._streams.stream_to(member), request)
         except BaseException:
-            await lacking.aclose()  # a retry starts from the beginning
+            await missing_blocks.aclose()  # a retry starts from the beginning
             raise
         if more:
-            self._passes[name] = lacking
+            self._passes[name] = missing_blocks
             if len(self._passes) > PASSES_MAX:
                 await self._passes.pop(next(iter(self._passes))).aclose()
         return BackfillResult(entries, more)
 
-    async def _arrived(self, link: ReplicationStream, cargo: BackfillRequest) -> None:
+    async def _wait_acknowledged(self, stream: ReplicationStream, request: BackfillRequest) -> None:
         """Wait until a member has acknowledged the entries queued so far."""
-        last, loop = link.pipe.last, asyncio.get_running_loop()
-        ends_s = loop.time() + ARRIVE_S
-        while len(link.pipe) and link.pipe.acknowledged < last:
-            cargo.check()
+        last, loop = stream.queue.last, asyncio.get_running_loop()
+        ends_s = loop.time() + ACK_TIMEOUT_S
+        while len(stream.queue) and stream.queue.acknowledged < last:
+            request.check()
             if loop.time() >= ends_s:
                 raise UnavailableError(
-                    f"{link.peer.name} did not acknowledge the backfill within {ARRIVE_S:g} s",
+                    f"{stream.peer.name} did not acknowledge backfill within {ACK_TIMEOUT_S:g} s",
                     field="order",
                 )
             await asyncio.sleep(_POLL_S)
 
-    async def _pass(self, members: Sequence[Member], cargo: BackfillRequest) -> _Lacking:
+    async def _pass(self, members: Sequence[Member], request: BackfillRequest) -> _MissingBlocks:
         for member in members:
-            async with aclosing(self._lacking(member, cargo)) as lacking:
-                async for block in lacking:
+            async with aclosing(self._missing_blocks(member, request)) as missing_blocks:
+                async for block in missing_blocks:
                     yield member, block
 
     def _comparer(self, member: Member) -> ReplicaComparer:
@@ -258,22 +264,24 @@ class Backfill:
             self._comparers[member.name] = comparer
         return comparer
 
-    async def _lacking(
-        self, member: Member, cargo: BackfillRequest
+    async def _missing_blocks(
+        self, member: Member, request: BackfillRequest
     ) -> AsyncGenerator[Replicate, None]:
         comparer = self._comparer(member)
         for record in self._driver.records():
             if record.deleted or record.policy.tier != _EVENTUAL:
                 continue
-            replicas, takers = record.policy.replicas, self._bridges.takers
-            zones = len(self._map.shard_members(cargo.shard))  # placement repeats with this period
-            takes = [member in takers(cargo.shard, first, replicas) for first in range(zones)]
-            slots = [slot for slot in cargo.slots if takes[slot % zones]]
-            async for found in comparer.missing(record.id, slots, for_good=cargo.for_good):
-                for block in await self._undisputed(record, found):
+            replicas, targets = record.policy.replicas, self._streams.targets
+            zones = len(
+                self._map.shard_members(request.shard)
+            )  # placement repeats with this period
+            takes = [member in targets(request.shard, first, replicas) for first in range(zones)]
+            slots = [slot for slot in request.slots if takes[slot % zones]]
+            async for found in comparer.missing(record.id, slots, releasing=request.releasing):
+                for block in await self._not_deleted(record, found):
                     yield block
 
-    async def _undisputed(
+    async def _not_deleted(
         self, record: NamespaceRecord, blocks: Sequence[Replicate]
     ) -> list[Replicate]:
         """Return the blocks that no other replica in this shard reports as possibly deleted.
@@ -284,21 +292,21 @@ class Backfill:
         own, suspect = self._context.lifecycle.identity.member, set[bytes]()
         homes, replicas = self._map.homes, record.policy.replicas
         for member in self._map.shard_members(own.shard):
-            if member != own and self._bridges.is_up(member):
+            if member != own and self._streams.is_up(member):
                 its = [one for one in blocks if member in homes(own.shard, one.slot, replicas)]
                 suspect |= await DeleteAuditor(self._comparer(member), self._driver).suspect(
                     record, its
                 )
         return [one for one in blocks if one.key not in suspect]
 
-    def _members(self, shard: int) -> tuple[Member, ...]:
+    def _live_members(self, shard: int) -> tuple[Member, ...]:
         """Return the live members of a shard.
 
         Raises:
             UnavailableError: there is none, so nothing may be dropped here.
         """
         members = self._map.shard_members(shard)
-        found = tuple(one for one in members if self._bridges.is_up(one))
+        found = tuple(one for one in members if self._streams.is_up(one))
         if not found:
             raise UnavailableError(f"all members of shard {shard} are down", field="shard")
         return found
@@ -331,14 +339,14 @@ class Fences:
 class MigrationExecutor:
     """Executes the coordinator's orders on this node."""
 
-    def __init__(self, context: MigrationContext, bringing: Backfill) -> None:
-        self._standing = context.standing
+    def __init__(self, context: MigrationContext, backfill: Backfill) -> None:
+        self._served_slots = context.standing
         self._driver = context.driver
         self._shard = context.lifecycle.identity.member.shard
-        self._bringing = bringing
+        self._backfill = backfill
         self._fences = Fences()
 
-    async def bring(
+    async def backfill(
         self, order: shard_pb2.MoveOrder, scope: shard_pb2.BringScope.ValueType
     ) -> BackfillResult:
         """Backfill the other shard; see `BringScope`.
@@ -347,13 +355,13 @@ class MigrationExecutor:
             InvalidArgumentError: the order is stale.
             KvorumError: the backfill failed.
         """
-        cargo = self._cargo(order, self._batch(order))._replace(for_good=True)
+        request = self._request(order, self._batch(order))._replace(releasing=True)
         if scope == _SCOPES.BRING_SCOPE_DELETES:
-            return BackfillResult(await self._bringing.deletes(cargo), more=False)
+            return BackfillResult(await self._backfill.send_tombstones(request), more=False)
         zone_only = scope == _SCOPES.BRING_SCOPE_ZONE
-        return await self._bringing.blocks(cargo, zone_only=zone_only)
+        return await self._backfill.send_blocks(request, zone_only=zone_only)
 
-    async def leave(self, order: shard_pb2.MoveOrder) -> bool:
+    async def drop_slots(self, order: shard_pb2.MoveOrder) -> bool:
         """Drop slots that another shard owns; return whether blocks remain.
 
         Late writes from clients with an old map are sent to the owner first.
@@ -370,9 +378,9 @@ class MigrationExecutor:
                 f"cannot drop batch {order.batch} at step {order.step}: its owner is shard {owner}",
                 field="order.step",
             )
-        await self._standing.leave(order.batch)
-        cargo = self._cargo(order, batch)
-        if (await self._bringing.blocks(cargo)).more:
+        await self._served_slots.release(order.batch)
+        request = self._request(order, batch)
+        if (await self._backfill.send_blocks(request)).more:
             return True
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + DROP_S
@@ -390,7 +398,7 @@ class MigrationExecutor:
             UnavailableError: this node has not applied the order's step.
         """
         self._check(order)
-        entry = self._standing.moves.get(order.batch)
+        entry = self._served_slots.moves.get(order.batch)
         if entry is None or entry.step != order.step:
             raise UnavailableError(
                 f"batch {order.batch} is not at step {order.step} on this node",
@@ -399,7 +407,7 @@ class MigrationExecutor:
             )
         return entry.batch
 
-    def _cargo(self, order: shard_pb2.MoveOrder, batch: Batch) -> BackfillRequest:
+    def _request(self, order: shard_pb2.MoveOrder, batch: Batch) -> BackfillRequest:
         other = batch.target if batch.source == self._shard else batch.source
         name = order.batch, order.token, order.serial
         rate = max(order.bytes_per_s, 1)
@@ -412,15 +420,17 @@ class MigrationExecutor:
 class OrphanCleanup:
     """Moves blocks in other shards' slots to their owners, every `repair_s`."""
 
-    def __init__(self, context: MigrationContext, bringing: Backfill) -> None:
+    def __init__(self, context: MigrationContext, backfill: Backfill) -> None:
         self._interval_s = context.config.repair_s
         self._bytes_per_s = context.config.repair_max
-        self._standing = context.standing
+        self._served_slots = context.standing
         self._view = context.groups.view
         self._driver = context.driver
         self._lifecycle = context.lifecycle
-        self._bringing = bringing
-        self._told: set[int] = set()  # foreign slots whose tombstones were sent to the owner
+        self._backfill = backfill
+        self._tombstones_sent: set[int] = (
+            set()
+        )  # foreign slots whose tombstones were sent to the owner
 
     async def run(self) -> NoReturn:
         """Go on until cancelled."""
@@ -430,37 +440,39 @@ class OrphanCleanup:
             if not self._bytes_per_s or self._lifecycle.draining or not self._view.revision:
                 continue
             try:
-                await self.tidy()
+                await self.run_once()
             except KvorumError as error:
                 _LOG.info("orphan cleanup failed: %s", error)
 
-    async def tidy(self) -> None:
+    async def run_once(self) -> None:
         """Send orphaned blocks to their owners, then drop them.
 
         Raises:
             KvorumError: an owner or the engine is unreachable.
         """
-        await self._tell_deletes()
-        for cargo in self._cargoes(await self._driver.tell(ListOccupiedSlots(self._strange()))):
-            while (await self._bringing.blocks(cargo)).more:
+        await self._send_tombstones()
+        for request in self._requests(
+            await self._driver.tell(ListOccupiedSlots(self._foreign_slots()))
+        ):
+            while (await self._backfill.send_blocks(request)).more:
                 pass
-            count = await self._drop(cargo.slots)
-            _LOG.info("orphaned blocks returned: shard=%d blocks=%d", cargo.shard, count)
+            count = await self._drop(request.slots)
+            _LOG.info("orphaned blocks returned: shard=%d blocks=%d", request.shard, count)
 
-    async def _tell_deletes(self) -> None:
+    async def _send_tombstones(self) -> None:
         """Send tombstones to the owner, once for each slot that has become foreign."""
-        strange = set(self._strange())
-        if fresh := strange - self._told:
+        foreign = set(self._foreign_slots())
+        if fresh := foreign - self._tombstones_sent:
             deletes = await self._driver.tell(ListTombstones(tuple(fresh)))
-            for cargo in self._cargoes({one.slot for one in deletes}):
-                await self._bringing.deletes(cargo)
-        self._told = strange
+            for request in self._requests({one.slot for one in deletes}):
+                await self._backfill.send_tombstones(request)
+        self._tombstones_sent = foreign
 
-    def _cargoes(self, slots: Iterable[int]) -> list[BackfillRequest]:
+    def _requests(self, slots: Iterable[int]) -> list[BackfillRequest]:
         """Group slots into one backfill request per owner."""
         by_owner: dict[int, list[int]] = {}
         for slot in slots:
-            by_owner.setdefault(self._standing.map.shard_of(slot), []).append(slot)
+            by_owner.setdefault(self._served_slots.map.shard_of(slot), []).append(slot)
         return [
             BackfillRequest(found, owner, self._bytes_per_s, lambda: None)
             for owner, found in by_owner.items()
@@ -472,21 +484,23 @@ class OrphanCleanup:
         while True:
             # Recomputed each time, as a slot may migrate back. Its backfill starts only after this
             # node has applied that step, and the engine receives events in order.
-            left = tuple(set(slots) & set(self._strange()))
+            left = tuple(set(slots) & set(self._foreign_slots()))
             dropped = await self._driver.tell(DropSlots(left))
             if not dropped:
                 return count
             count += dropped
 
-    def _strange(self) -> tuple[int, ...]:
+    def _foreign_slots(self) -> tuple[int, ...]:
         """Return the slots that another shard owns and that are not migrating from or to here."""
-        standing = self._standing
+        served_slots = self._served_slots
         moving = {
             slot
-            for entry in standing.moves.values()
+            for entry in served_slots.moves.values()
             if not entry.is_over
             for slot in entry.batch.slots
         }
         return tuple(
-            slot for slot in range(limits.SLOTS) if not standing.serves(slot) and slot not in moving
+            slot
+            for slot in range(limits.SLOTS)
+            if not served_slots.serves(slot) and slot not in moving
         )

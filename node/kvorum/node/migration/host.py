@@ -20,18 +20,20 @@ class MigrationHost:
     """Owns a node's migration components."""
 
     def __init__(self, context: MigrationContext) -> None:
-        self.bridges = MigrationStreams(context)
-        bringing = Backfill(context, self.bridges)
-        self.departing = MigrationExecutor(context, bringing)
-        self._tidying = OrphanCleanup(context, bringing)
-        self.rebalancing = Rebalancer(context)
+        self.streams = MigrationStreams(context)
+        backfill = Backfill(context, self.streams)
+        self.executor = MigrationExecutor(context, backfill)
+        self._cleanup = OrphanCleanup(context, backfill)
+        self.rebalancer = Rebalancer(context)
         eventual = EventualMigrator(context, MoveClient(context))
         strong = StrongMigrator(RemoteShards(context), context.groups)
-        self._mover = MigrationCoordinator(context.groups, context.lifecycle, eventual, strong)
+        self._coordinator = MigrationCoordinator(
+            context.groups, context.lifecycle, eventual, strong
+        )
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self.bridges.run(), name="bridges")
-            group.create_task(self._mover.run(), name="mover")
-            group.create_task(self._tidying.run(), name="tidying")
+            group.create_task(self.streams.run(), name="migration streams")
+            group.create_task(self._coordinator.run(), name="migration coordinator")
+            group.create_task(self._cleanup.run(), name="orphan cleanup")

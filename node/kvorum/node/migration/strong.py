@@ -24,7 +24,7 @@ from kvorum.node.cluster.channels import request_context
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import members_of, shard_group
 from kvorum.node.groups.housekeeping import ZONES_MIN
-from kvorum.node.migration.context import MigrationContext, throttle_of
+from kvorum.node.migration.context import MigrationContext, rate_limit_of
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import ACTIVE_MAX
@@ -90,7 +90,7 @@ class RemoteShards:
         last: KvorumError = UnavailableError(f"shard {shard} has no member")
         for member in self._members(shard):
             try:
-                result, _ = await self._groups.calls.submit(
+                result, _ = await self._groups.client.submit(
                     member.name, shard_group(shard), (kind, body), CALL_S
                 )
             except OutcomeUnknownError:
@@ -113,14 +113,14 @@ class RemoteShards:
             call = self._stub(member).ExportSlots(
                 request, timeout=EXPORT_S, metadata=self._channels.metadata
             )
-            has_begun = False
+            has_started = False
             try:
-                async for answer in call:
-                    has_begun = True
-                    yield answer
+                async for response in call:
+                    has_started = True
+                    yield response
             except grpc.aio.AioRpcError as error:
                 last = status.from_rpc_error(error, member.name)
-                if has_begun:
+                if has_started:
                     raise last from error
             else:
                 return
@@ -140,12 +140,12 @@ class RemoteShards:
 
     async def _missing(self, member: Member, request: strong_pb2.FetchSlotsRequest) -> int | None:
         try:
-            answer = await self._stub(member).FetchSlots(
+            response = await self._stub(member).FetchSlots(
                 request, timeout=FETCH_S, metadata=self._channels.metadata
             )
         except grpc.aio.AioRpcError:
             return None  # down or too slow; the other members may suffice
-        return answer.missing
+        return response.missing
 
     def _members(self, shard: int) -> list[Member]:
         """Return the members of a shard, with the known leader first."""
@@ -189,19 +189,19 @@ class StrongMigrator:
     def __init__(self, shards: ShardAccess, groups: Groups) -> None:
         self._shards = shards
         self._groups = groups
-        self._brought: dict[int, _CopyProgress] = {}
+        self._progress: dict[int, _CopyProgress] = {}
 
     async def carry_out(self, order: Order) -> bool:
         """See `TierMigrator.carry_out`."""
         steps: Mapping[Action | MoveStep, Callable[[Order], Awaitable[bool]]] = {
             Action.IMPORT: self._import,
             Action.RESUME: self._resume,
-            Action.COMPARE: self._approach,
+            Action.COMPARE: self._prepare_switch,
             Action.FREEZE: self._freeze,
             Action.COMPLETE: self._complete,
             Action.LEAVE: self._leave,
             Action.OPEN: self._open,
-            Action.REST: self._rest,
+            Action.REST: self._finish_payloads,
             Action.FORGET: self._forget,
             Action.WITHDRAW: self._withdraw,
         }
@@ -221,54 +221,58 @@ class StrongMigrator:
     async def _import(self, order: Order) -> bool:
         """Copy all entries to the target."""
         source, target = order.batch[:2]
-        self._brought.pop(order.number, None)
+        self._progress.pop(order.number, None)
         # Read the target's clock first and the source's right after it. Entries then expire a few
         # milliseconds early on the target, and never after they expired on the source.
-        here_ms = await self._discard(target, order)
-        there_ms = (await self._turn(source, order, Transition.FREE)).clock_ms
-        await self._turn(
-            target, order, Transition.ADMIT, origin=source, shift_ms=here_ms - there_ms
+        target_ms = await self._discard(target, order)
+        source_ms = (await self._transition(source, order, Transition.FREE)).clock_ms
+        await self._transition(
+            target, order, Transition.ADMIT, origin=source, shift_ms=target_ms - source_ms
         )
-        return await self._carry(order, 0)
+        return await self._copy(order, 0)
 
     async def _catch_up(self, order: Order) -> bool:
         """Copy the changes since the last copy; return False if a full import is needed."""
-        known = self._known(order)
-        return known is not None and await self._carry(order, known.revision)
+        progress = self._progress_of(order)
+        return progress is not None and await self._copy(order, progress.revision)
 
-    def _known(self, order: Order) -> _CopyProgress | None:
+    def _progress_of(self, order: Order) -> _CopyProgress | None:
         """Return the batch's progress, or None if another coordinator may have changed it."""
-        known = self._brought.get(order.number)
-        return None if known is None or known.token != order.fence.token else known
+        progress = self._progress.get(order.number)
+        return None if progress is None or progress.token != order.fence.token else progress
 
-    async def _approach(self, order: Order) -> bool:
+    async def _prepare_switch(self, order: Order) -> bool:
         """Bring the target up to date, so that little remains to copy while writes are blocked."""
         # Catching up fails after a change of coordinator or too many writes.
         is_near = await self._catch_up(order) or await self._import(order)
-        return is_near and await self._fetched(order, MISSING_MAX) and await self._catch_up(order)
+        return (
+            is_near
+            and await self._fetch_payloads(order, MISSING_MAX)
+            and await self._catch_up(order)
+        )
 
-    async def _carry(self, order: Order, after: int) -> bool:
+    async def _copy(self, order: Order, after: int) -> bool:
         """Copy changes after a revision, 0 for all; return False if the feed has dropped them."""
         source, target, slots = order.batch
         loop, revision = asyncio.get_running_loop(), 0
         limiter = RateLimiter(order.bytes_per_s or math.inf)
-        async for answer in self._shards.export(source, slots, after):
-            if answer.outrun:
+        async for response in self._shards.export(source, slots, after):
+            if response.outrun:
                 return False
-            revision = revision or answer.revision
-            if answer.page:
-                due_s = loop.time() + limiter.reserve(len(answer.page), loop.time())
-                body = Import(order.fence, slots, answer.page).encode()
+            revision = revision or response.revision
+            if response.page:
+                due_s = loop.time() + limiter.reserve(len(response.page), loop.time())
+                body = Import(order.fence, slots, response.page).encode()
                 _check(await self._shards.submit(target, Kind.IMPORT, body), target)
                 if order.bytes_per_s:
                     await asyncio.sleep(due_s - loop.time())
-        held = self._brought[order.number].held if order.number in self._brought else None
-        self._brought[order.number] = _CopyProgress(order.fence.token, revision, held)
+        held = self._progress[order.number].held if order.number in self._progress else None
+        self._progress[order.number] = _CopyProgress(order.fence.token, revision, held)
         return True
 
-    async def _fetched(self, order: Order, missing_max: int) -> bool:
+    async def _fetch_payloads(self, order: Order, missing_max: int) -> bool:
         """Have the target's members fetch payloads; return whether a quorum of zones has them."""
-        rate = order.bytes_per_s or max(throttle_of(self._control) // ACTIVE_MAX, 1)
+        rate = order.bytes_per_s or max(rate_limit_of(self._control) // ACTIVE_MAX, 1)
         found = await self._shards.fetch(order.batch.target, order.batch.slots, rate)
         have = sum(missing is not None and missing <= missing_max for missing in found)
         return have >= min(ZONES_MIN, len(found))
@@ -277,46 +281,46 @@ class StrongMigrator:
 
     async def _resume(self, order: Order) -> bool:
         """Unblock writes on the source."""
-        known = self._known(order)
-        if known is not None:
-            self._brought[order.number] = known._replace(held=None)
-        await self._turn(order.batch.source, order, Transition.FREE)
+        progress = self._progress_of(order)
+        if progress is not None:
+            self._progress[order.number] = progress._replace(held=None)
+        await self._transition(order.batch.source, order, Transition.FREE)
         return True
 
     async def _freeze(self, order: Order) -> bool:
         """Block writes on the source."""
-        held = await self._turn(order.batch.source, order, Transition.HOLD)
-        known = self._known(order)
-        if known is not None:
-            self._brought[order.number] = known._replace(held=held)
-        return known is not None
+        held = await self._transition(order.batch.source, order, Transition.HOLD)
+        progress = self._progress_of(order)
+        if progress is not None:
+            self._progress[order.number] = progress._replace(held=held)
+        return progress is not None
 
     async def _complete(self, order: Order) -> bool:
         """Copy the last changes, if any."""
-        known = self._known(order)
-        if known is None or known.held is None:
+        progress = self._progress_of(order)
+        if progress is None or progress.held is None:
             return False
-        if known.held.revision == known.revision + 1:  # the freeze was the only change
+        if progress.held.revision == progress.revision + 1:  # the freeze was the only change
             return True
-        return await self._carry(order, known.revision)
+        return await self._copy(order, progress.revision)
 
     async def _leave(self, order: Order) -> bool:
         """Enable reads on the target, then disable them on the source. Writes stay blocked."""
         (source, target), epoch = order.batch[:2], self._epoch(order)
-        known = self._known(order)
-        held = None if known is None else known.held
+        progress = self._progress_of(order)
+        held = None if progress is None else progress.held
         if held is None:  # another coordinator froze the batch; the source may already have left
-            held = await self._told(source, order, Transition.HOLD)
-        await self._turn(
+            held = await self._try_transition(source, order, Transition.HOLD)
+        await self._transition(
             target, order, Transition.SHOW, revision=held.revision, clock_ms=held.clock_ms
         )
-        await self._turn(source, order, Transition.LEAVE, epoch=epoch)
-        self._brought.pop(order.number, None)
+        await self._transition(source, order, Transition.LEAVE, epoch=epoch)
+        self._progress.pop(order.number, None)
         return True
 
     async def _open(self, order: Order) -> bool:
         """Enable writes on the target."""
-        await self._turn(order.batch.target, order, Transition.OPEN, epoch=self._epoch(order))
+        await self._transition(order.batch.target, order, Transition.OPEN, epoch=self._epoch(order))
         return True
 
     def _epoch(self, order: Order) -> int:
@@ -331,9 +335,9 @@ class StrongMigrator:
             raise UnavailableError("the switch has not been applied here yet", field="group")
         return control.epoch
 
-    async def _rest(self, order: Order) -> bool:
+    async def _finish_payloads(self, order: Order) -> bool:
         """Return whether the target no longer needs the source's payloads."""
-        return await self._fetched(order, 0)
+        return await self._fetch_payloads(order, 0)
 
     async def _forget(self, order: Order) -> bool:
         """Discard the migrated entries on the source."""
@@ -343,12 +347,12 @@ class StrongMigrator:
     async def _withdraw(self, order: Order) -> bool:
         """Discard the imported entries on the target."""
         await self._discard(order.batch.target, order)
-        self._brought.pop(order.number, None)
+        self._progress.pop(order.number, None)
         return True
 
     async def _discard(self, shard: int, order: Order) -> int:
         """Discard the batch's entries on a shard that does not own them; return its log time."""
-        await self._turn(shard, order, Transition.LEAVE)
+        await self._transition(shard, order, Transition.LEAVE)
         section = 0
         while True:
             body = Discard(order.fence, order.batch.slots, section).encode()
@@ -357,8 +361,8 @@ class StrongMigrator:
             if not section:
                 return reader.u64()
 
-    async def _turn(
-        self, shard: int, order: Order, turn: Transition, **more: int
+    async def _transition(
+        self, shard: int, order: Order, transition: Transition, **more: int
     ) -> _GroupPosition:
         """Submit a slot transition.
 
@@ -366,14 +370,14 @@ class StrongMigrator:
             UnavailableError: the shard rejected it.
             KvorumError: its outcome is unknown.
         """
-        told = await self._told(shard, order, turn, **more)
-        _check(Result(told.outcome), shard)
-        return told
+        position = await self._try_transition(shard, order, transition, **more)
+        _check(Result(position.outcome), shard)
+        return position
 
-    async def _told(
-        self, shard: int, order: Order, turn: Transition, **more: int
+    async def _try_transition(
+        self, shard: int, order: Order, transition: Transition, **more: int
     ) -> _GroupPosition:
-        body = TransitionSlots(order.fence, order.batch.slots, turn, **more).encode()
+        body = TransitionSlots(order.fence, order.batch.slots, transition, **more).encode()
         result = await self._shards.submit(shard, Kind.TURN_SLOTS, body)
         reader = Reader(result.body)
         return _GroupPosition(result.outcome, reader.u64(), reader.u64())

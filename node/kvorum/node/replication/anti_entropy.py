@@ -30,7 +30,7 @@ from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 _LOG: Final = logging.getLogger(__name__)
 
 _EVENTUAL: Final = 1
-_LOOK_S: Final = 0.5
+_ABSENCE_CHECK_S: Final = 0.5
 """Longest interval between checks for absent members."""
 
 
@@ -40,144 +40,144 @@ class AntiEntropy:
     def __init__(
         self,
         config: NodeConfig,
-        standing: ServedSlots,
+        served_slots: ServedSlots,
         replicator: Replicator,
         driver: AsyncDriver,
         channels: PeerChannels,
         lifecycle: Lifecycle,
     ) -> None:
         self._interval_s = config.repair_s
-        self._ration = BackfillThrottle(config, config.repair_max) if config.repair_max else None
-        self._standing = standing
+        self._throttle = BackfillThrottle(config, config.repair_max) if config.repair_max else None
+        self._served_slots = served_slots
         self._driver = driver
         self._lifecycle = lifecycle
         self._absences = replicator.absences
-        self._gone = asyncio.Event()
+        self._absence_found = asyncio.Event()
         self._hot = replicator.hot
         self._peers = [
-            (link, ReplicaComparer(link.peer, channels, driver, lifecycle))
-            for link in replicator.links.values()
+            (stream, ReplicaComparer(stream.peer, channels, driver, lifecycle))
+            for stream in replicator.streams.values()
         ]
         # Hot slots get a second auditor, so that they do not wait for a full pass.
         self._auditors = {
-            link.peer.name: (DeleteAuditor(comparer, driver), DeleteAuditor(comparer, driver))
-            for link, comparer in self._peers
+            stream.peer.name: (DeleteAuditor(comparer, driver), DeleteAuditor(comparer, driver))
+            for stream, comparer in self._peers
         }
         own = lifecycle.identity.member
-        self._returning = (
+        self._handoff = (
             None
-            if self._ration is None
-            else Handoff(standing, own, self._peers, replicator.hot, self._ration)
+            if self._throttle is None
+            else Handoff(served_slots, own, self._peers, replicator.hot, self._throttle)
         )
 
     def counters(self) -> dict[str, int]:
         """Return the handoff counters."""
-        return {"unreturned_blocks": 0 if self._returning is None else self._returning.kept_blocks}
+        return {"unreturned_blocks": 0 if self._handoff is None else self._handoff.kept_blocks}
 
     async def run(self) -> None:
         """Run until cancelled, or return immediately if repair is disabled."""
-        if self._ration is None:
+        if self._throttle is None:
             return
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch(), name="absences")
-            group.create_task(self._compare(self._ration), name="comparisons")
+            group.create_task(self._watch_absences(), name="absences")
+            group.create_task(self._compare(self._throttle), name="comparisons")
 
-    async def _watch(self) -> NoReturn:
+    async def _watch_absences(self) -> NoReturn:
         """Detect absent members, independently of how long a repair round takes."""
         known: frozenset[str] = frozenset()
         while True:
-            await asyncio.sleep(min(self._interval_s, _LOOK_S))
-            away = self._absences.look()
-            if away and away != known:
-                _LOG.info("re-replicating for absent members: %s", ", ".join(sorted(away)))
-                self._gone.set()
-            known = away
+            await asyncio.sleep(min(self._interval_s, _ABSENCE_CHECK_S))
+            absent = self._absences.refresh()
+            if absent and absent != known:
+                _LOG.info("re-replicating for absent members: %s", ", ".join(sorted(absent)))
+                self._absence_found.set()
+            known = absent
 
-    async def _compare(self, ration: BackfillThrottle) -> NoReturn:
+    async def _compare(self, throttle: BackfillThrottle) -> NoReturn:
         while True:
             with contextlib.suppress(TimeoutError):  # a new absence starts a round early
                 async with asyncio.timeout(self._interval_s):
-                    await self._gone.wait()
-            self._gone.clear()
+                    await self._absence_found.wait()
+            self._absence_found.clear()
             if self._lifecycle.draining:
                 continue
-            for link, comparer in self._peers:
+            for stream, comparer in self._peers:
                 try:
-                    await self._repair(link, comparer, ration)
-                    await self._audit(link, ration)
+                    await self._repair(stream, comparer, throttle)
+                    await self._audit(stream, throttle)
                 except KvorumError as error:
-                    _LOG.info("anti-entropy round failed: peer=%s: %s", link.peer.name, error)
+                    _LOG.info("anti-entropy round failed: peer=%s: %s", stream.peer.name, error)
             if not self._absences.names:
-                await self._hand_back()
+                await self._hand_off()
 
-    async def _hand_back(self) -> None:
+    async def _hand_off(self) -> None:
         """Hand off the blocks that this node holds on behalf of other members."""
-        if self._returning is None:
+        if self._handoff is None:
             return
         records = [record for record in self._driver.records() if _is_spread(record)]
-        self._returning.keep_only([record.id for record in records])
+        self._handoff.keep_only([record.id for record in records])
         try:
             for record in records:
-                await self._returning.run_once(self._driver, record)
+                await self._handoff.run_once(self._driver, record)
         except KvorumError as error:
             _LOG.info("handoff failed: %s", error)
 
     async def _repair(
-        self, link: ReplicationStream, comparer: ReplicaComparer, ration: BackfillThrottle
+        self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
     ) -> None:
         """Send one peer the blocks that it lacks."""
         for record in self._driver.records():
             if not _is_spread(record):
                 continue
-            if not link.connected or ration.is_used_up(link):
+            if not stream.connected or throttle.is_congested(stream):
                 return
             # Queued blocks also look missing, so skip anything newer than the oldest entry.
             now_ms = self._driver.clock.now_ms()
-            young_ms = now_ms - link.pipe.lag(now_ms).ms
+            queued_since_ms = now_ms - stream.queue.lag(now_ms).ms
             count = 0
-            async for found in comparer.missing(record.id, self._shared(link, record)):
+            async for found in comparer.missing(record.id, self._shared_slots(stream, record)):
                 for block in found:
-                    if block.clock >> COUNTER_BITS < young_ms and self._is_ours(block.slot):
-                        await ration.offer(link, block)
+                    if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
+                        await throttle.offer(stream, block)
                         count += 1
             if count:
-                name = link.peer.name
+                name = stream.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
 
-    async def _audit(self, link: ReplicationStream, ration: BackfillThrottle) -> None:
+    async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""
         records = [record for record in self._driver.records() if _is_spread(record)]
-        shared, hot = self._auditors[link.peer.name]
+        shared, hot = self._auditors[stream.peer.name]
         for auditor in (hot, shared):
             auditor.keep_only([record.id for record in records])
             for record in records:
-                if not link.connected:
+                if not stream.connected:
                     return
-                slots = self._hot.slots if auditor is hot else self._shared(link, record)
-                async for block in auditor.turn(record.id, slots):
-                    if self._standing.serves(block.slot):
-                        await ration.offer(link, block)
+                slots = self._hot.slots if auditor is hot else self._shared_slots(stream, record)
+                async for block in auditor.audit_pages(record.id, slots):
+                    if self._served_slots.serves(block.slot):
+                        await throttle.offer(stream, block)
 
-    def _is_ours(self, slot: int) -> bool:
+    def _owns(self, slot: int) -> bool:
         """Whether this shard owns a slot.
 
         Incoming slots are backfilled by the migration and would be sent twice. Slots that another
         shard now owns are about to be dropped.
         """
-        return self._standing.map.shard_of(slot) == self._lifecycle.identity.member.shard
+        return self._served_slots.map.shard_of(slot) == self._lifecycle.identity.member.shard
 
-    def _shared(self, link: ReplicationStream, record: NamespaceRecord) -> Collection[int]:
+    def _shared_slots(self, stream: ReplicationStream, record: NamespaceRecord) -> Collection[int]:
         """Return the slots that the peer should hold and this node holds or has extra copies of.
 
         An extra copy in a hot slot may have missed a delete, which the peer then reports.
         """
-        own, homes = self._lifecycle.identity.member, self._standing.map.homes
-        replicas, away = record.policy.replicas, self._absences.names
-        members = len(self._standing.map.shard_members(own.shard))
+        own, homes = self._lifecycle.identity.member, self._served_slots.map.homes
+        replicas, absent = record.policy.replicas, self._absences.names
+        members = len(self._served_slots.map.shard_members(own.shard))
         slots = list[int]()
         for first in range(members):  # placement repeats every `members` slots
-            holders = homes(own.shard, first, replicas, away)
-            if link.peer not in holders:
+            holders = homes(own.shard, first, replicas, absent)
+            if stream.peer not in holders:
                 continue
             if own in holders:
                 slots += range(first, limits.SLOTS, members)

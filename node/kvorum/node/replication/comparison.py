@@ -68,29 +68,29 @@ def plan_sketches(
     buckets: dict[int, list[int]] = {}
     for slot in slots:
         buckets.setdefault(slot % BUCKETS, []).append(slot)
-    unlike = [
+    differing = [
         members
         for bucket, members in sorted(buckets.items())
         if ours.sums[bucket]
         # Equal bucket sums prove nothing about a subset of the bucket.
         and (ours.sums[bucket] != theirs.sums[bucket] or len(members) < len(slots_of(bucket)))
     ]
-    if not unlike:
+    if not differing:
         return
     # Estimate the differences from the number of equal buckets (linear counting). The extra half
     # bucket keeps the estimate finite when none is equal.
-    alike = len(buckets) - len(unlike) + 0.5
-    unknown = len(buckets) * math.log(len(buckets) / alike) if alike < len(buckets) else 1.0
+    equal = len(buckets) - len(differing) + 0.5
+    unknown = len(buckets) * math.log(len(buckets) / equal) if equal < len(buckets) else 1.0
     # A migration compares only some slots of each bucket.
     share = len(slots) / sum(len(slots_of(bucket)) for bucket in buckets)
     likely = (abs(ours.blocks - theirs.blocks) + unknown) * share
     blocks = max(ours.blocks, theirs.blocks) * share
-    turns = max(1, math.ceil(2 * blocks * len(unlike) / len(buckets) / COMPARED_MAX))
-    together = math.ceil(len(unlike) / turns)
-    for start in range(0, len(unlike), together):
-        some = unlike[start : start + together]
-        width = _width(likely * len(some) / len(unlike))
-        yield SketchRequest(tuple(slot for members in some for slot in members), width)
+    requests = max(1, math.ceil(2 * blocks * len(differing) / len(buckets) / COMPARED_MAX))
+    per_request = math.ceil(len(differing) / requests)
+    for start in range(0, len(differing), per_request):
+        batch = differing[start : start + per_request]
+        width = _width(likely * len(batch) / len(differing))
+        yield SketchRequest(tuple(slot for members in batch for slot in members), width)
 
 
 class ReplicaComparer:
@@ -108,7 +108,7 @@ class ReplicaComparer:
         )
 
     async def missing(
-        self, namespace: NamespaceId, slots: Collection[int], *, for_good: bool = False
+        self, namespace: NamespaceId, slots: Collection[int], *, releasing: bool = False
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Yield the blocks in `slots` that the peer lacks; nothing if the peer is full.
 
@@ -118,38 +118,41 @@ class ReplicaComparer:
         Raises:
             KvorumError: an RPC failed.
         """
-        theirs = await self._digest(namespace)
-        if not theirs.has_room and not for_good:
+        theirs = await self._fetch_digest(namespace)
+        if not theirs.has_room and not releasing:
             return
         pending = deque(plan_sketches(await self._driver.tell(GetDigest(namespace)), theirs, slots))
         while pending:
-            ask = pending.popleft()
+            planned = pending.popleft()
             try:
-                sketch = bytes(_WIDTH_BYTES * ask.width)
+                sketch = bytes(_WIDTH_BYTES * planned.width)
                 if theirs.blocks:
-                    sketch = await self._outline(namespace, ask)
-                event = FindMissing(namespace, tuple(ask.slots), sketch, for_good)
+                    sketch = await self._fetch_sketch(namespace, planned)
+                event = FindMissing(namespace, tuple(planned.slots), sketch, releasing)
                 found = await self._driver.tell(event)
             except TooLargeError:
                 found = None
-                ask = ask._replace(width=_WIDTH_MAX)
+                planned = planned._replace(width=_WIDTH_MAX)
             if found is not None:
                 yield found
-            elif ask.width < _WIDTH_MAX:
-                pending.appendleft(ask._replace(width=2 * ask.width))
-            elif len(ask.slots) > 1:
-                half = len(ask.slots) // 2
+            elif planned.width < _WIDTH_MAX:
+                pending.appendleft(planned._replace(width=2 * planned.width))
+            elif len(planned.slots) > 1:
+                half = len(planned.slots) // 2
                 pending.extendleft(
-                    ask._replace(slots=part) for part in (ask.slots[:half], ask.slots[half:])
+                    planned._replace(slots=part)
+                    for part in (planned.slots[:half], planned.slots[half:])
                 )
 
-    async def unlike(self, namespace: NamespaceId, slots: Collection[int]) -> tuple[int, ...]:
+    async def differing_slots(
+        self, namespace: NamespaceId, slots: Collection[int]
+    ) -> tuple[int, ...]:
         """Return the slots in which this node may hold blocks that the peer lacks.
 
         Raises:
             KvorumError: the RPC failed.
         """
-        theirs = (await self._digest(namespace)).sums
+        theirs = (await self._fetch_digest(namespace)).sums
         ours = (await self._driver.tell(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple(slot for slot in slots if slot % BUCKETS in buckets)
@@ -167,12 +170,12 @@ class ReplicaComparer:
             claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
         )
         try:
-            answer = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
+            response = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 return ClaimResults({}, [], [])
             raise status.from_rpc_error(error, self._peer.name) from error
-        found = ClaimResults(dict(answer.deleted), list(answer.doubtful), list(answer.better))
+        found = ClaimResults(dict(response.deleted), list(response.doubtful), list(response.better))
         if any(at >= len(claims) for positions in found for at in positions):
             raise InvalidArgumentError(
                 f"audit response from {self._peer.name} has an index beyond the {len(claims)} "
@@ -181,35 +184,35 @@ class ReplicaComparer:
             )
         return found
 
-    async def _digest(self, namespace: NamespaceId) -> NamespaceDigest:
+    async def _fetch_digest(self, namespace: NamespaceId) -> NamespaceDigest:
         request = replication_pb2.DigestRequest(
             context=self._request_context, tenant=namespace.tenant, namespace=namespace.name
         )
         with rpc_errors(self._peer.name):
-            answer = await self._stub.Digest(request, timeout=CALL_S, metadata=self._metadata)
-        sums = tuple(answer.sums)
+            response = await self._stub.Digest(request, timeout=CALL_S, metadata=self._metadata)
+        sums = tuple(response.sums)
         if len(sums) != BUCKETS:
             raise InvalidArgumentError(
                 f"digest from {self._peer.name} has {len(sums)} sums, expected {BUCKETS}",
                 field="sums",
                 limit=f"{BUCKETS}",
             )
-        return NamespaceDigest(sums, answer.blocks, answer.has_room)
+        return NamespaceDigest(sums, response.blocks, response.has_room)
 
-    async def _outline(self, namespace: NamespaceId, ask: SketchRequest) -> bytes:
-        buckets = {slot % BUCKETS for slot in ask.slots}
-        is_whole = len(ask.slots) == sum(len(slots_of(bucket)) for bucket in buckets)
+    async def _fetch_sketch(self, namespace: NamespaceId, planned: SketchRequest) -> bytes:
+        buckets = {slot % BUCKETS for slot in planned.slots}
+        is_whole = len(planned.slots) == sum(len(slots_of(bucket)) for bucket in buckets)
         request = replication_pb2.OutlineRequest(
             context=self._request_context,
             tenant=namespace.tenant,
             namespace=namespace.name,
             buckets=buckets if is_whole else (),
-            slots=() if is_whole else ask.slots,
-            width=ask.width,
+            slots=() if is_whole else planned.slots,
+            width=planned.width,
         )
         with rpc_errors(self._peer.name):
-            answer = await self._stub.Outline(request, timeout=CALL_S, metadata=self._metadata)
-        return answer.sketch
+            response = await self._stub.Outline(request, timeout=CALL_S, metadata=self._metadata)
+        return response.sketch
 
 
 def _width(differences: float) -> int:
@@ -224,9 +227,9 @@ class DeleteAuditor:
     def __init__(self, comparer: ReplicaComparer, driver: AsyncDriver) -> None:
         self._comparer = comparer
         self._driver = driver
-        self._starts: dict[NamespaceId, int] = {}
+        self._cursors: dict[NamespaceId, int] = {}
 
-    async def turn(
+    async def audit_pages(
         self, namespace: NamespaceId, slots: Collection[int]
     ) -> AsyncIterator[Replicate]:
         """Audit the next pages of `slots`; yield blocks for which the peer holds a losing group.
@@ -234,13 +237,13 @@ class DeleteAuditor:
         Raises:
             KvorumError: an RPC failed.
         """
-        if not slots or not (unlike := await self._comparer.unlike(namespace, slots)):
+        if not slots or not (differing := await self._comparer.differing_slots(namespace, slots)):
             return
         for _ in range(PAGES_MAX):
-            start = self._starts.pop(namespace, 0)
-            page = await self._driver.tell(ListBlocks(namespace, unlike, start))
+            start = self._cursors.pop(namespace, 0)
+            page = await self._driver.tell(ListBlocks(namespace, differing, start))
             if page.following:  # advance first, so that a failing page does not block the rest
-                self._starts[namespace] = page.following
+                self._cursors[namespace] = page.following
             if page.blocks:
                 for at in (await self._check(namespace, page.blocks, page.groups)).better:
                     yield page.blocks[at]
@@ -249,7 +252,7 @@ class DeleteAuditor:
 
     def keep_only(self, namespaces: Collection[NamespaceId]) -> None:
         """Drop the cursors of all other namespaces."""
-        self._starts = {name: self._starts[name] for name in namespaces if name in self._starts}
+        self._cursors = {name: self._cursors[name] for name in namespaces if name in self._cursors}
 
     async def suspect(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> set[bytes]:
         """Return the keys of the blocks that the peer reports as deleted or possibly deleted.
@@ -259,10 +262,10 @@ class DeleteAuditor:
         """
         suspect = set[bytes]()
         for start in range(0, len(blocks), CLAIMS_MAX):
-            some = blocks[start : start + CLAIMS_MAX]
-            keys = tuple(block.key for block in some)
-            told = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), keys))
-            found = await self._check(record.id, some, [info.group for info in told])
+            batch = blocks[start : start + CLAIMS_MAX]
+            keys = tuple(block.key for block in batch)
+            infos = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), keys))
+            found = await self._check(record.id, batch, [info.group for info in infos])
             suspect.update(keys[at] for at in (*found.deleted, *found.doubtful))
         return suspect
 

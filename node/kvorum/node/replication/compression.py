@@ -33,8 +33,8 @@ SAVED_PER_S_MIN: Final = 16 << 20
 """Minimum bytes saved per CPU second."""
 SAMPLE_BYTES: Final = 4 << 20
 """Payload between two evaluations of a namespace."""
-REST_S_MIN: Final = 30.0
-REST_S_MAX: Final = 1_800.0
+SUSPEND_S_MIN: Final = 30.0
+SUSPEND_S_MAX: Final = 1_800.0
 Coded: TypeAlias = "tuple[CodedPart | None, ...]"
 """A block's compressed parts; None for a part that is sent uncompressed."""
 
@@ -52,34 +52,34 @@ class CompressionPolicy:
     After a poor sample, compression is suspended with exponential backoff.
     """
 
-    __slots__ = ("_backoff", "_payload_bytes", "_resting_until_s", "_saved_bytes", "_took_s")
+    __slots__ = ("_backoff", "_payload_bytes", "_saved_bytes", "_suspended_until_s", "_took_s")
 
     def __init__(self) -> None:
         self._payload_bytes = 0
         self._saved_bytes = 0
         self._took_s = 0.0
-        self._backoff = Backoff(REST_S_MIN, REST_S_MAX)
-        self._resting_until_s = 0.0
+        self._backoff = Backoff(SUSPEND_S_MIN, SUSPEND_S_MAX)
+        self._suspended_until_s = 0.0
 
-    def is_worth(self, now_s: float) -> bool:
+    def is_enabled(self, now_s: float) -> bool:
         """Return whether compression is currently enabled."""
-        return now_s >= self._resting_until_s
+        return now_s >= self._suspended_until_s
 
-    def note(self, now_s: float, payload_bytes: int, saved_bytes: int, took_s: float) -> None:
+    def record(self, now_s: float, payload_bytes: int, saved_bytes: int, took_s: float) -> None:
         """Record the result for a block, which took `took_s` of CPU time."""
         self._payload_bytes += payload_bytes
         self._saved_bytes += saved_bytes
         self._took_s += took_s
         if self._payload_bytes < SAMPLE_BYTES:
             return
-        is_thrifty = (
+        is_effective = (
             self._saved_bytes >= SHARE_MIN * self._payload_bytes
             and self._saved_bytes >= SAVED_PER_S_MIN * self._took_s
         )
-        if is_thrifty:
+        if is_effective:
             self._backoff.reset()
         else:
-            self._resting_until_s = now_s + self._backoff.next_s()
+            self._suspended_until_s = now_s + self._backoff.next_s()
         self._payload_bytes = self._saved_bytes = 0
         self._took_s = 0.0
 
@@ -91,7 +91,7 @@ class _Block(NamedTuple):
     parts: Sequence[tuple[memoryview, Sequence[int]]]
 
 
-class _Made(NamedTuple):
+class _Compressed(NamedTuple):
     parts: Coded
     took_s: float
 
@@ -102,10 +102,10 @@ class Compressor:
     def __init__(self, mode: str, now_s: Callable[[], float] = time.monotonic) -> None:
         self._mode = mode
         self._now_s = now_s
-        self._thrifts = defaultdict[NamespaceId, CompressionPolicy](CompressionPolicy)
+        self._policies = defaultdict[NamespaceId, CompressionPolicy](CompressionPolicy)
         self._pool: ThreadPoolExecutor | None = None
 
-    def serves(self, own: Member, peer: Member) -> bool:
+    def applies_to(self, own: Member, peer: Member) -> bool:
         """Return whether the stream from `own` to `peer` should be compressed.
 
         Cross-zone traffic costs money, but on one machine compression costs more than it saves.
@@ -119,25 +119,25 @@ class Compressor:
         self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]
     ) -> dict[int, Coded]:
         """Return the blocks that shrank, keyed like `snapshots`. The reads must stay open."""
-        blocks = self._chosen(driver, snapshots)
+        blocks = self._select(driver, snapshots)
         if not blocks:
             return {}
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, thread_name_prefix="compressor")
         loop = asyncio.get_running_loop()
-        made = await loop.run_in_executor(self._pool, _compress, blocks)
-        for block, (parts, took_s) in zip(blocks, made, strict=True):
+        results = await loop.run_in_executor(self._pool, _compress, blocks)
+        for block, (parts, took_s) in zip(blocks, results, strict=True):
             payload_bytes = sum(view.nbytes for view, _ in block.parts)
             saved_bytes = sum(
                 view.nbytes - len(part.data)
                 for (view, _), part in zip(block.parts, parts, strict=True)
                 if part is not None
             )
-            thrift = self._thrifts[block.namespace]
-            thrift.note(self._now_s(), payload_bytes, saved_bytes, took_s)
+            policy = self._policies[block.namespace]
+            policy.record(self._now_s(), payload_bytes, saved_bytes, took_s)
         return {
             block.sequence: parts
-            for block, (parts, _) in zip(blocks, made, strict=True)
+            for block, (parts, _) in zip(blocks, results, strict=True)
             if any(parts)
         }
 
@@ -146,7 +146,7 @@ class Compressor:
         if self._pool is not None:
             await asyncio.to_thread(self._pool.shutdown)
 
-    def _chosen(self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]) -> list[_Block]:
+    def _select(self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]) -> list[_Block]:
         """Select raw blocks of a suitable size from namespaces that compress well."""
         now_s, chosen = self._now_s(), []
         for sequence, snapshot in snapshots.items():
@@ -157,25 +157,25 @@ class Compressor:
             ):
                 continue
             record = driver.record(namespace)
-            if record is None or not self._thrifts[namespace].is_worth(now_s):
+            if record is None or not self._policies[namespace].is_enabled(now_s):
                 continue
             parts = [(driver.view(extent), extent.frame_sizes) for extent in extents]
             chosen.append(_Block(sequence, namespace, record.fingerprint, parts))
         return chosen
 
 
-def _compress(blocks: Sequence[_Block]) -> list[_Made]:
+def _compress(blocks: Sequence[_Block]) -> list[_Compressed]:
     """Runs on the compression thread."""
     coding: Any = importlib.import_module("kvorum.node.replication.wire_codec")
-    made = []
+    results = []
     for block in blocks:
-        begun_s = time.thread_time()
+        started_s = time.thread_time()
         parts = tuple(
             coding.compress_part(view, frame_sizes, block.fingerprint)
             for view, frame_sizes in block.parts
         )
-        made.append(_Made(parts, time.thread_time() - begun_s))
-    return made
+        results.append(_Compressed(parts, time.thread_time() - started_s))
+    return results
 
 
 def _host_of(member: Member) -> str:

@@ -38,19 +38,19 @@ from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
 from kvorum.placement import Member
 
 TRIES_MAX: Final = 8
-PAUSE_S: Final = 10.0
+BACKOFF_S: Final = 10.0
 """Half of the first retry delay."""
 BLOCKS_MAX: Final = 65_536
 """Rejections tracked. The oldest is forgotten first, and its block is offered again."""
 
-_Name: TypeAlias = "tuple[NamespaceId, bytes, int]"
+_BlockId: TypeAlias = "tuple[NamespaceId, bytes, int]"
 
 _LOG: Final = logging.getLogger(__name__)
 
-ARRIVE_S: Final = 20.0
+ACK_TIMEOUT_S: Final = 20.0
 """Timeout for peers to acknowledge the blocks that were handed off."""
 _POLL_S: Final = 0.02
-_SKETCH_OF_NONE: Final = bytes(8 * 36)
+_EMPTY_SKETCH: Final = bytes(8 * 36)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,59 +59,61 @@ class _Rejection:
 
     tries: int
     due_s: float
-    lives: tuple[int, ...]
+    incarnations: tuple[int, ...]
 
 
 class RejectedBlocks:
     """Tracks the blocks that peers rejected and when to retry them. Pure."""
 
     def __init__(self) -> None:
-        self._refusals: OrderedDict[_Name, _Rejection] = OrderedDict()
+        self._rejections: OrderedDict[_BlockId, _Rejection] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._refusals)
+        return len(self._rejections)
 
     def due(
-        self, blocks: Iterable[Replicate], lives: tuple[int, ...], now_s: float
+        self, blocks: Iterable[Replicate], incarnations: tuple[int, ...], now_s: float
     ) -> list[Replicate]:
         """Return the blocks that may be offered now to peers with these incarnations."""
-        return [block for block in blocks if self._is_due(block, lives, now_s)]
+        return [block for block in blocks if self._is_due(block, incarnations, now_s)]
 
-    def _is_due(self, block: Replicate, lives: tuple[int, ...], now_s: float) -> bool:
-        last = self._refusals.get(_name(block))
-        if last is None or last.lives != lives:
+    def _is_due(self, block: Replicate, incarnations: tuple[int, ...], now_s: float) -> bool:
+        last = self._rejections.get(_block_id(block))
+        if last is None or last.incarnations != incarnations:
             return True
         return last.tries < TRIES_MAX and now_s >= last.due_s
 
-    def among(self, blocks: Iterable[Replicate]) -> list[Replicate]:
+    def rejected(self, blocks: Iterable[Replicate]) -> list[Replicate]:
         """Return the blocks that have a recorded rejection."""
-        return [block for block in blocks if _name(block) in self._refusals]
+        return [block for block in blocks if _block_id(block) in self._rejections]
 
-    def note(self, blocks: Iterable[Replicate], lives: tuple[int, ...], now_s: float) -> None:
+    def record(
+        self, blocks: Iterable[Replicate], incarnations: tuple[int, ...], now_s: float
+    ) -> None:
         """Record that `blocks` were just rejected."""
         for block in blocks:
-            last = self._refusals.pop(_name(block), None)
-            tries = 1 if last is None or last.lives != lives else last.tries + 1
-            refusal = _Rejection(tries, now_s + PAUSE_S * 2**tries, lives)
-            self._refusals[_name(block)] = refusal
-        while len(self._refusals) > BLOCKS_MAX:
-            self._refusals.popitem(last=False)
+            last = self._rejections.pop(_block_id(block), None)
+            tries = 1 if last is None or last.incarnations != incarnations else last.tries + 1
+            rejection = _Rejection(tries, now_s + BACKOFF_S * 2**tries, incarnations)
+            self._rejections[_block_id(block)] = rejection
+        while len(self._rejections) > BLOCKS_MAX:
+            self._rejections.popitem(last=False)
 
     def keep_only(self, namespace: NamespaceId, blocks: Collection[Replicate]) -> None:
         """Forget the rejections of all other blocks in `namespace`."""
-        here = {_name(block) for block in blocks}
-        self._forget(name for name in self._refusals if name[0] == namespace and name not in here)
+        here = {_block_id(block) for block in blocks}
+        self._forget(name for name in self._rejections if name[0] == namespace and name not in here)
 
     def keep_namespaces(self, namespaces: Sequence[NamespaceId]) -> None:
         """Forget the rejections in all other namespaces."""
-        self._forget(name for name in self._refusals if name[0] not in namespaces)
+        self._forget(name for name in self._rejections if name[0] not in namespaces)
 
-    def _forget(self, names: Iterable[_Name]) -> None:
+    def _forget(self, names: Iterable[_BlockId]) -> None:
         for name in list(names):
-            del self._refusals[name]
+            del self._rejections[name]
 
 
-def _name(block: Replicate) -> _Name:
+def _block_id(block: Replicate) -> _BlockId:
     """Return an ID that also distinguishes a block from its overwrites."""
     return block.namespace, block.key, block.clock
 
@@ -121,28 +123,28 @@ class Handoff:
 
     def __init__(
         self,
-        standing: ServedSlots,
+        served_slots: ServedSlots,
         own: Member,
         peers: Sequence[tuple[ReplicationStream, ReplicaComparer]],
         hot: HotSlots,
-        ration: BackfillThrottle,
+        throttle: BackfillThrottle,
     ) -> None:
-        self._standing = standing
+        self._served_slots = served_slots
         self._own = own
         self._peers = peers
-        self._links = [link for link, _ in peers]
+        self._streams = [stream for stream, _ in peers]
         self._hot = hot
-        self._ration = ration
-        self._refusals = RejectedBlocks()
+        self._throttle = throttle
+        self._rejections = RejectedBlocks()
 
     @property
     def kept_blocks(self) -> int:
         """Number of blocks kept here because their proper replicas rejected them."""
-        return len(self._refusals)
+        return len(self._rejections)
 
     def keep_only(self, namespaces: Sequence[NamespaceId]) -> None:
         """Forget the rejections in all other namespaces."""
-        self._refusals.keep_namespaces(namespaces)
+        self._rejections.keep_namespaces(namespaces)
 
     async def run_once(self, driver: AsyncDriver, record: NamespaceRecord) -> int:
         """Hand off one namespace and return the number of blocks dropped.
@@ -150,33 +152,33 @@ class Handoff:
         Raises:
             KvorumError: an engine request or an RPC failed.
         """
-        slots = self._foreign(record)
+        slots = self._foreign_slots(record)
         contents = await driver.tell(GetDigest(record.id))
         left = deque([[slot for slot in slots if contents.sums[slot % BUCKETS]]])
         kept = list[Replicate]()
-        gone = 0
-        while left and all(link.connected for link in self._links):
-            some = left.popleft()
-            if not some:
+        dropped = 0
+        while left and all(stream.connected for stream in self._streams):
+            batch = left.popleft()
+            if not batch:
                 continue
             try:
-                event = FindMissing(record.id, tuple(some), _SKETCH_OF_NONE, aged=True)
+                event = FindMissing(record.id, tuple(batch), _EMPTY_SKETCH, aged=True)
                 found = await driver.tell(event) or ()
             except TooLargeError:
-                half = len(some) // 2
-                left.extendleft((some[half:], some[:half]) if half else ())
+                half = len(batch) // 2
+                left.extendleft((batch[half:], batch[:half]) if half else ())
                 continue
-            taken = await self._hand_back(record, found)
-            kept += self._refusals.among(found)  # only these: `found` may total millions
+            taken = await self._hand_off(record, found)
+            kept += self._rejections.rejected(found)  # only these: `found` may total millions
             if taken:
-                gone += await driver.tell(DropBlocks(record.id, taken))
+                dropped += await driver.tell(DropBlocks(record.id, taken))
         if not left:
-            self._refusals.keep_only(record.id, kept)
-        if gone:
-            _LOG.info("handoff completed: namespace=%s blocks=%d", record.id.name, gone)
-        return gone
+            self._rejections.keep_only(record.id, kept)
+        if dropped:
+            _LOG.info("handoff completed: namespace=%s blocks=%d", record.id.name, dropped)
+        return dropped
 
-    async def _hand_back(
+    async def _hand_off(
         self, record: NamespaceRecord, found: Sequence[Replicate]
     ) -> tuple[Replicate, ...]:
         """Send blocks to the replicas that lack them; return those that every replica now holds.
@@ -184,55 +186,63 @@ class Handoff:
         If a queue times out or overflows, the outcome is unknown and nothing is returned. The next
         round sends whatever is still missing.
         """
-        loop, lives = asyncio.get_running_loop(), tuple(link.life for link in self._links)
-        blocks = self._refusals.due(found, lives, loop.time())
+        loop, incarnations = (
+            asyncio.get_running_loop(),
+            tuple(stream.peer_incarnation for stream in self._streams),
+        )
+        blocks = self._rejections.due(found, incarnations, loop.time())
         if not blocks:
             return ()
-        before = [(link.pipe, link.pipe.overflowed, link.pipe.refused) for link in self._links]
+        before = [
+            (stream.queue, stream.queue.overflowed, stream.queue.refused)
+            for stream in self._streams
+        ]
         await self._offer(record, blocks)
         refused = set[bytes]()
-        is_told = await self._have_answered()
-        for pipe, overflowed, count in before:
-            news = pipe.refused - count
-            is_told = is_told and pipe.overflowed == overflowed
-            refused.update(one.key for one in islice(reversed(pipe.refusals), news))
-            if news > REFUSALS_MAX:  # too many to know which blocks were rejected
+        is_known = await self._wait_acknowledged()
+        for queue, overflowed, count in before:
+            new_rejections = queue.refused - count
+            is_known = is_known and queue.overflowed == overflowed
+            refused.update(one.key for one in islice(reversed(queue.refusals), new_rejections))
+            if new_rejections > REFUSALS_MAX:  # too many to know which blocks were rejected
                 refused.update(block.key for block in blocks)
-        self._refusals.note((one for one in blocks if one.key in refused), lives, loop.time())
-        return tuple(block for block in blocks if is_told and block.key not in refused)
+        self._rejections.record(
+            (one for one in blocks if one.key in refused), incarnations, loop.time()
+        )
+        return tuple(block for block in blocks if is_known and block.key not in refused)
 
     async def _offer(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> None:
         keys, slots = {block.key for block in blocks}, {block.slot for block in blocks}
-        for link, comparer in self._peers:
-            due = [slot for slot in slots if link.peer in self._homes(record, slot)]
+        for stream, comparer in self._peers:
+            due = [slot for slot in slots if stream.peer in self._homes(record, slot)]
             if due:
-                async for lacking in comparer.missing(record.id, due, for_good=True):
+                async for lacking in comparer.missing(record.id, due, releasing=True):
                     for block in lacking:
                         if block.key in keys:
-                            await self._ration.offer(link, block)
+                            await self._throttle.offer(stream, block)
 
-    async def _have_answered(self) -> bool:
+    async def _wait_acknowledged(self) -> bool:
         """Wait until the peers have acknowledged all queued entries; return False on timeout."""
-        ends = [(link.pipe, link.pipe.last) for link in self._links]
+        ends = [(stream.queue, stream.queue.last) for stream in self._streams]
         loop = asyncio.get_running_loop()
-        ends_s = loop.time() + ARRIVE_S
-        while not all(not len(pipe) or pipe.acknowledged >= last for pipe, last in ends):
+        ends_s = loop.time() + ACK_TIMEOUT_S
+        while not all(not len(queue) or queue.acknowledged >= last for queue, last in ends):
             if loop.time() >= ends_s:
                 return False
             await asyncio.sleep(_POLL_S)
         return True
 
-    def _foreign(self, record: NamespaceRecord) -> list[int]:
+    def _foreign_slots(self, record: NamespaceRecord) -> list[int]:
         """Return the slots that only other members should hold."""
-        members = len(self._links) + 1
+        members = len(self._streams) + 1
         return [
             slot
             for first in range(members)
             if self._own not in self._homes(record, first)
             for slot in range(first, limits.SLOTS, members)
             # Migration moves the slots that are not served; hot slots keep their copies.
-            if self._standing.serves(slot) and slot not in self._hot.slots
+            if self._served_slots.serves(slot) and slot not in self._hot.slots
         ]
 
     def _homes(self, record: NamespaceRecord, slot: int) -> tuple[Member, ...]:
-        return self._standing.map.homes(self._own.shard, slot, record.policy.replicas)
+        return self._served_slots.map.homes(self._own.shard, slot, record.policy.replicas)

@@ -46,12 +46,12 @@ _LOG: Final = logging.getLogger(__name__)
 QUEUE_MAX: Final = 4_096
 """Maximum pending refetches; further ones count as unavailable."""
 
-BYTES_S: Final = 32 << 20
+REFETCH_BYTES_PER_S: Final = 32 << 20
 """Default refetch rate limit, which leaves bandwidth for reads and stores."""
 
-ANSWER_S: Final = 2.0
+RESEND_TIMEOUT_S: Final = 2.0
 
-ARRIVE_S: Final = 10.0
+ARRIVAL_TIMEOUT_S: Final = 10.0
 """Timeout for a resent block to arrive."""
 
 _BATCH_BLOCKS: Final = 64
@@ -77,7 +77,7 @@ class Refetcher:
         driver: AsyncDriver,
         lifecycle: Lifecycle,
         membership: Membership,
-        bytes_per_s: int = BYTES_S,
+        bytes_per_s: int = REFETCH_BYTES_PER_S,
     ) -> None:
         self.refetched = 0
         self.unavailable = 0
@@ -87,7 +87,7 @@ class Refetcher:
         self._membership = membership
         self._limiter = RateLimiter(bytes_per_s)
         self._waiting: dict[tuple[NamespaceId, bytes], Refetch] = {}
-        self._coming: frozenset[bytes] = frozenset()
+        self._in_flight: frozenset[bytes] = frozenset()
         self._wake = asyncio.Event()
         self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
             member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
@@ -96,7 +96,7 @@ class Refetcher:
 
     def offer(self, lost: Refetch) -> None:
         """Queue a block for refetching."""
-        if lost.is_extra and lost.key in self._coming:
+        if lost.is_extra and lost.key in self._in_flight:
             return  # every read repeats the request until the block arrives
         if len(self._waiting) >= QUEUE_MAX:
             self.unavailable += 1
@@ -108,14 +108,14 @@ class Refetcher:
         """Process the queue until cancelled."""
         while True:
             await self._wake.wait()
-            batch = self._take()
-            self._coming = frozenset(one.key for one in batch)
+            batch = self._next_batch()
+            self._in_flight = frozenset(one.key for one in batch)
             try:
                 left = await self._fetch(batch)
             except KvorumError as error:  # from the local engine
                 _LOG.warning("refetch failed: %s", error)
                 left = batch
-            self._coming = frozenset()
+            self._in_flight = frozenset()
             self.refetched += len(batch) - len(left)
             self.unavailable += len(left)
             if not self._waiting:
@@ -125,7 +125,7 @@ class Refetcher:
             wait_s = self._limiter.reserve(size_bytes, asyncio.get_running_loop().time())
             await asyncio.sleep(max(wait_s, _POLL_S))
 
-    def _take(self) -> list[Refetch]:
+    def _next_batch(self) -> list[Refetch]:
         """Dequeue a batch of blocks from one namespace."""
         batch: list[Refetch] = []
         size = 0
@@ -148,40 +148,44 @@ class Refetcher:
                 continue
             try:
                 response = await stub.Resend(
-                    self._request(left), timeout=ANSWER_S, metadata=self._metadata
+                    self._request(left), timeout=RESEND_TIMEOUT_S, metadata=self._metadata
                 )
             except grpc.aio.AioRpcError as error:
                 reason = status.from_rpc_error(error, name)
                 _LOG.warning("resend request failed: peer=%s: %s", name, reason)
                 continue
             held = set(response.held)
-            coming = [one for one in left if one.key in held]
-            late = await self._wait_for(coming)
+            in_flight = [one for one in left if one.key in held]
+            late = await self._wait_for(in_flight)
             left = [one for one in left if one.key not in held] + late
         return left
 
-    async def _wait_for(self, coming: list[Refetch]) -> list[Refetch]:
+    async def _wait_for(self, in_flight: list[Refetch]) -> list[Refetch]:
         """Wait for blocks to arrive and return those that time out."""
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + ARRIVE_S
-        while coming:
-            space = coming[0].namespace
-            digest = self._driver.namespace(space).fingerprint.digest()
-            found = await self._driver.tell(Stat(space, digest, tuple(one.key for one in coming)))
-            coming = [one for one, info in zip(coming, found, strict=True) if info.miss is not None]
+        deadline_s = loop.time() + ARRIVAL_TIMEOUT_S
+        while in_flight:
+            namespace_id = in_flight[0].namespace
+            digest = self._driver.namespace(namespace_id).fingerprint.digest()
+            found = await self._driver.tell(
+                Stat(namespace_id, digest, tuple(one.key for one in in_flight))
+            )
+            in_flight = [
+                one for one, info in zip(in_flight, found, strict=True) if info.miss is not None
+            ]
             if loop.time() > deadline_s:
                 break
-            if coming:
+            if in_flight:
                 await asyncio.sleep(_POLL_S)
-        return coming
+        return in_flight
 
     def _request(self, wanted: Sequence[Refetch]) -> replication_pb2.ResendRequest:
-        space = wanted[0].namespace
+        namespace_id = wanted[0].namespace
         return replication_pb2.ResendRequest(
             context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
-            tenant=space.tenant,
-            namespace=space.name,
+            tenant=namespace_id.tenant,
+            namespace=namespace_id.name,
             blocks=[common_pb2.BlockRef(key=one.key, slot=one.slot) for one in wanted],
         )
 
@@ -227,28 +231,28 @@ class Replicator:
         self._shard = own.shard
         self._driver = driver
         self._clock = driver.clock
-        self.links = {
+        self.streams = {
             peer.name: ReplicationStream(
-                peer, pipe_of(config), channels, driver, lifecycle, membership
+                peer, new_queue(config), channels, driver, lifecycle, membership
             )
             for peer in cluster_map.shard_members(own.shard)
             if peer != own
         }
-        peers = [link.peer for link in self.links.values()]
+        peers = [stream.peer for stream in self.streams.values()]
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)
         self.hot = membership.hot
-        self._refetching = Refetcher(peers, channels, driver, lifecycle, membership)
-        self._spreading = Refetcher(
+        self._refetcher = Refetcher(peers, channels, driver, lifecycle, membership)
+        self._hot_refetcher = Refetcher(
             peers, channels, driver, lifecycle, membership, max(config.spread_max, 1)
         )
 
     async def run(self) -> None:
         """Run the streams and refetchers until cancelled."""
         async with asyncio.TaskGroup() as group:
-            for link in self.links.values():
-                group.create_task(link.run(), name=f"replication to {link.peer.name}")
-            group.create_task(self._refetching.run(), name="refetching")
-            group.create_task(self._spreading.run(), name="hot slot copies")
+            for stream in self.streams.values():
+                group.create_task(stream.run(), name=f"replication to {stream.peer.name}")
+            group.create_task(self._refetcher.run(), name="refetching")
+            group.create_task(self._hot_refetcher.run(), name="hot slot copies")
 
     def offer(self, effect: Effect) -> None:
         """Queue an engine effect for the peers that need it.
@@ -259,16 +263,16 @@ class Replicator:
         if isinstance(effect, DropCold | PersistTombstone | SegmentEvicted):
             return  # local effects
         if isinstance(effect, Refetch):
-            (self._spreading if effect.is_extra else self._refetching).offer(effect)
+            (self._hot_refetcher if effect.is_extra else self._refetcher).offer(effect)
             return
         if isinstance(effect, ReplicateTombstone):
             targets = self._map.shard_members(self._shard)
         else:
             targets = self._holders(effect)
         for member in targets:
-            link = self.links.get(member.name)
-            if link is not None:
-                link.offer(effect)
+            stream = self.streams.get(member.name)
+            if stream is not None:
+                stream.offer(effect)
 
     def _holders(self, effect: Replicate) -> tuple[Member, ...]:
         """Return the members that should receive a block stored here.
@@ -281,87 +285,89 @@ class Replicator:
         if effect.overwrite and effect.slot in self.hot.slots:
             return self._map.shard_members(self._shard)
         targets = self._map.homes(self._shard, effect.slot, effect.replicas)
-        if away := self.absences.names:
-            others = self._map.homes(self._shard, effect.slot, effect.replicas, away)
+        if absent := self.absences.names:
+            others = self._map.homes(self._shard, effect.slot, effect.replicas, absent)
             targets = tuple(dict.fromkeys((*targets, *others)))
         return targets
 
     async def resend(
-        self, peer: str, space: NamespaceId, slots: Mapping[bytes, int]
+        self, peer: str, namespace_id: NamespaceId, slots: Mapping[bytes, int]
     ) -> list[bytes]:
         """Queue the blocks in `slots` (key to slot) for a peer; return the keys found here.
 
         Raises:
             KvorumError: the namespace does not exist, or the engine rejected the request.
         """
-        link = self.links.get(peer)
-        if link is None or not slots:
+        stream = self.streams.get(peer)
+        if stream is None or not slots:
             return []
-        record = self._driver.namespace(space)
-        told = await self._driver.tell(Stat(space, record.fingerprint.digest(), tuple(slots)))
+        record = self._driver.namespace(namespace_id)
+        infos = await self._driver.tell(
+            Stat(namespace_id, record.fingerprint.digest(), tuple(slots))
+        )
         held = []
-        for (key, slot), info in zip(slots.items(), told, strict=True):
+        for (key, slot), info in zip(slots.items(), infos, strict=True):
             if info.miss is None:
                 held.append(key)
                 replicas, size = record.policy.replicas, info.size_bytes
-                link.offer(Replicate(space, key, slot, replicas, 0, size, overwrite=False))
+                stream.offer(Replicate(namespace_id, key, slot, replicas, 0, size, overwrite=False))
         return held
 
     def counters(self) -> dict[str, int]:
         """Return the refetch and hot slot counters."""
         return {
-            "spread_slots": len(self.hot.here),
-            "spread_blocks": self._spreading.refetched,
-            "spread_unavailable_blocks": self._spreading.unavailable,
-            "refetched_blocks": self._refetching.refetched,
-            "refetch_unavailable_blocks": self._refetching.unavailable,
+            "spread_slots": len(self.hot.served),
+            "spread_blocks": self._hot_refetcher.refetched,
+            "spread_unavailable_blocks": self._hot_refetcher.unavailable,
+            "refetched_blocks": self._refetcher.refetched,
+            "refetch_unavailable_blocks": self._refetcher.unavailable,
         }
 
-    def lost(self, count: int) -> None:
+    def count_lost(self, count: int) -> None:
         """Count effects that were dropped before they reached this process as overflows."""
-        for link in self.links.values():
-            link.pipe.overflowed += count
+        for stream in self.streams.values():
+            stream.queue.overflowed += count
 
     async def flush(self, timeout_s: float) -> int:
         """Wait until the queues of all live peers are empty; return the entries left in any."""
         deadline = asyncio.get_running_loop().time() + timeout_s
-        while any(len(link.pipe) and link.is_up for link in self.links.values()):
+        while any(len(stream.queue) and stream.is_up for stream in self.streams.values()):
             left_s = deadline - asyncio.get_running_loop().time()
             if left_s <= 0:
                 break
             await asyncio.sleep(min(left_s, FLUSH_POLL_S))
-        return sum(len(link.pipe) for link in self.links.values())
+        return sum(len(stream.queue) for stream in self.streams.values())
 
-    def carried(self) -> Counter[NamespaceId]:
+    def sent_bytes(self) -> Counter[NamespaceId]:
         """Return the bytes sent to other zones per namespace, after compression."""
-        return sum((link.traffic.wire_bytes for link in self.links.values()), Counter())
+        return sum((stream.traffic.wire_bytes for stream in self.streams.values()), Counter())
 
     def reports(self) -> list[PeerReport]:
         """Return the status of every stream."""
         now_ms = self._clock.now_ms()
         reports = []
-        for link in self.links.values():
-            lag = link.pipe.lag(now_ms)
+        for stream in self.streams.values():
+            lag = stream.queue.lag(now_ms)
             reports.append(
                 PeerReport(
-                    node=link.peer.name,
-                    zone=link.peer.zone,
-                    connected=link.connected,
+                    node=stream.peer.name,
+                    zone=stream.peer.zone,
+                    connected=stream.connected,
                     lag_entries=lag.entries,
                     lag_bytes=lag.bytes,
                     lag_ms=lag.ms,
-                    overflowed_entries=link.pipe.overflowed,
-                    refused_entries=link.pipe.refused,
-                    capacity_entries=link.pipe.capacity_entries,
-                    capacity_bytes=link.pipe.capacity_bytes,
-                    payload_bytes=link.traffic.payload_bytes,
-                    wire_bytes=link.traffic.wire_bytes.total(),
+                    overflowed_entries=stream.queue.overflowed,
+                    refused_entries=stream.queue.refused,
+                    capacity_entries=stream.queue.capacity_entries,
+                    capacity_bytes=stream.queue.capacity_bytes,
+                    payload_bytes=stream.traffic.payload_bytes,
+                    wire_bytes=stream.traffic.wire_bytes.total(),
                 )
             )
         return reports
 
 
-def pipe_of(config: NodeConfig) -> ReplicationQueue:
+def new_queue(config: NodeConfig) -> ReplicationQueue:
     """Return an empty replication queue for one peer."""
     return ReplicationQueue(
         config.pipe_entries_max,

@@ -58,10 +58,10 @@ _LOG: Final = logging.getLogger(__name__)
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
-IDLE_S: Final = 1.0
+KEEPALIVE_S: Final = 1.0
 """Keepalive interval. The peer answers each keepalive, so a stall is detected."""
 
-ANSWER_S: Final = 10.0
+PEER_TIMEOUT_S: Final = 10.0
 """Timeout for the peer to respond or to accept a write."""
 
 BACKOFF_S_MIN: Final = 0.1
@@ -70,8 +70,8 @@ BACKOFF_S_MAX: Final = 2.0
 
 _FILL_MAX: Final = 0.5
 """Queue fill ratio above which slow compression is bypassed."""
-_RUN_ENTRIES: Final = 64
-_RUN_BYTES: Final = 4 << 20
+_BATCH_ENTRIES: Final = 64
+_BATCH_BYTES: Final = 4 << 20
 QUEUED_MAX: Final = 1_024
 QUEUED_BYTES: Final = 16 << 20
 """Backfill waits while a queue holds this much, so that it does not delay new writes.
@@ -79,7 +79,7 @@ QUEUED_BYTES: Final = 16 << 20
 Also capped at a quarter of the queue's capacity, so that backfill never evicts a new write.
 """
 
-PLACE_S: Final = 20.0
+QUEUE_TIMEOUT_S: Final = 20.0
 """Timeout for backfill to get space in a queue; the peer may be down for a long time."""
 _POLL_S: Final = 0.01
 
@@ -118,13 +118,13 @@ class ReplicationEncoder:
         self,
         driver: AsyncDriver,
         write: Write,
-        lose: Callable[[], None],
+        on_lost: Callable[[], None],
         traffic: TrafficStats,
     ) -> None:
         self.compressor: Compressor | None = None
         self._driver = driver
         self._write = write
-        self._lose = lose
+        self._on_lost = on_lost
         self._traffic = traffic
         self._frame = FramePacker(replication_pb2.ReplicateRequest())
         self._reading: set[int] = set()
@@ -135,21 +135,21 @@ class ReplicationEncoder:
     async def open(self, entries: Sequence[QueueEntry]) -> None:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
-        asked = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
-        answers = await self._driver.tell_all(asked)
-        for sequence, answer in zip(effects, answers, strict=True):
-            if not isinstance(answer, KvorumError):
-                self._opened[sequence] = answer
-                if isinstance(answer, Snapshot):
-                    self._reading.add(answer.grant_id)
+        events = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
+        replies = await self._driver.tell_all(events)
+        for sequence, reply in zip(effects, replies, strict=True):
+            if not isinstance(reply, KvorumError):
+                self._opened[sequence] = reply
+                if isinstance(reply, Snapshot):
+                    self._reading.add(reply.grant_id)
         if self.compressor is not None:
             opened = {at: self._opened.get(at) for at in effects}
             found = {at: one for at, one in opened.items() if isinstance(one, Snapshot)}
-            begun_s = time.monotonic()
+            started_s = time.monotonic()
             try:
                 self._coded.update(await self.compressor.compress(self._driver, found))
             finally:  # also if compression timed the stream out, so that the next one can skip it
-                self._traffic.compressing_s += time.monotonic() - begun_s
+                self._traffic.compressing_s += time.monotonic() - started_s
 
     async def send(self, entry: QueueEntry) -> bool:
         """Send one entry; return False if it was skipped."""
@@ -160,7 +160,7 @@ class ReplicationEncoder:
         snapshot = await self._read(entry)
         if isinstance(snapshot, Miss):
             if snapshot in _LOST:
-                self._lose()
+                self._on_lost()
             return False
         await self._send_block(entry.sequence, snapshot)
         return True
@@ -169,17 +169,17 @@ class ReplicationEncoder:
         """Send the current frame and close the reads that it completes."""
         frame, self._frame = self._frame, FramePacker(replication_pb2.ReplicateRequest())
         if not frame.empty:
-            begun_s = time.monotonic()
+            started_s = time.monotonic()
             await self._write(frame.frame())
-            self._traffic.writing_s += time.monotonic() - begun_s
+            self._traffic.writing_s += time.monotonic() - started_s
         for grant_id in self._packed:
-            self._end(grant_id)
+            self._close_read(grant_id)
         self._packed.clear()
 
     def close(self) -> None:
         """Close all open reads."""
         for grant_id in tuple(self._reading):
-            self._end(grant_id)
+            self._close_read(grant_id)
 
     async def _read(self, entry: QueueEntry) -> Snapshot | Miss:
         """Return the entry's verified block, or the miss reason."""
@@ -191,23 +191,23 @@ class ReplicationEncoder:
                     "too many open reads to replicate the block", field="engine.open_reads_max"
                 )
             snapshot = self._opened.pop(entry.sequence)
-            if isinstance(snapshot, Miss) or self._is_right(snapshot):
+            if isinstance(snapshot, Miss) or self._verify(snapshot):
                 return snapshot
             self._coded.pop(entry.sequence, None)
         return Miss.CHECKSUM
 
-    def _is_right(self, snapshot: Snapshot) -> bool:
+    def _verify(self, snapshot: Snapshot) -> bool:
         """Verify a block's checksums and report corruption to the engine."""
         try:
             for extent in snapshot.extents:
                 verify(self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c)
         except ChecksumError:
             self._driver.post(Corrupt(snapshot.grant_id))
-            self._end(snapshot.grant_id)
+            self._close_read(snapshot.grant_id)
             return False
         return True
 
-    def _end(self, grant_id: int) -> None:
+    def _close_read(self, grant_id: int) -> None:
         self._reading.discard(grant_id)
         self._driver.post(EndRead(grant_id))
 
@@ -228,20 +228,20 @@ class ReplicationEncoder:
             created=block.created,
         )
         coded = self._coded.pop(sequence, (None,) * len(snapshot.extents))
-        for sizes, checksums, extent, made in zip(
+        for sizes, checksums, extent, compressed in zip(
             block.frame_sizes, block.frame_crc32c, snapshot.extents, coded, strict=True
         ):
             message.parts.add(
                 frame_sizes=sizes,
                 frame_crc32c=checksums,
                 codec=extent.codec,
-                wire_codec=made and made.codec,
-                wire_sizes=made and made.sizes,
+                wire_codec=compressed and compressed.codec,
+                wire_sizes=compressed and compressed.sizes,
             )
         frames = sum(len(part.frame_sizes) + len(part.wire_sizes) for part in message.parts)
         await self._begin(message, frames)
-        for part, (extent, made) in enumerate(zip(snapshot.extents, coded, strict=True)):
-            data = self._driver.view(extent) if made is None else memoryview(made.data)
+        for part, (extent, compressed) in enumerate(zip(snapshot.extents, coded, strict=True)):
+            data = self._driver.view(extent) if compressed is None else memoryview(compressed.data)
             await self._send_part(sequence, part, data)
             self._traffic.payload_bytes += extent.size
             self._traffic.wire_bytes[block.namespace] += data.nbytes
@@ -260,20 +260,20 @@ class ReplicationEncoder:
         await self._begin(message, 0)
 
     async def _begin(self, message: replication_pb2.ReplicateEntry, frames: int) -> None:
-        packer = await self._room()
+        packer = await self._frame_with_room()
         packer.head.entries.append(message)
         packer.add(_NOTHING, _ENTRY_HEAD_BYTES + FRAME_HEAD_BYTES * frames)
 
     async def _send_part(self, sequence: int, part: int, data: memoryview) -> None:
         offset = 0
         while offset < data.nbytes:
-            packer = await self._room()
+            packer = await self._frame_with_room()
             end = min(offset + packer.room, data.nbytes)
             packer.head.chunks.add(sequence=sequence, part=part, offset=offset, length=end - offset)
             packer.add(data[offset:end])
             offset = end
 
-    async def _room(self) -> FramePacker[replication_pb2.ReplicateRequest]:
+    async def _frame_with_room(self) -> FramePacker[replication_pb2.ReplicateRequest]:
         if self._frame.full:
             await self.flush()
         return self._frame
@@ -290,27 +290,29 @@ class ReplicationStream:
     def __init__(
         self,
         peer: Member,
-        pipe: ReplicationQueue,
+        queue: ReplicationQueue,
         channels: PeerChannels,
         driver: AsyncDriver,
         lifecycle: Lifecycle,
         membership: Membership,
     ) -> None:
         self.peer = peer
-        self.pipe = pipe
+        self.queue = queue
         self.connected = False
         self.traffic = TrafficStats()
         self._replicate = replicate_frames(channels.open(peer))
         self._metadata = channels.metadata
         own = lifecycle.identity.member
-        self._compressor = channels.compressor if channels.compressor.serves(own, peer) else None
-        self._heard = asyncio.Event()
-        self._peer_expands = False
+        self._compressor = (
+            channels.compressor if channels.compressor.applies_to(own, peer) else None
+        )
+        self._responded = asyncio.Event()
+        self._peer_supports_codecs = False
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
         self._wake = asyncio.Event()
-        self._under_way: deque[tuple[int, bool]] = deque()
+        self._in_flight: deque[tuple[int, bool]] = deque()
 
     @property
     def is_up(self) -> bool:
@@ -318,13 +320,13 @@ class ReplicationStream:
         return self._membership.state(self.peer.name) in (MemberState.UP, MemberState.DRAINING)
 
     @property
-    def life(self) -> int:
+    def peer_incarnation(self) -> int:
         """The peer's latest known incarnation; 0 if unknown."""
         return self._membership.incarnation(self.peer.name)
 
     def offer(self, effect: Replicate | ReplicateTombstone) -> None:
         """Queue a block or a tombstone."""
-        self.pipe.push(effect, self._driver.clock.now_ms())
+        self.queue.push(effect, self._driver.clock.now_ms())
         self._wake.set()
 
     async def run(self) -> None:
@@ -333,25 +335,25 @@ class ReplicationStream:
         delay_s = backoff.next_s()
         while True:
             if self.is_up:
-                if await self._session():
+                if await self._run_connection():
                     backoff.reset()
                 delay_s = backoff.next_s()
             await asyncio.sleep(delay_s)
 
-    async def _session(self) -> bool:
+    async def _run_connection(self) -> bool:
         """Replicate until the connection breaks; return whether the peer ever responded."""
-        self.pipe.reconnect()
-        self._under_way.clear()
-        self._heard.clear()
+        self.queue.reconnect()
+        self._in_flight.clear()
+        self._responded.clear()
         call = self._replicate(metadata=self._metadata)
         writer = ReplicationEncoder(
-            self._driver, lambda frame: _write(call, frame), self._lose, self.traffic
+            self._driver, lambda frame: _write(call, frame), self._on_lost, self.traffic
         )
         try:
             async with asyncio.TaskGroup() as group:
                 halves = [
                     group.create_task(
-                        self._until_broken(half), name=f"replication to {self.peer.name}"
+                        self._run_direction(half), name=f"replication to {self.peer.name}"
                     )
                     for half in (self._send(call, writer), self._receive(call))
                 ]
@@ -364,7 +366,7 @@ class ReplicationStream:
             writer.close()
         return worked
 
-    async def _until_broken(self, half: Coroutine[Any, Any, None]) -> None:
+    async def _run_direction(self, half: Coroutine[Any, Any, None]) -> None:
         """Run one direction of the stream and log why it fails."""
         try:
             await half
@@ -385,82 +387,82 @@ class ReplicationStream:
         if self._compressor is not None:
             # The first response lists the peer's codecs. Older releases list none.
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
-            await self._heard.wait()
+            await self._responded.wait()
         while True:
-            entries = self.pipe.take()
-            for run in runs(entries):
-                writer.compressor = self._compressor if self._compresses() else None
+            entries = self.queue.take()
+            for run in read_batches(entries):
+                writer.compressor = self._compressor if self._should_compress() else None
                 await writer.open(run)
                 for entry in run:
                     sent = await writer.send(entry)
-                    self._under_way.append((entry.sequence, sent))
+                    self._in_flight.append((entry.sequence, sent))
                     if not sent:
-                        self._acknowledge(self.pipe.acknowledged)
+                        self._acknowledge(self.queue.acknowledged)
             await writer.flush()
             if not entries:
-                await self._rest(call)
+                await self._wait_idle(call)
 
-    def _compresses(self) -> bool:
+    def _should_compress(self) -> bool:
         """Return whether to compress the next blocks.
 
         Not while compression is the bottleneck of a filling queue: bandwidth is cheaper than lost
         replicas.
         """
-        is_held_up = self.traffic.compressing_s > self.traffic.writing_s
-        return self._peer_expands and not (is_held_up and self.pipe.fill > _FILL_MAX)
+        is_bottleneck = self.traffic.compressing_s > self.traffic.writing_s
+        return self._peer_supports_codecs and not (is_bottleneck and self.queue.fill > _FILL_MAX)
 
-    def _lose(self) -> None:
-        self.pipe.overflowed += 1
+    def _on_lost(self) -> None:
+        self.queue.overflowed += 1
 
-    async def _rest(self, call: _Call) -> None:
+    async def _wait_idle(self, call: _Call) -> None:
         """Wait for new entries, or send a keepalive after `KEEPALIVE_S`."""
         self._wake.clear()
         try:
-            async with asyncio.timeout(IDLE_S):
+            async with asyncio.timeout(KEEPALIVE_S):
                 await self._wake.wait()
         except TimeoutError:
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
 
     async def _receive(self, call: _Call) -> None:
         while True:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(PEER_TIMEOUT_S):
                 response = await call.read()
             if not isinstance(response, replication_pb2.ReplicateResponse):
                 raise UnavailableError(f"{self.peer.name} closed the replication stream")
             if not self.connected:
                 self.connected = True
                 _LOG.info("replication stream connected: peer=%s", self.peer.name)
-            self._peer_expands = set(response.wire_codecs) >= set(WIRE_CODECS)
-            self._heard.set()
+            self._peer_supports_codecs = set(response.wire_codecs) >= set(WIRE_CODECS)
+            self._responded.set()
             self._acknowledge(response.acknowledged_sequence, set(response.refused_sequences))
 
     def _acknowledge(self, sequence: int, refused: frozenset[int] | set[int] = frozenset()) -> None:
         """Acknowledge up to `sequence` and any skipped entries that directly follow it."""
-        while self._under_way:
-            position, sent = self._under_way[0]
+        while self._in_flight:
+            position, sent = self._in_flight[0]
             if sent and position > sequence:
                 break
             sequence = max(sequence, position)
-            self._under_way.popleft()
-        if sequence > self.pipe.acknowledged:
-            self.pipe.acknowledge(sequence, refused)
+            self._in_flight.popleft()
+        if sequence > self.queue.acknowledged:
+            self.queue.acknowledge(sequence, refused)
             self._wake.set()
 
     def _opening(self) -> replication_pb2.ReplicateRequest:
         return replication_pb2.ReplicateRequest(
             open=replication_pb2.ReplicateOpen(
-                context=request_context(self._lifecycle.identity.map_digest, self.life),
+                context=request_context(self._lifecycle.identity.map_digest, self.peer_incarnation),
                 sender=self._lifecycle.answerer(),
             )
         )
 
 
-def runs(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]]:
+def read_batches(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]]:
     """Split entries into batches to open together; small, since an open read pins its block."""
     start, size = 0, 0
     for index, entry in enumerate(entries):
         if index > start and (
-            index - start >= _RUN_ENTRIES or size + entry.size_bytes > _RUN_BYTES
+            index - start >= _BATCH_ENTRIES or size + entry.size_bytes > _BATCH_BYTES
         ):
             yield entries[start:index]
             start, size = index, 0
@@ -470,7 +472,7 @@ def runs(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]]:
 
 
 async def _write(call: _Call, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(PEER_TIMEOUT_S):
         await call.write(frame)
 
 
@@ -485,28 +487,30 @@ class BackfillThrottle:
         self._entries_max = min(QUEUED_MAX, max(config.pipe_entries_max // 4, 1))
         self._bytes_max = min(QUEUED_BYTES, config.pipe_bytes_max // 4)
 
-    async def offer(self, link: ReplicationStream, effect: Replicate | ReplicateTombstone) -> None:
+    async def offer(
+        self, stream: ReplicationStream, effect: Replicate | ReplicateTombstone
+    ) -> None:
         """Queue a block or a tombstone once the queue has space, then wait for the rate limit.
 
         Raises:
             UnavailableError: the queue stayed full.
         """
         loop = asyncio.get_running_loop()
-        ends_s = loop.time() + PLACE_S
-        while self.is_used_up(link):
+        ends_s = loop.time() + QUEUE_TIMEOUT_S
+        while self.is_congested(stream):
             if loop.time() >= ends_s:
                 raise UnavailableError(
-                    f"replication queue to {link.peer.name} stayed full for {PLACE_S:g} s",
+                    f"replication queue to {stream.peer.name} was full for {QUEUE_TIMEOUT_S:g} s",
                     field="pipe",
                 )
             await asyncio.sleep(_POLL_S)
-        link.offer(effect)
+        stream.offer(effect)
         if isinstance(effect, Replicate):
             wait_s = self._limiter.reserve(effect.size_bytes, loop.time())
             if wait_s > _POLL_S:  # shorter waits carry over to the next block
                 await asyncio.sleep(wait_s)
 
-    def is_used_up(self, link: ReplicationStream) -> bool:
+    def is_congested(self, stream: ReplicationStream) -> bool:
         """Whether a stream's queue is too long to add backfill."""
-        lag = link.pipe.lag(0)
+        lag = stream.queue.lag(0)
         return lag.entries >= self._entries_max or lag.bytes >= self._bytes_max

@@ -31,7 +31,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 async def filter_response(
-    desk: ServiceContext, namespace: NamespaceId, version: int
+    node: ServiceContext, namespace: NamespaceId, version: int
 ) -> bulk_pb2.FilterResponse:
     """Return a namespace's Bloom filter, without the bits if the caller has this version.
 
@@ -40,10 +40,10 @@ async def filter_response(
     Raises:
         NamespaceNotFoundError: the namespace does not exist.
     """
-    view = await desk.driver.tell(GetFilter(namespace, version))
-    age_ms = max(desk.driver.clock.now_ms() - view.built_ms, 1) if view.version else 0
+    view = await node.driver.tell(GetFilter(namespace, version))
+    age_ms = max(node.driver.clock.now_ms() - view.built_ms, 1) if view.version else 0
     return bulk_pb2.FilterResponse(
-        answerer=desk.lifecycle.answerer(),
+        answerer=node.lifecycle.answerer(),
         version=view.version,
         hashes=view.hashes,
         bits=view.bits,
@@ -63,7 +63,7 @@ class _SessionTable:
         tenant, expires_ms = self.sessions.get(digest, (None, 0))
         return tenant if now_ms < expires_ms else None
 
-    def note(self, digest: bytes, tenant: str, expires_ms: int) -> None:
+    def add(self, digest: bytes, tenant: str, expires_ms: int) -> None:
         """Add or renew a session, evicting the least recently renewed one if the table is full."""
         self.sessions.pop(digest, None)
         if len(self.sessions) >= RENEWED_MAX:
@@ -74,9 +74,9 @@ class _SessionTable:
 class BulkService(bulk_pb2_grpc.BulkServiceServicer):
     """Handlers of `BulkService`. `host` is the address at which callers reach this node."""
 
-    def __init__(self, desk: ServiceContext, host: str, endpoints: Endpoints) -> None:
-        self._desk = desk
-        self._known = _SessionTable()
+    def __init__(self, node: ServiceContext, host: str, endpoints: Endpoints) -> None:
+        self._node = node
+        self._sessions = _SessionTable()
         self._endpoints = _endpoints(host, endpoints)
         self._boot_id = _boot_id()
 
@@ -84,9 +84,9 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         self, request: bulk_pb2.BulkServiceHelloRequest, context: Context
     ) -> bulk_pb2.BulkServiceHelloResponse:
         """Open a session on the bulk plane, or renew one."""
-        tenant = self._desk.gatekeeper.tenant(request.context, context)
+        tenant = self._node.authorizer.tenant(request.context, context)
         response = bulk_pb2.BulkServiceHelloResponse(
-            answerer=self._desk.lifecycle.answerer(), boot_id=self._boot_id
+            answerer=self._node.lifecycle.answerer(), boot_id=self._boot_id
         )
         if self._endpoints:
             response.session = await self._session(request.session, tenant)
@@ -98,23 +98,25 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         self, request: bulk_pb2.FilterRequest, context: Context
     ) -> bulk_pb2.FilterResponse:
         """Return the Bloom filter of present blocks."""
-        namespace = self._desk.gatekeeper.namespace(request.context, request.namespace, context)
-        return await filter_response(self._desk, namespace, request.version)
+        namespace = self._node.authorizer.namespace(request.context, request.namespace, context)
+        return await filter_response(self._node, namespace, request.version)
 
-    async def _session(self, shown: bytes, tenant: str) -> bytes:
+    async def _session(self, presented: bytes, tenant: str) -> bytes:
         """Renew the `presented` session if it is valid, else open a new one; return its token."""
-        now_ms = self._desk.driver.clock.now_ms()
-        if shown and len(shown) != SESSION_BYTES:
+        now_ms = self._node.driver.clock.now_ms()
+        if presented and len(presented) != SESSION_BYTES:
             raise InvalidArgumentError(
-                f"session has {len(shown)} bytes", field="session", limit=f"{SESSION_BYTES} bytes"
+                f"session has {len(presented)} bytes",
+                field="session",
+                limit=f"{SESSION_BYTES} bytes",
             )
-        owner = self._known.tenant(_digest(shown), now_ms)
+        owner = self._sessions.tenant(_digest(presented), now_ms)
         if owner is not None and owner != tenant:
             raise UnauthenticatedError("the session belongs to another tenant", field="session")
-        token = shown if owner is not None else secrets.token_bytes(SESSION_BYTES)
+        token = presented if owner is not None else secrets.token_bytes(SESSION_BYTES)
         digest, expires_ms = _digest(token), now_ms + SESSION_MS
-        await self._desk.driver.tell(OpenSession(digest, tenant, expires_ms))
-        self._known.note(digest, tenant, expires_ms)
+        await self._node.driver.tell(OpenSession(digest, tenant, expires_ms))
+        self._sessions.add(digest, tenant, expires_ms)
         return token
 
 
@@ -124,15 +126,17 @@ def _digest(token: bytes) -> bytes:
 
 def _endpoints(host: str, reached: Endpoints) -> list[bulk_pb2.BulkEndpoint]:
     """Return the bulk plane's endpoints, fastest first."""
-    ways = []
+    endpoints = []
     if reached.unix_path:
         transport = bulk_pb2.BULK_TRANSPORT_UNIX
-        ways.append(bulk_pb2.BulkEndpoint(transport=transport, address=reached.unix_path))
+        endpoints.append(bulk_pb2.BulkEndpoint(transport=transport, address=reached.unix_path))
     if reached.port:
         address = f"[{host}]:{reached.port}" if ":" in host else f"{host}:{reached.port}"
         transport = bulk_pb2.BULK_TRANSPORT_TCP
-        ways.append(bulk_pb2.BulkEndpoint(transport=transport, address=address, tls=reached.tls))
-    return ways
+        endpoints.append(
+            bulk_pb2.BulkEndpoint(transport=transport, address=address, tls=reached.tls)
+        )
+    return endpoints
 
 
 def _boot_id() -> str:

@@ -40,7 +40,7 @@ from kvorum.node.service.strong_blocks import StrongBlocks
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 _OnBlocks: TypeAlias = (
     cache_pb2.DeleteRequest
@@ -57,12 +57,12 @@ _ABSENT: Final[Miss | None] = Miss.STALE_EPOCH
 class CacheService(cache_pb2_grpc.CacheServiceServicer):
     """Handlers of `CacheService`. Strong-tier namespaces are delegated to `strong`."""
 
-    def __init__(self, desk: ServiceContext, part_bytes_max: int, strong: StrongBlocks) -> None:
+    def __init__(self, node: ServiceContext, part_bytes_max: int, strong: StrongBlocks) -> None:
         self._strong = strong
-        self._desk = desk
-        self._driver = desk.driver
-        self._standing = desk.standing
-        self._shard = desk.lifecycle.identity.member.shard
+        self._node = node
+        self._driver = node.driver
+        self._served_slots = node.served_slots
+        self._shard = node.lifecycle.identity.member.shard
         self._part_bytes_max = part_bytes_max
 
     async def Lookup(
@@ -91,7 +91,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         context: Context,
     ) -> cache_pb2.LookupResponse:
         shards = self._shards(keys, record)
-        if self._strong.holds(record):
+        if self._strong.is_strong(record):
             return await self._strong.lookup(request, record, keys, shards, context)
         owned = tuple(shard == self._shard for shard in shards)
         digest = request.namespace.fingerprint_digest
@@ -102,7 +102,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             )
         )
         response = cache_pb2.LookupResponse(
-            answerer=self._desk.lifecycle.answerer(),
+            answerer=self._node.lifecycle.answerer(),
             present_blocks=reply.present,
             lease=self._lease(reply.lease_until_ms),
         )
@@ -125,7 +125,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             await self._strong.get(request, record, owned, context)
             return
         lease_of = request.lease.incarnation
-        lease_broken = lease_of not in (0, self._desk.lifecycle.identity.incarnation)
+        lease_broken = lease_of not in (0, self._node.lifecycle.identity.incarnation)
         if not lease_broken:  # with a broken lease, a missing namespace means STALE_EPOCH
             self._driver.namespace(namespace)
         stream = GetStream(
@@ -145,17 +145,17 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         opening = _opening(await anext(requests, None))
         namespace = self._namespace(opening, context)
         record, owned = self._admit(namespace, opening)
-        if self._strong.holds(record):
+        if self._strong.is_strong(record):
             left_s = self._strong.left_s(context)
             return await self._strong.put(opening, record, owned, requests, left_s)
         stream = PutStream(self._driver, namespace, opening, owned)
         try:
-            await stream.take_all(requests)
+            await stream.receive(requests)
         finally:
             stream.abort()
-        zone = self._desk.lifecycle.identity.member.zone
+        zone = self._node.lifecycle.identity.member.zone
         return cache_pb2.PutResponse(
-            answerer=self._desk.lifecycle.answerer(),
+            answerer=self._node.lifecycle.answerer(),
             results=[put_result(result, zone) for result in stream.results()],
         )
 
@@ -167,17 +167,17 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         left_s: float,
     ) -> cache_pb2.PutResponse:
         """Store strong-tier parts that a local client staged in shared memory."""
-        admission = self._desk.admission
+        admission = self._node.admission
         with admission.calls.enter(), admission.puts.enter():
             record, owned = self._admit(namespace, opening)
-            left_s = self._strong.share_s(left_s)
+            left_s = self._strong.budget_s(left_s)
             return await self._strong.put(opening, record, owned, frames, left_s)
 
     def _admit(
         self, namespace: NamespaceId, opening: cache_pb2.PutOpen
     ) -> tuple[NamespaceRecord, list[bool]]:
         """Validate a store; return its namespace and whether this shard owns each item."""
-        self._desk.lifecycle.require_serving()
+        self._node.lifecycle.require_serving()
         proto_conversion.check_put(opening, self._part_bytes_max)
         record = self._driver.namespace(namespace)
         _check_digest(opening.namespace.fingerprint_digest, record, "open.")
@@ -188,7 +188,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> cache_pb2.DeleteResponse:
         """Delete blocks and their descendants."""
         namespace = self._blocks_of(request, context)
-        self._desk.lifecycle.require_serving()
+        self._node.lifecycle.require_serving()
         for index, ours in enumerate(self._owned(request.blocks)):
             if not ours:
                 raise NotOwnerError(
@@ -210,7 +210,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             tuple(block.slot for block in request.blocks),
         )
         return cache_pb2.DeleteResponse(
-            answerer=self._desk.lifecycle.answerer(), deleted_blocks=await self._driver.tell(event)
+            answerer=self._node.lifecycle.answerer(), deleted_blocks=await self._driver.tell(event)
         )
 
     async def Touch(
@@ -233,9 +233,9 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
             misses, leased_until_ms = await self._driver.tell(event)
             return misses
 
-        misses = await self._ask(request.blocks, touch, _ABSENT)
+        misses = await self._query_owned(request.blocks, touch, _ABSENT)
         return cache_pb2.TouchResponse(
-            answerer=self._desk.lifecycle.answerer(),
+            answerer=self._node.lifecycle.answerer(),
             misses=[miss_value(miss) for miss in misses],
             lease=self._lease(leased_until_ms),
         )
@@ -243,14 +243,14 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
         """Protect blocks from eviction."""
         misses = await self._pin(request, context, pinned=True)
-        return cache_pb2.PinResponse(answerer=self._desk.lifecycle.answerer(), misses=misses)
+        return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Unpin(
         self, request: cache_pb2.UnpinRequest, context: Context
     ) -> cache_pb2.UnpinResponse:
         """Make pinned blocks evictable again."""
         misses = await self._pin(request, context, pinned=False)
-        return cache_pb2.UnpinResponse(answerer=self._desk.lifecycle.answerer(), misses=misses)
+        return cache_pb2.UnpinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Stat(
         self, request: cache_pb2.StatRequest, context: Context
@@ -267,9 +267,9 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         async def stat(keys: tuple[bytes, ...]) -> Sequence[BlockInfo]:
             return await self._driver.tell(Stat(namespace, digest, keys))
 
-        infos = await self._ask(request.blocks, stat, BlockInfo(Miss.STALE_EPOCH))
+        infos = await self._query_owned(request.blocks, stat, BlockInfo(Miss.STALE_EPOCH))
         return cache_pb2.StatResponse(
-            answerer=self._desk.lifecycle.answerer(), stats=[block_stat(info) for info in infos]
+            answerer=self._node.lifecycle.answerer(), stats=[block_stat(info) for info in infos]
         )
 
     async def _pin(
@@ -290,12 +290,12 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
                 raise misses
             return misses
 
-        return [miss_value(miss) for miss in await self._ask(request.blocks, pin, _ABSENT)]
+        return [miss_value(miss) for miss in await self._query_owned(request.blocks, pin, _ABSENT)]
 
     def _strong_record(self, namespace: NamespaceId) -> NamespaceRecord | None:
         """Return a namespace's record if it is live and on the strong tier."""
         record = self._driver.record(namespace)
-        if record is None or record.deleted or not self._strong.holds(record):
+        if record is None or record.deleted or not self._strong.is_strong(record):
             return None
         return record
 
@@ -317,27 +317,27 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         request: cache_pb2.LookupRequest | cache_pb2.GetRequest | cache_pb2.PutOpen | _OnBlocks,
         context: Context,
     ) -> NamespaceId:
-        return self._desk.gatekeeper.namespace(request.context, request.namespace, context)
+        return self._node.authorizer.namespace(request.context, request.namespace, context)
 
     def _blocks_of(self, request: _OnBlocks, context: Context) -> NamespaceId:
         namespace = self._namespace(request, context)
         proto_conversion.check_blocks(request.blocks)
         return namespace
 
-    async def _ask(
+    async def _query_owned(
         self,
         blocks: Sequence[common_pb2.BlockRef],
-        ask: Callable[[tuple[bytes, ...]], Awaitable[Sequence[AnswerT]]],
-        elsewhere: AnswerT,
-    ) -> list[AnswerT]:
+        query: Callable[[tuple[bytes, ...]], Awaitable[Sequence[ResultT]]],
+        elsewhere: ResultT,
+    ) -> list[ResultT]:
         """Run `query` on the blocks that this shard owns; the others get `elsewhere`."""
         owned = self._owned(blocks)
         keys = tuple(block.key for block, ours in zip(blocks, owned, strict=True) if ours)
-        answers = iter(await ask(keys))
-        return [next(answers) if ours else elsewhere for ours in owned]
+        results = iter(await query(keys))
+        return [next(results) if ours else elsewhere for ours in owned]
 
     def _owned(self, blocks: Iterable[common_pb2.BlockRef]) -> list[bool]:
-        shard_of = self._standing.slots.owner
+        shard_of = self._served_slots.slots.owner
         return [shard_of(block.slot) == self._shard for block in blocks]
 
     def _chain(self, record: NamespaceRecord, token_ids: Sequence[int], extras: KeyExtras) -> Chain:
@@ -348,7 +348,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
                 field="token_ids",
                 limit=f"{limits.LOOKUP_BLOCKS_MAX} blocks",
             )
-        salt = tenant_salt(self._desk.cluster.key_secret, record.id.tenant)
+        salt = tenant_salt(self._node.cluster.key_secret, record.id.tenant)
         ids = pack(f"<{len(token_ids)}I", *token_ids)
         root = root_key(record.fingerprint, salt)
         return chain_of(root, record.fingerprint.block_tokens, ids, extras)
@@ -356,7 +356,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     def _shards(self, keys: Sequence[bytes], record: NamespaceRecord) -> list[int]:
         """Return each block's shard, which is that of the first block in its segment."""
         size = blocks_per_segment(record.fingerprint.block_tokens)
-        return block_shards(keys, size, self._standing.slots.owner)
+        return block_shards(keys, size, self._served_slots.slots.owner)
 
     def _lease(self, until_ms: int | None) -> common_pb2.Lease | None:
         if until_ms is None:
@@ -364,7 +364,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
         return common_pb2.Lease(
             expires_unix_ms=until_ms,
             duration_ms=max(until_ms - self._driver.clock.now_ms(), 0),
-            incarnation=self._desk.lifecycle.identity.incarnation,
+            incarnation=self._node.lifecycle.identity.incarnation,
         )
 
 

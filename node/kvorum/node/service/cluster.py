@@ -26,7 +26,7 @@ _StateValue = cluster_pb2.MemberState.ValueType
 
 _STATM: Final = Path("/proc/self/statm")
 WATCHES_MAX: Final = 1_024
-QUIET_S: Final = 20.0
+KEEPALIVE_S: Final = 20.0
 """Interval of the keepalive to topology watchers, which also carries the hot slots."""
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _VERSION: Final = version("kvorum")
@@ -53,25 +53,25 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
 
     def __init__(
         self,
-        desk: ServiceContext,
+        node: ServiceContext,
         membership: Membership,
         replicator: Replicator,
         drain: Drain,
         resident: Callable[[], int],
         counters: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        self._desk = desk
+        self._node = node
         self._membership = membership
         self._replicator = replicator
         self._drain = drain
         self._resident = resident
         self._counters = counters
         self._watches = WatchStreams("watches", WATCHES_MAX)
-        self._news = cluster_pb2.WatchTopologyResponse()
+        self._newest_update = cluster_pb2.WatchTopologyResponse()
 
     def end(self) -> None:
         """Close all watch streams."""
-        self._watches.end()
+        self._watches.close()
 
     async def GetTopology(
         self,
@@ -79,41 +79,41 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         context: Context,  # noqa: ARG002  # unauthenticated: clients bootstrap with it
     ) -> cluster_pb2.GetTopologyResponse:
         """Return the cluster map and this node's view of each member's health."""
-        self._desk.gatekeeper.check_context(request.context)
+        self._node.authorizer.check_context(request.context)
         return self._topology()
 
     async def WatchTopology(  # type: ignore[override]  # uses context.write
         self, request: cluster_pb2.WatchTopologyRequest, context: Context
     ) -> None:
         """Stream each new cluster map, and the hot slots periodically."""
-        self._desk.gatekeeper.caller(request.context, context)
+        self._node.authorizer.caller(request.context, context)
         epoch, wait_s = request.after_epoch, 0.0
-        async with self._watches.one():
+        async with self._watches.register():
             while True:
                 try:
                     async with asyncio.timeout(wait_s):
-                        epoch = (await self._desk.atlas.after(epoch)).epoch
-                    news = self._newest()
+                        epoch = (await self._node.map_store.wait_newer(epoch)).epoch
+                    update = self._newest()
                 except TimeoutError:
-                    news = cluster_pb2.WatchTopologyResponse(hot_slots=self._membership.hot.slots)
-                await send_update(context, news)
-                wait_s = QUIET_S
+                    update = cluster_pb2.WatchTopologyResponse(hot_slots=self._membership.hot.slots)
+                await send_update(context, update)
+                wait_s = KEEPALIVE_S
 
     def _newest(self) -> cluster_pb2.WatchTopologyResponse:
         """Return the newest map. It is cached because there may be thousands of watchers."""
-        if self._news.topology.epoch != self._desk.atlas.map.epoch:
-            self._news = cluster_pb2.WatchTopologyResponse(
+        if self._newest_update.topology.epoch != self._node.map_store.map.epoch:
+            self._newest_update = cluster_pb2.WatchTopologyResponse(
                 topology=self._topology(), hot_slots=self._membership.hot.slots
             )
-        return self._news
+        return self._newest_update
 
     def _topology(self) -> cluster_pb2.GetTopologyResponse:
-        cluster_map = self._desk.atlas.map
+        cluster_map = self._node.map_store.map
         return cluster_pb2.GetTopologyResponse(
-            answerer=self._desk.lifecycle.answerer(),
+            answerer=self._node.lifecycle.answerer(),
             cluster=cluster_map.cluster,
             epoch=cluster_map.epoch,
-            map_digest=self._desk.lifecycle.identity.map_digest,
+            map_digest=self._node.lifecycle.identity.map_digest,
             members=[self._member(member) for member in cluster_map.members],
             slots=[
                 cluster_pb2.SlotRun(count=run.count, shard=run.shard)
@@ -125,14 +125,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.GetNodeStatusRequest, context: Context
     ) -> cluster_pb2.GetNodeStatusResponse:
         """Return the state of this node, with the namespaces of the caller's tenant."""
-        caller = self._desk.gatekeeper.caller(request.context, context)
-        lifecycle, status = self._desk.lifecycle, await self._desk.driver.status()
-        peers, carried = self._replicator.reports(), self._replicator.carried()
+        caller = self._node.authorizer.caller(request.context, context)
+        lifecycle, status = self._node.lifecycle, await self._node.driver.status()
+        peers, sent_bytes = self._replicator.reports(), self._replicator.sent_bytes()
         shown = [use for use in status.namespaces if caller.tenant in (None, use.id.tenant)]
         return cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
             state=self._own_state(),
-            uptime_s=(self._desk.driver.clock.now_ms() - lifecycle.born_ms) / 1000,
+            uptime_s=(self._node.driver.clock.now_ms() - lifecycle.started_ms) / 1000,
             version=_VERSION,
             shard=lifecycle.identity.member.shard,
             arena_bytes=status.arena_bytes,
@@ -149,16 +149,16 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             | self._edge_counters(peers)
             | dict(self._counters()),
             peers=[_peer_status(peer) for peer in peers],
-            namespaces=[_namespace_status(use, caller.tenant, carried[use.id]) for use in shown],
+            namespaces=[_namespace_status(use, caller.tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
-            groups=[_group_status(group.status()) for group in self._desk.groups.all()],
+            groups=[_group_status(group.status()) for group in self._node.groups.all()],
         )
 
     async def DrainNode(
         self, request: cluster_pb2.DrainNodeRequest, context: Context
     ) -> cluster_pb2.DrainNodeResponse:
         """Reject new writes and flush the replication queues."""
-        self._desk.gatekeeper.admin(request.context, context)
+        self._node.authorizer.admin(request.context, context)
         remaining = await self._drain(request.timeout_ms / 1000 if request.timeout_ms else None)
         return cluster_pb2.DrainNodeResponse(remaining_entries=remaining)
 
@@ -166,17 +166,17 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ReadmitVoterRequest, context: Context
     ) -> cluster_pb2.ReadmitVoterResponse:
         """Readmit a voter that lost its disk."""
-        self._desk.gatekeeper.admin(request.context, context)
-        group = self._desk.groups.named(request.group)
+        self._node.authorizer.admin(request.context, context)
+        group = self._node.groups.named(request.group)
         await group.readmit(request.node, request.incarnation, remaining_s())
         return cluster_pb2.ReadmitVoterResponse()
 
     def _own_state(self) -> cluster_pb2.MemberState.ValueType:
-        draining = self._desk.lifecycle.draining
+        draining = self._node.lifecycle.draining
         return _StateValue(MemberState.DRAINING if draining else MemberState.UP)
 
     def _member(self, member: Member) -> cluster_pb2.Member:
-        identity = self._desk.lifecycle.identity
+        identity = self._node.lifecycle.identity
         if member.name == identity.member.name:
             state, incarnation = self._own_state(), identity.incarnation
         else:
@@ -192,7 +192,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         )
 
     def _edge_counters(self, peers: Iterable[PeerReport]) -> dict[str, int]:
-        admission = self._desk.admission
+        admission = self._node.admission
         queued = sum(peer.lag_entries for peer in peers)
         lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)
         return {

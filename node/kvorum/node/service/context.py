@@ -98,10 +98,10 @@ class ServiceContext:
     """The node components that all handlers share."""
 
     cluster: ClusterFile
-    atlas: ClusterMapStore
-    standing: ServedSlots
+    map_store: ClusterMapStore
+    served_slots: ServedSlots
     driver: AsyncDriver
-    gatekeeper: Authorizer
+    authorizer: Authorizer
     lifecycle: Lifecycle
     admission: Admission
     groups: Groups
@@ -109,4 +109,4 @@ class ServiceContext:
 
     def owns(self, slot: int) -> bool:
         """Whether this node's shard owns a slot in the current cluster map."""
-        return self.atlas.map.shard_of(slot) == self.lifecycle.identity.member.shard
+        return self.map_store.map.shard_of(slot) == self.lifecycle.identity.member.shard

@@ -54,9 +54,9 @@ class TimestampedValue(NamedTuple):
 class LastWriterValues:
     """Reads and writes eventual-tier named values on this node."""
 
-    def __init__(self, driver: AsyncDriver, standing: ServedSlots) -> None:
+    def __init__(self, driver: AsyncDriver, served_slots: ServedSlots) -> None:
         self._driver = driver
-        self._standing = standing
+        self._served_slots = served_slots
 
     async def put(self, record: NamespaceRecord, name: str, value: memoryview) -> int:
         """Write a value and return its version, or 0 if it is already superseded.
@@ -146,7 +146,7 @@ class LastWriterValues:
                 hint="use a namespace with locality 'spread'",
             )
         key = hashlib.sha3_512(f"{record.id.name}\0{name}".encode()).digest()
-        if not self._standing.serves(slot_of(key)):
+        if not self._served_slots.serves(slot_of(key)):
             raise NotOwnerError(
                 f"named value {name!r:.100} belongs to another shard",
                 field="ref.name",

@@ -116,14 +116,14 @@ class GetStream:
     async def _begin(
         self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool], batch: range
     ) -> dict[int, PartSpan | Miss]:
-        asked = [index for index in batch if owned[index]]
+        indices = [index for index in batch if owned[index]]
         try:
-            answers = await self._ask(items, asked)
+            answers = await self._open_reads(items, indices)
             cold = [index for index, answer in answers.items() if isinstance(answer, Cold)]
             if cold:
                 keys = tuple({items[index].block.key: None for index in cold})
-                await self._fetch(keys)
-                answers |= await self._ask(items, cold)
+                await self._promote(keys)
+                answers |= await self._open_reads(items, cold)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
@@ -131,17 +131,17 @@ class GetStream:
         # A block that is still cold did not fit in the arena.
         return {i: Miss.OFFLOADED if isinstance(a, Cold) else a for i, a in answers.items()}
 
-    async def _fetch(self, keys: tuple[bytes, ...]) -> None:
+    async def _promote(self, keys: tuple[bytes, ...]) -> None:
         """Promote cold blocks. Lack of room results in a miss, not an error."""
         try:
             await self._driver.tell(FetchCold(self._namespace, keys))
         except OverloadedError as error:
             _LOG.debug("cold block promotion skipped: %s", error)
 
-    async def _ask(
-        self, items: Sequence[cache_pb2.GetItem], asked: Sequence[int]
+    async def _open_reads(
+        self, items: Sequence[cache_pb2.GetItem], indices: Sequence[int]
     ) -> dict[int, PartSpan | Miss | Cold]:
-        wanted = [items[index] for index in asked]
+        wanted = [items[index] for index in indices]
         reply = await self._driver.tell(
             BeginReadBatch(
                 self._namespace,
@@ -154,7 +154,7 @@ class GetStream:
         for answer in reply.answers:
             if isinstance(answer, PartSpan):
                 self._part_bytes = answer.size
-        return dict(zip(asked, reply.answers, strict=True))
+        return dict(zip(indices, reply.answers, strict=True))
 
     async def _send_item(self, index: int, item: cache_pb2.GetItem, span: PartSpan | Miss) -> None:
         if isinstance(span, Miss):

@@ -17,20 +17,20 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 class GroupService(group_pb2_grpc.GroupServiceServicer):
     """Handlers of `GroupService`."""
 
-    def __init__(self, gatekeeper: Authorizer, groups: Groups) -> None:
-        self._gatekeeper = gatekeeper
+    def __init__(self, authorizer: Authorizer, groups: Groups) -> None:
+        self._authorizer = authorizer
         self._groups = groups
         self._followers = WatchStreams("followers", limits.MEMBERS_MAX)
 
     def end(self) -> None:
         """Close all `Follow` streams."""
-        self._followers.end()
+        self._followers.close()
 
     async def Propose(
         self, request: group_pb2.ProposeRequest, context: Context
     ) -> group_pb2.ProposeResponse:
         """Propose a command that a follower forwarded."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         group = self._groups.named(request.group)
         index, term, result = await group.propose(request.command, remaining_s())
         group.spread()  # the caller's replica is waiting to apply it
@@ -40,9 +40,9 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         self, request: group_pb2.BarrierRequest, context: Context
     ) -> group_pb2.BarrierResponse:
         """Confirm leadership and return a read index."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         group = self._groups.named(request.group)
-        index = await group.confirm(remaining_s())
+        index = await group.read_index(remaining_s())
         group.spread()
         return group_pb2.BarrierResponse(index=index)
 
@@ -50,7 +50,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         self, request: group_pb2.SubmitRequest, context: Context
     ) -> group_pb2.SubmitResponse:
         """Submit a command for a node outside the group."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         group = self._groups.named(request.group)
         result = await group.submit(_kind(request.kind), request.body, remaining_s())
         return group_pb2.SubmitResponse(result=result.encode(), revision=group.machine.revision)
@@ -59,32 +59,32 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         self, request: group_pb2.SettleRequest, context: Context
     ) -> group_pb2.SettleResponse:
         """Wait until this node has applied a control revision."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         view = self._groups.view
         async with asyncio.timeout(remaining_s()):
-            await view.reached(request.revision)
+            await view.wait_applied(request.revision)
         return group_pb2.SettleResponse(revision=view.revision)
 
     async def Follow(  # type: ignore[override]  # uses context.write
         self, request: group_pb2.FollowRequest, context: Context
     ) -> None:
         """Stream the control group's state and its changes."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         feeding = self._groups.feeding
-        async with self._followers.one():
-            async for step in feeding.steps(request.revision):
-                await send_update(context, _message(step))
+        async with self._followers.register():
+            async for update in feeding.updates(request.revision):
+                await send_update(context, _message(update))
 
 
-def _message(step: ControlUpdate) -> group_pb2.FollowResponse:
+def _message(update: ControlUpdate) -> group_pb2.FollowResponse:
     changes = [
         group_pb2.ControlChange(
             revision=change.revision, kind=change.kind, name=change.name, value=change.value
         )
-        for change in step.changes
+        for change in update.changes
     ]
     return group_pb2.FollowResponse(
-        whole=step.whole, revision=step.revision, changes=changes, more=step.more
+        whole=update.whole, revision=update.revision, changes=changes, more=update.more
     )
 
 

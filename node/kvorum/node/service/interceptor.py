@@ -35,7 +35,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import unheard
+from kvorum.node.driver import not_synced
 from kvorum.v1 import status
 
 RETRY_AFTER_S: Final = 0.05
@@ -53,7 +53,7 @@ ENDS_S: Final[ContextVar[float | None]] = ContextVar("ENDS_S", default=None)
 _PREFIX: Final = "/kvorum.v1."
 _GET: Final = "/kvorum.v1.CacheService/Get"
 _PUT: Final = "/kvorum.v1.CacheService/Put"
-_LASTING: Final = frozenset(
+_LONG_LIVED: Final = frozenset(
     {
         "/kvorum.v1.ClusterService/WatchTopology",
         "/kvorum.v1.GroupService/Follow",
@@ -86,7 +86,7 @@ class ConcurrencyLimit:
     def __init__(self, name: str, limit: int) -> None:
         self.name = name
         self.limit = limit
-        self.inside = 0
+        self.active = 0
         self.refused = 0
 
     @contextmanager
@@ -96,19 +96,19 @@ class ConcurrencyLimit:
         Raises:
             OverloadedError: the limit is reached.
         """
-        if self.inside >= self.limit:
+        if self.active >= self.limit:
             self.refused += 1
             raise OverloadedError(
-                f"too many concurrent calls: {self.inside} in progress",
+                f"too many concurrent calls: {self.active} in progress",
                 field=self.name,
                 limit=f"{self.limit} at once",
                 retry_after_s=RETRY_AFTER_S,
             )
-        self.inside += 1
+        self.active += 1
         try:
             yield
         finally:
-            self.inside -= 1
+            self.active -= 1
 
 
 class Admission:
@@ -137,12 +137,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(
-        self, admission: Admission, call_s_max: float, is_informed: Callable[[], bool]
+        self, admission: Admission, call_s_max: float, is_synced: Callable[[], bool]
     ) -> None:
         self._admission = admission
         self._call_s_max = call_s_max
-        self._is_informed = is_informed
-        self._guarded: dict[str, _Handler] = {}
+        self._is_synced = is_synced
+        self._wrapped: dict[str, _Handler] = {}
 
     async def intercept_service(
         self,
@@ -151,12 +151,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     ) -> _Handler | None:
         """Return the method's wrapped handler, which is cached."""
         method = handler_call_details.method
-        guarded = self._guarded.get(method)
+        guarded = self._wrapped.get(method)
         if guarded is None:
             handler = await continuation(handler_call_details)
             if handler is None or not method.startswith(_PREFIX):
                 return handler
-            guarded = self._guarded[method] = self._wrap(handler, method)
+            guarded = self._wrapped[method] = self._wrap(handler, method)
         return guarded
 
     def _wrap(self, handler: _Handler, method: str) -> _Handler:
@@ -165,21 +165,21 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             for streaming in (handler.request_streaming, handler.response_streaming)
         )
         serve: _Serve = getattr(handler, kind)
-        gates = self._gates(method)
+        limits = self._limits(method)
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
             with ExitStack() as stack:
                 try:
-                    for gate in gates:
-                        stack.enter_context(gate.enter())
-                    async with asyncio.timeout(self._limit_s(method, context)) as limit:
+                    for concurrency in limits:
+                        stack.enter_context(concurrency.enter())
+                    async with asyncio.timeout(self._timeout_s(method, context)) as limit:
                         ENDS_S.set(limit.when())
                         _check_readable(request)
                         return await serve(request, context)
                 except KvorumError as error:
-                    await _end(context, self._told(error))
+                    await _abort(context, self._client_error(error))
                 except TimeoutError:
-                    await _end(context, DeadlineError("deadline exceeded"))
+                    await _abort(context, DeadlineError("deadline exceeded"))
                 except grpc.aio.InternalError as error:
                     # The caller disconnected during a send. Treat it as a cancellation, or gRPC
                     # logs a traceback for every such call.
@@ -188,7 +188,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                     raise  # the call was aborted, or gRPC was misused
                 except Exception:  # noqa: BLE001  # a bug fails the call, not the node
                     _LOG.exception("call failed: method=%s", method)
-                    await _end(context, InternalError("internal error; see the node's log"))
+                    await _abort(context, InternalError("internal error; see the node's log"))
 
         build = getattr(grpc, f"{kind}_rpc_method_handler")
         read = _strict if handler.request_streaming else _lenient
@@ -199,27 +199,27 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         )
         return wrapped
 
-    def _told(self, error: KvorumError) -> KvorumError:
+    def _client_error(self, error: KvorumError) -> KvorumError:
         """Make "namespace not found" retryable until the node has synced."""
-        if not isinstance(error, NamespaceNotFoundError) or self._is_informed():
+        if not isinstance(error, NamespaceNotFoundError) or self._is_synced():
             return error
-        return unheard(error)
+        return not_synced(error)
 
-    def _gates(self, method: str) -> tuple[ConcurrencyLimit, ...]:
+    def _limits(self, method: str) -> tuple[ConcurrencyLimit, ...]:
         admission = self._admission
-        if method in _LASTING:
+        if method in _LONG_LIVED:
             return ()
         own = {_GET: admission.gets, _PUT: admission.puts}.get(method)
         return (admission.calls,) if own is None else (admission.calls, own)
 
-    def _limit_s(self, method: str, context: Context) -> float | None:
+    def _timeout_s(self, method: str, context: Context) -> float | None:
         remaining: float | None = context.time_remaining()
-        if method in _LASTING:
+        if method in _LONG_LIVED:
             return remaining
         return self._call_s_max if remaining is None else min(remaining, self._call_s_max)
 
 
-async def _end(context: Context, error: KvorumError) -> NoReturn:
+async def _abort(context: Context, error: KvorumError) -> NoReturn:
     """Abort a call with `error`, or cancel it if gRPC cannot send a status.
 
     That happens if the caller disconnected or the first message was abandoned mid-send.
@@ -290,20 +290,20 @@ class WatchStreams:
     `kind` names the streams in errors.
     """
 
-    def __init__(self, what: str, limit: int) -> None:
-        self._what = what
+    def __init__(self, stream_kind: str, limit: int) -> None:
+        self._kind = stream_kind
         self._limit = limit
         self._calls: set[asyncio.Timeout] = set()
         self._ended = False
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Close all streams, including any that open later."""
         self._ended = True
         for call in self._calls:
             call.reschedule(0)
 
     @asynccontextmanager
-    async def one(self) -> AsyncIterator[None]:
+    async def register(self) -> AsyncIterator[None]:
         """Register a stream for the duration of the context.
 
         Raises:
@@ -312,8 +312,8 @@ class WatchStreams:
         """
         if len(self._calls) >= self._limit:
             raise OverloadedError(
-                f"too many {self._what}: {self._limit} are open",
-                field=self._what,
+                f"too many {self._kind}: {self._limit} are open",
+                field=self._kind,
                 limit=f"{self._limit} at once",
                 retry_after_s=1.0,
             )

@@ -41,22 +41,22 @@ _BYTES_PER_S_MAX: Final = 1 << 50
 class ShardService(shard_pb2_grpc.ShardServiceServicer):
     """Handlers of `ShardService`."""
 
-    def __init__(self, gatekeeper: Authorizer, rebalancing: Rebalancer) -> None:
-        self._gatekeeper = gatekeeper
-        self._rebalancing = rebalancing
+    def __init__(self, authorizer: Authorizer, rebalancer: Rebalancer) -> None:
+        self._authorizer = authorizer
+        self._rebalancer = rebalancer
 
     async def Rebalance(
         self, request: shard_pb2.RebalanceRequest, context: Context
     ) -> shard_pb2.RebalanceResponse:
         """Plan and start a rebalance."""
-        self._gatekeeper.admin(request.context, context)
+        self._authorizer.admin(request.context, context)
         check_count(request.add, limits.SHARDS_MAX, "add", low=0)
         check_count(request.remove, limits.SHARDS_MAX, "remove", low=0)
         check_range(request.bytes_per_s, 0, BYTES_PER_S_MAX, "bytes_per_s")
-        wish = RebalanceTarget(
+        goal = RebalanceTarget(
             request.add, request.remove, dict(request.weights), request.bytes_per_s
         )
-        planned = await self._rebalancing.rebalance(wish, remaining_s(), dry_run=request.dry_run)
+        planned = await self._rebalancer.rebalance(goal, remaining_s(), dry_run=request.dry_run)
         slots = Counter[tuple[int, int]]()
         for batch in planned:
             slots[batch.source, batch.target] += len(batch.slots)
@@ -71,8 +71,8 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         self, request: shard_pb2.GetMovesRequest, context: Context
     ) -> shard_pb2.GetMovesResponse:
         """Return the progress of the latest plan."""
-        self._gatekeeper.admin(request.context, context)
-        state = await self._rebalancing.state(remaining_s())
+        self._authorizer.admin(request.context, context)
+        state = await self._rebalancer.state(remaining_s())
         return shard_pb2.GetMovesResponse(
             slots=state.progress.slots,
             moved=state.progress.moved,
@@ -97,49 +97,49 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         self, request: shard_pb2.ThrottleMovesRequest, context: Context
     ) -> shard_pb2.ThrottleMovesResponse:
         """Set the migration rate limit."""
-        self._gatekeeper.admin(request.context, context)
+        self._authorizer.admin(request.context, context)
         check_range(request.bytes_per_s, 1, BYTES_PER_S_MAX, "bytes_per_s")
-        await self._rebalancing.throttle(request.bytes_per_s, remaining_s())
+        await self._rebalancer.throttle(request.bytes_per_s, remaining_s())
         return shard_pb2.ThrottleMovesResponse()
 
     async def CancelMoves(
         self, request: shard_pb2.CancelMovesRequest, context: Context
     ) -> shard_pb2.CancelMovesResponse:
         """Cancel migration batches."""
-        self._gatekeeper.admin(request.context, context)
+        self._authorizer.admin(request.context, context)
         check_count(request.batches, limits.SLOTS, "batches", low=0)
-        count = await self._rebalancing.cancel(request.batches, remaining_s())
+        count = await self._rebalancer.cancel(request.batches, remaining_s())
         return shard_pb2.CancelMovesResponse(batches=count)
 
 
 class MoveService(shard_pb2_grpc.MoveServiceServicer):
     """Handlers of `MoveService`."""
 
-    def __init__(self, gatekeeper: Authorizer, departing: MigrationExecutor) -> None:
-        self._gatekeeper = gatekeeper
-        self._departing = departing
+    def __init__(self, authorizer: Authorizer, executor: MigrationExecutor) -> None:
+        self._authorizer = authorizer
+        self._executor = executor
 
     async def Bring(
         self, request: shard_pb2.BringRequest, context: Context
     ) -> shard_pb2.BringResponse:
         """Backfill the other shard of a batch."""
-        self._gatekeeper.peer(request.context, context)
-        brought = await self._departing.bring(request.order, request.scope)
-        return shard_pb2.BringResponse(entries=brought.entries, more=brought.more)
+        self._authorizer.peer(request.context, context)
+        result = await self._executor.backfill(request.order, request.scope)
+        return shard_pb2.BringResponse(entries=result.entries, more=result.more)
 
     async def Leave(
         self, request: shard_pb2.LeaveRequest, context: Context
     ) -> shard_pb2.LeaveResponse:
         """Drop the slots of a batch."""
-        self._gatekeeper.peer(request.context, context)
-        return shard_pb2.LeaveResponse(more=await self._departing.leave(request.order))
+        self._authorizer.peer(request.context, context)
+        return shard_pb2.LeaveResponse(more=await self._executor.drop_slots(request.order))
 
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):
     """Handlers of `PassageService`."""
 
-    def __init__(self, gatekeeper: Authorizer, host: StrongHost) -> None:
-        self._gatekeeper = gatekeeper
+    def __init__(self, authorizer: Authorizer, host: StrongHost) -> None:
+        self._authorizer = authorizer
         self._host = host
         self._exports = ConcurrencyLimit("exports", EXPORTS_MAX)
 
@@ -147,7 +147,7 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
         self, request: strong_pb2.ExportSlotsRequest, context: Context
     ) -> None:
         """Stream the slots' entries: all of them, or those changed after a revision."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         _check_slots(request.slots)
         group = self._host.tier.context.group
         with self._exports.enter():
@@ -158,12 +158,12 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
         self, request: strong_pb2.FetchSlotsRequest, context: Context
     ) -> strong_pb2.FetchSlotsResponse:
         """Fetch the slots' payloads that this member lacks."""
-        self._gatekeeper.peer(request.context, context)
+        self._authorizer.peer(request.context, context)
         _check_slots(request.slots)
         check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
         tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
         await tier.context.group.barrier(min(remaining_s(), BARRIER_S))
-        missing = await tier.arrivals.fetch(set(request.slots), request.bytes_per_s, end)
+        missing = await tier.migration_fetcher.fetch(set(request.slots), request.bytes_per_s, end)
         return strong_pb2.FetchSlotsResponse(missing=missing)
 
 
@@ -176,7 +176,7 @@ async def _export(
     head = strong_pb2.ExportSlotsResponse(revision=machine.revision)
     if not request.after_revision:
         await context.write(head)
-        async for kind, rows in _everything(machine, slots):
+        async for kind, rows in _all_rows(machine, slots):
             await _send(context, kind, rows)
         return
     changes = slot_export.changes_since(machine, request.after_revision, slots)
@@ -187,21 +187,21 @@ async def _export(
         await _send(context, kind, rows)
 
 
-async def _everything(
+async def _all_rows(
     machine: ShardMachine, slots: frozenset[bytes]
 ) -> AsyncIterator[slot_export.Rows]:
     """Yield all entries in `slots`, yielding to the event loop periodically."""
     waiting: dict[int, list[slot_export.Row]] = {slot_export.BLOCK: [], slot_export.NAMED: []}
-    looked = 0
+    scanned = 0
     for number in range(slot_export.SECTIONS):
         kind, rows = slot_export.read_section(machine, number, slots)
         waiting[kind] += rows
         if len(waiting[kind]) >= ROWS_MIN:
             yield kind, waiting[kind]
             waiting[kind] = []
-        looked += slot_export.section_size(machine, number)
-        if looked >= STEP_ENTRIES:
-            looked = 0
+        scanned += slot_export.section_size(machine, number)
+        if scanned >= STEP_ENTRIES:
+            scanned = 0
             await asyncio.sleep(0)
     for kind, rows in waiting.items():
         yield kind, rows

@@ -27,7 +27,13 @@ from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.eventual_values import LastWriterValues
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.strong.named_values import ValueName, WatchUpdate, WriteResult, changed, size_of
+from kvorum.node.strong.named_values import (
+    ValueName,
+    WatchUpdate,
+    WriteResult,
+    decode_change,
+    size_of,
+)
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
 
@@ -42,16 +48,16 @@ _PIECE_BYTES: Final = limits.FRAME_BYTES
 class NamedService(named_pb2_grpc.NamedServiceServicer):
     """Handlers of `NamedService`."""
 
-    def __init__(self, desk: ServiceContext, host: StrongHost) -> None:
-        self._desk = desk
+    def __init__(self, node: ServiceContext, host: StrongHost) -> None:
+        self._node = node
         self._host = host
         self._buffered_bytes = 0
         self._watches = WatchStreams("watches", WATCHES_MAX)
-        self._latest = LastWriterValues(desk.driver, desk.standing)
+        self._eventual = LastWriterValues(node.driver, node.served_slots)
 
     def end(self) -> None:
         """Close all watch streams."""
-        self._watches.end()
+        self._watches.close()
 
     async def PutNamed(
         self, requests: AsyncIterator[named_pb2.PutNamedRequest], context: Context
@@ -74,17 +80,17 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 field="open.size_bytes",
                 limit=f"{NAMED_SIZE_MAX} bytes",
             )
-        self._desk.lifecycle.require_serving()
+        self._node.lifecycle.require_serving()
         self._reserve(opening.size_bytes)
         try:
             if isinstance(target, NamespaceRecord):
-                _check_plain(opening)
-            value = memoryview(await _received(first.data, requests, opening))
+                _check_eventual_options(opening)
+            value = memoryview(await _receive_value(first.data, requests, opening))
             if isinstance(target, NamespaceRecord):
-                version = await self._latest.put(target, opening.ref.name, value)
+                version = await self._eventual.put(target, opening.ref.name, value)
                 written = WriteResult(applied=True, version=version)
             else:
-                written = await self._host.tier.naming.put(
+                written = await self._host.tier.named_values.put(
                     target, value, when, opening.ttl_ms, remaining_s()
                 )
         finally:
@@ -99,12 +105,12 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         """Read a value."""
         target = self._target(request.context, request.ref, context)
         if isinstance(target, NamespaceRecord):
-            await self._get_latest(target, request.ref.name, context)
+            await self._get_eventual(target, request.ref.name, context)
             return
         tier = self._host.tier
-        slots = (target.slot,) if self._desk.owns(target.slot) else ()
-        staleness_ms = await tier.settle(request.consistency, remaining_s(), slots)
-        found = tier.naming.find(target)
+        slots = (target.slot,) if self._node.owns(target.slot) else ()
+        staleness_ms = await tier.prepare_read(request.consistency, remaining_s(), slots)
+        found = tier.named_values.find(target)
         answerer = self._answerer(staleness_ms)
         if found is None:
             await context.write(named_pb2.GetNamedResponse(answerer=answerer))
@@ -112,12 +118,12 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         size = size_of(found)
         self._reserve(size)
         try:
-            value = memoryview(await tier.naming.load(found, remaining_s()))
+            value = memoryview(await tier.named_values.load(found, remaining_s()))
             await _send(value, found.version, answerer, context)
         finally:
             self._buffered_bytes -= size
 
-    async def _get_latest(self, record: NamespaceRecord, name: str, context: Context) -> None:
+    async def _get_eventual(self, record: NamespaceRecord, name: str, context: Context) -> None:
         reserved = 0
 
         def reserve(size: int) -> None:
@@ -126,7 +132,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             reserved = size
 
         try:
-            found = await self._latest.get(record, name, reserve)
+            found = await self._eventual.get(record, name, reserve)
             if found is None:
                 await context.write(named_pb2.GetNamedResponse(answerer=self._answerer()))
             else:
@@ -141,9 +147,11 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         target = self._target(request.context, request.ref, context)
         if isinstance(target, NamespaceRecord):
             check_range(request.if_version, 0, 0, "if_version")  # conditions need the strong tier
-            written = WriteResult(await self._latest.delete(target, request.ref.name), 0)
+            written = WriteResult(await self._eventual.delete(target, request.ref.name), 0)
         else:
-            written = await self._host.tier.naming.delete(target, request.if_version, remaining_s())
+            written = await self._host.tier.named_values.delete(
+                target, request.if_version, remaining_s()
+            )
         return named_pb2.DeleteNamedResponse(
             answerer=self._answerer(),
             applied=written.applied,
@@ -159,8 +167,8 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         _check_text(request.prefix, "prefix")
         _check_text(request.after, "after")
         tier, entry = self._host.tier, self._entry(identity, "namespace")
-        staleness_ms = await tier.settle(request.consistency, remaining_s())
-        found, revision = tier.naming.page(
+        staleness_ms = await tier.prepare_read(request.consistency, remaining_s())
+        found, revision = tier.named_values.page(
             entry, request.prefix, request.after, request.count or PAGE_MAX
         )
         return named_pb2.ListNamedResponse(
@@ -179,11 +187,13 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         identity = self._namespace(request.context, request.namespace, "namespace", context)
         _check_text(request.prefix, "prefix")
         tier, entry = self._host.tier, self._entry(identity, "namespace")
-        await tier.settle(common_pb2.READ_CONSISTENCY_UNSPECIFIED, remaining_s())
+        await tier.prepare_read(common_pb2.READ_CONSISTENCY_UNSPECIFIED, remaining_s())
         answerer: common_pb2.Answerer | None = self._answerer()
-        async with self._watches.one():
-            async for step in tier.naming.watch(entry, request.prefix, request.after_revision):
-                await send_update(context, _watched(step, answerer))
+        async with self._watches.register():
+            async for update in tier.named_values.watch(
+                entry, request.prefix, request.after_revision
+            ):
+                await send_update(context, _watch_response(update, answerer))
                 answerer = None
 
     # Shared by the handlers
@@ -191,14 +201,14 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
     def _namespace(
         self, request: common_pb2.RequestContext, name: str, field: str, context: Context
     ) -> NamespaceId:
-        tenant = self._desk.gatekeeper.tenant(request, context)
+        tenant = self._node.authorizer.tenant(request, context)
         return NamespaceId(tenant, check_name(name, field))
 
     def _entry(self, identity: NamespaceId, field: str) -> NamespaceEntry:
         entry = self._host.tier.namespace(identity)
         if entry is not None:
             return entry
-        record = self._desk.driver.record(identity)
+        record = self._node.driver.record(identity)
         if record is None or record.deleted:
             raise NamespaceNotFoundError(f"namespace {identity.name!r} not found", field=field)
         if record.policy.tier != TIER_STRONG:
@@ -223,7 +233,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 "the value's name is empty", field="ref.name", limit=f"1 to {NAME_BYTES_MAX} bytes"
             )
         _check_text(ref.name, "ref.name")
-        record = self._desk.driver.record(identity)
+        record = self._node.driver.record(identity)
         if (
             record is not None
             and not record.deleted
@@ -250,7 +260,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self._buffered_bytes += size_bytes
 
     def _answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
-        named = self._desk.lifecycle.answerer()
+        named = self._node.lifecycle.answerer()
         named.staleness_ms = staleness_ms or 0
         return named
 
@@ -281,7 +291,7 @@ def _condition(opening: named_pb2.PutNamedOpen) -> tuple[Condition, int]:
     return condition, opening.if_version
 
 
-def _check_plain(opening: named_pb2.PutNamedOpen) -> None:
+def _check_eventual_options(opening: named_pb2.PutNamedOpen) -> None:
     """Reject options that need consensus, and so are unavailable on the eventual tier."""
     for field in ("condition", "ttl_ms"):
         if getattr(opening, field):
@@ -309,7 +319,7 @@ async def _send(
         await context.write(named_pb2.GetNamedResponse(data=piece))
 
 
-async def _received(
+async def _receive_value(
     data: bytes, requests: AsyncIterator[named_pb2.PutNamedRequest], opening: named_pb2.PutNamedOpen
 ) -> bytearray:
     """Receive the whole value.
@@ -337,12 +347,12 @@ async def _received(
     return value
 
 
-def _watched(
-    step: WatchUpdate, answerer: common_pb2.Answerer | None
+def _watch_response(
+    update: WatchUpdate, answerer: common_pb2.Answerer | None
 ) -> named_pb2.WatchNamedResponse:
     changes = []
-    for one in step.changes:
-        name, value = changed(one)
+    for one in update.changes:
+        name, value = decode_change(one)
         changes.append(
             named_pb2.NamedChange(
                 name=name,
@@ -352,5 +362,5 @@ def _watched(
             )
         )
     return named_pb2.WatchNamedResponse(
-        answerer=answerer, changes=changes, revision=step.revision, missed=step.missed
+        answerer=answerer, changes=changes, revision=update.revision, missed=update.missed
     )

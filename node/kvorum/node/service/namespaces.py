@@ -44,35 +44,35 @@ _QUOTA_MAX: Final = 2**63 - 1
 class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     """Handlers of `NamespaceService`."""
 
-    def __init__(self, desk: ServiceContext) -> None:
-        self._desk = desk
+    def __init__(self, node: ServiceContext) -> None:
+        self._node = node
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
     ) -> namespace_pb2.CreateNamespaceResponse:
         """Create a namespace, unless an identical one exists."""
-        tenant = self._desk.gatekeeper.tenant(request.context, context)
+        tenant = self._node.authorizer.tenant(request.context, context)
         wanted = request.namespace
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
         fingerprint = fingerprint_of(wanted.fingerprint)
-        policy = policy_of(wanted.policy, len(self._desk.cluster.map.zones))
+        policy = policy_of(wanted.policy, len(self._node.cluster.map.zones))
         codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
-        known = self._desk.driver.record(identity)
-        if known is not None and not known.deleted and _meaning(known) == _meaning(draft):
+        known = self._node.driver.record(identity)
+        if known is not None and not known.deleted and _definition(known) == _definition(draft):
             # An identical namespace needs no consensus, so this works without a quorum.
             return namespace_pb2.CreateNamespaceResponse(namespace=self._message(known))
         body = create_namespace(
             tenant, identity.name, fingerprint.canonical(), entry_policy(policy)
         )
-        result = await self._decide(Kind.CREATE_NAMESPACE, body)
+        result = await self._submit(Kind.CREATE_NAMESPACE, body)
         if result.outcome is Outcome.CAPACITY:
             raise TooLargeError(
                 "the cluster has reached its namespace limit",
                 field="namespace",
                 limit=f"{NAMESPACES_MAX} namespaces",
             )
-        held = self._desk.driver.record(identity)
+        held = self._node.driver.record(identity)
         if held is None or held.deleted:
             raise NamespaceConflictError(
                 f"namespace {identity.name} was deleted concurrently", field="namespace.name"
@@ -87,21 +87,21 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.GetNamespaceResponse:
         """Return one namespace."""
         identity = self._named(request, context)
-        if self._desk.driver.record(identity) is None:
-            await self._desk.control.heard(remaining_s())
-        record = self._desk.driver.namespace(identity)
+        if self._node.driver.record(identity) is None:
+            await self._node.control.wait_synced(remaining_s())
+        record = self._node.driver.namespace(identity)
         return namespace_pb2.GetNamespaceResponse(namespace=self._message(record))
 
     async def ListNamespaces(
         self, request: namespace_pb2.ListNamespacesRequest, context: Context
     ) -> namespace_pb2.ListNamespacesResponse:
         """Return the namespaces of the caller's tenant, by name."""
-        tenant = self._desk.gatekeeper.tenant(request.context, context)
-        if not await self._desk.control.heard(remaining_s()):
+        tenant = self._node.authorizer.tenant(request.context, context)
+        if not await self._node.control.wait_synced(remaining_s()):
             raise UnavailableError(
                 "this node has not synced with the control group yet", field="namespaces"
             )
-        records = self._desk.driver.records()
+        records = self._node.driver.records()
         mine = [r for r in records if r.id.tenant == tenant and not r.deleted]
         return namespace_pb2.ListNamespacesResponse(
             namespaces=[self._message(r) for r in sorted(mine, key=lambda r: r.id.name)]
@@ -112,16 +112,16 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.UpdateNamespaceResponse:
         """Change a namespace's policy."""
         identity = self._named(request, context)
-        known = self._desk.driver.namespace(identity)
-        policy = next_policy(request.policy, known.policy, len(self._desk.cluster.map.zones))
+        known = self._node.driver.namespace(identity)
+        policy = next_policy(request.policy, known.policy, len(self._node.cluster.map.zones))
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
         )
-        result = await self._decide(Kind.CHANGE_NAMESPACE, body)
-        self._check_there(result, identity)
+        result = await self._submit(Kind.CHANGE_NAMESPACE, body)
+        self._check_outcome(result, identity)
         return namespace_pb2.UpdateNamespaceResponse(
-            namespace=self._message(self._desk.driver.namespace(identity))
+            namespace=self._message(self._node.driver.namespace(identity))
         )
 
     async def DeleteNamespace(
@@ -130,7 +130,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Delete a namespace with all its blocks."""
         identity = self._named(request, context)
         body = delete_namespace(identity.tenant, identity.name)
-        result = await self._decide(Kind.DELETE_NAMESPACE, body)
+        result = await self._submit(Kind.DELETE_NAMESPACE, body)
         return namespace_pb2.DeleteNamespaceResponse(deleted=result.outcome is Outcome.OK)
 
     async def InvalidateNamespace(
@@ -139,29 +139,29 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Make all blocks stored in a namespace so far unreadable."""
         identity = self._named(request, context)
         body = bump_generation(identity.tenant, identity.name, request.if_generation)
-        control = self._desk.control
-        result, revision = await control.decide(Kind.BUMP_GENERATION, body, remaining_s())
-        self._check_there(result, identity)
+        control = self._node.control
+        result, revision = await control.submit(Kind.BUMP_GENERATION, body, remaining_s())
+        self._check_outcome(result, identity)
         number, _, generation = _numbers(result)
-        quota_bytes = self._desk.driver.namespace(identity).policy.quota_bytes
-        obeyed, _ = await asyncio.gather(
-            control.settle(revision, remaining_s()),
-            control.tell_shards((number, generation, quota_bytes), remaining_s()),
+        quota_bytes = self._node.driver.namespace(identity).policy.quota_bytes
+        applied, _ = await asyncio.gather(
+            control.wait_applied(revision, remaining_s()),
+            control.update_shards((number, generation, quota_bytes), remaining_s()),
         )
-        record = self._desk.driver.namespace(identity)
+        record = self._node.driver.namespace(identity)
         return namespace_pb2.InvalidateNamespaceResponse(
             namespace=self._message(record),
             generation=generation,
-            behind=sorted(set(control.others) - obeyed),
+            behind=sorted(set(control.others) - applied),
         )
 
     async def SetQuota(
         self, request: namespace_pb2.SetQuotaRequest, context: Context
     ) -> namespace_pb2.SetQuotaResponse:
         """Set a tenant's per-node quota."""
-        self._desk.gatekeeper.admin(request.context, context)
-        quota, control = request.quota, self._desk.control
-        known = [one.name for one in self._desk.cluster.tenants] or [DEFAULT_TENANT]
+        self._node.authorizer.admin(request.context, context)
+        quota, control = request.quota, self._node.control
+        known = [one.name for one in self._node.cluster.tenants] or [DEFAULT_TENANT]
         if quota.tenant not in known:
             raise InvalidArgumentError(
                 f"unknown tenant {shown(quota.tenant)}",
@@ -170,20 +170,20 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             )
         check_range(quota.quota_bytes, 0, _QUOTA_MAX, "quota.quota_bytes")
         body = set_quota(quota.tenant, quota.quota_bytes)
-        result, revision = await control.decide(Kind.SET_QUOTA, body, remaining_s())
+        result, revision = await control.submit(Kind.SET_QUOTA, body, remaining_s())
         if result.outcome not in (Outcome.OK, Outcome.NOT_FOUND):  # NOT_FOUND: no quota to clear
             raise UnavailableError(
                 f"the control group rejected the quota: {result.outcome.name}", field="group"
             )
-        obeyed = await control.settle(revision, remaining_s())
-        return namespace_pb2.SetQuotaResponse(behind=sorted(set(control.others) - obeyed))
+        applied = await control.wait_applied(revision, remaining_s())
+        return namespace_pb2.SetQuotaResponse(behind=sorted(set(control.others) - applied))
 
     async def ListQuotas(
         self, request: namespace_pb2.ListQuotasRequest, context: Context
     ) -> namespace_pb2.ListQuotasResponse:
         """Return the quotas applied on this node."""
-        self._desk.gatekeeper.admin(request.context, context)
-        quotas = sorted(self._desk.groups.view.quotas.items())
+        self._node.authorizer.admin(request.context, context)
+        quotas = sorted(self._node.groups.view.quotas.items())
         return namespace_pb2.ListQuotasResponse(
             quotas=[namespace_pb2.Quota(tenant=name, quota_bytes=size) for name, size in quotas]
         )
@@ -196,17 +196,17 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         | namespace_pb2.InvalidateNamespaceRequest,
         context: Context,
     ) -> NamespaceId:
-        tenant = self._desk.gatekeeper.tenant(request.context, context)
+        tenant = self._node.authorizer.tenant(request.context, context)
         return NamespaceId(tenant, check_name(request.name, "name"))
 
-    async def _decide(self, kind: Kind, body: bytes) -> Result:
+    async def _submit(self, kind: Kind, body: bytes) -> Result:
         """Submit a control command, wait for the nodes to apply it and return its result."""
-        control = self._desk.control
-        result, revision = await control.decide(kind, body, remaining_s())
-        await control.settle(revision, remaining_s())
+        control = self._node.control
+        result, revision = await control.submit(kind, body, remaining_s())
+        await control.wait_applied(revision, remaining_s())
         return result
 
-    def _check_there(self, result: Result, identity: NamespaceId) -> None:
+    def _check_outcome(self, result: Result, identity: NamespaceId) -> None:
         match result.outcome:
             case Outcome.NOT_FOUND:
                 raise NamespaceNotFoundError(f"namespace {identity.name!r} not found", field="name")
@@ -226,7 +226,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
                 )
 
     def _message(self, record: NamespaceRecord) -> namespace_pb2.Namespace:
-        salt = tenant_salt(self._desk.cluster.key_secret, record.id.tenant)
+        salt = tenant_salt(self._node.cluster.key_secret, record.id.tenant)
         return namespace_message(record, salt)
 
 
@@ -237,7 +237,7 @@ def _numbers(result: Result) -> tuple[int, int, int]:
     return number, revision, generation
 
 
-def _meaning(record: NamespaceRecord) -> tuple[object, ...]:
+def _definition(record: NamespaceRecord) -> tuple[object, ...]:
     return record.fingerprint, record.policy
 
 

@@ -62,7 +62,7 @@ class PartWriter:
         """Whether all bytes have arrived."""
         return self.written == self._view.nbytes
 
-    def take(self, offset: int, data: memoryview) -> None:
+    def write(self, offset: int, data: memoryview) -> None:
         """Write the next chunk.
 
         Raises:
@@ -100,7 +100,7 @@ class _IncomingItem(NamedTuple):
 
     grant_id: int
     position: int
-    writing: PartWriter
+    part_writer: PartWriter
 
 
 class PutStream:
@@ -116,12 +116,12 @@ class PutStream:
         self._driver = driver
         self._namespace = namespace
         self._opening = opening
-        self._arriving: dict[int, _IncomingItem] = {}
+        self._incoming: dict[int, _IncomingItem] = {}
         self._results: dict[int, WriteReply | KvorumError] = {
             index: not_owned(index) for index, ours in enumerate(owned) if not ours
         }
 
-    async def take_all(self, frames: AsyncIterator[Frame[cache_pb2.PutRequest]]) -> None:
+    async def receive(self, frames: AsyncIterator[Frame[cache_pb2.PutRequest]]) -> None:
         """Receive every message, dropping each one before its commit is awaited.
 
         An error in one item rejects only that item.
@@ -131,11 +131,11 @@ class PutStream:
             TooLargeError: a message has more than 1 MiB of payload.
         """
         async for frame in frames:
-            complete = await self._place(frame)
+            complete = await self._copy(frame)
             del frame
             await self._commit(complete)
 
-    async def _place(self, frame: Frame[cache_pb2.PutRequest]) -> Sequence[int]:
+    async def _copy(self, frame: Frame[cache_pb2.PutRequest]) -> Sequence[int]:
         """Copy a message's payload to the arena and return the items that it completes."""
         check_frame(frame, len(self._opening.items))
         await self._begin({chunk.item: None for chunk in frame.head.chunks if chunk.length})
@@ -144,7 +144,7 @@ class PutStream:
         for chunk in frame.head.chunks:
             data = frame.payload[start : start + chunk.length]
             start += chunk.length
-            if chunk.item in self._arriving and self._write(chunk, data):
+            if chunk.item in self._incoming and self._write(chunk, data):
                 complete.append(chunk.item)
         return complete
 
@@ -157,13 +157,13 @@ class PutStream:
 
     def abort(self) -> None:
         """Release the memory of all uncommitted items."""
-        for index, one in list(self._arriving.items()):
+        for index, one in list(self._incoming.items()):
             item = self._opening.items[index]
-            self._refuse(index, _incomplete(index, one.writing.written, item))
+            self._reject(index, _incomplete(index, one.part_writer.written, item))
 
     async def _begin(self, mentioned: dict[int, None]) -> None:
         """Allocate memory for the items that first appear in this message."""
-        known = self._results.keys() | self._arriving.keys()
+        known = self._results.keys() | self._incoming.keys()
         new = [index for index in mentioned if index not in known]
         if not new:
             return
@@ -180,20 +180,20 @@ class PutStream:
             if isinstance(answer, WriteSpan):
                 item = self._opening.items[index]
                 view = self._driver.span(answer.offset, answer.size)
-                writing = PartWriter(view, item.frame_sizes, item.frame_crc32c)
-                self._arriving[index] = _IncomingItem(batch.grant_id, position, writing)
+                part_writer = PartWriter(view, item.frame_sizes, item.frame_crc32c)
+                self._incoming[index] = _IncomingItem(batch.grant_id, position, part_writer)
             else:
                 self._results[index] = answer
 
     def _write(self, chunk: cache_pb2.PutChunk, data: memoryview) -> bool:
         """Write a chunk and return whether it completes its item."""
-        writing = self._arriving[chunk.item].writing
+        part_writer = self._incoming[chunk.item].part_writer
         try:
-            writing.take(chunk.offset, data)
+            part_writer.write(chunk.offset, data)
         except KvorumError as error:
-            self._refuse(chunk.item, error)
+            self._reject(chunk.item, error)
             return False
-        return writing.complete
+        return part_writer.complete
 
     async def _commit(self, complete: Sequence[int]) -> None:
         """Commit complete items, with one event per write batch."""
@@ -201,22 +201,22 @@ class PutStream:
             return
         batches: dict[int, dict[int, int]] = {}
         # The engine owns them from here on, so a cancellation must not abort them.
-        taken = {index: self._arriving.pop(index) for index in complete}
+        taken = {index: self._incoming.pop(index) for index in complete}
         for index, one in taken.items():
             batches.setdefault(one.grant_id, {})[one.position] = index
         events = [CommitWriteBatch(grant, tuple(batch)) for grant, batch in batches.items()]
         try:
             answers = await self._driver.tell_all(events)
         except OverloadedError:
-            self._arriving |= taken  # the commit was not sent
+            self._incoming |= taken  # the commit was not sent
             raise
         for batch, answer in zip(batches.values(), answers, strict=True):
             if isinstance(answer, KvorumError):
                 raise answer
             self._results.update(zip(batch.values(), answer, strict=True))
 
-    def _refuse(self, index: int, error: KvorumError) -> None:
-        one = self._arriving.pop(index)
+    def _reject(self, index: int, error: KvorumError) -> None:
+        one = self._incoming.pop(index)
         is_corrupt = isinstance(error, ChecksumError)
         self._driver.post(AbortWriteBatch(one.grant_id, (one.position,), is_corrupt))
         self._results[index] = error

@@ -64,7 +64,7 @@ from kvorum.v1.frames import Frame
 
 _LOG: Final = logging.getLogger(__name__)
 
-_Answer: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
+_Reply: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
 
 _AGE_MS_MAX: Final = 2**62
 _CODING: Final = "kvorum.node.replication.wire_codec"
@@ -73,7 +73,7 @@ Resend: TypeAlias = "Callable[[str, NamespaceId, Mapping[bytes, int]], Awaitable
 
 SILENCE_S_MAX: Final = 15.0
 """Read and write timeout of a stream. A live peer sends a message every second."""
-INFORMED_S_MAX: Final = 2.0
+SYNC_TIMEOUT_S: Final = 2.0
 """How long a new stream waits for this node's first sync with the control group."""
 
 
@@ -102,20 +102,20 @@ class CompressedPartWriter:
         view: memoryview,
         frame_sizes: Sequence[int],
         frame_crc32c: Sequence[int],
-        travelling: WireEncoding,
+        encoding: WireEncoding,
     ) -> None:
         self.written = 0
         self._view = view
         self._frame_sizes = frame_sizes
         self._frame_crc32c = frame_crc32c
         self._sums = FrameSums(frame_sizes)
-        self._travelling = travelling
-        self._size = sum(travelling.sizes)
+        self._encoding = encoding
+        self._size = sum(encoding.sizes)
         self._frame = 0
         self._filled = 0
         self._held = bytearray()
 
-    def take(self, offset: int, data: memoryview) -> None:
+    def write(self, offset: int, data: memoryview) -> None:
         """Receive the next chunk and decompress the frames that it completes.
 
         Raises:
@@ -126,7 +126,7 @@ class CompressedPartWriter:
         check_next(self.written, offset, data.nbytes, self._size)
         self.written += data.nbytes
         while data.nbytes:
-            left = self._travelling.sizes[self._frame] - len(self._held)
+            left = self._encoding.sizes[self._frame] - len(self._held)
             piece, data = data[:left], data[left:]
             if piece.nbytes < left:
                 self._held += piece
@@ -143,7 +143,7 @@ class CompressedPartWriter:
         if data.nbytes == size:
             target[:] = data
         else:
-            self._travelling.expand(data, target)
+            self._encoding.expand(data, target)
         self._sums.update(target)
         self._sums.verify(self._frame_crc32c)
         self._filled += size
@@ -177,12 +177,12 @@ class ReplicaStream:
 
     def __init__(self, driver: AsyncDriver) -> None:
         self.acknowledged = 0
-        self._refused: list[int] = []
-        self._has_refused = False
+        self._rejected: list[int] = []
+        self._has_rejected = False
         self._driver = driver
         self._begun = 0
         self._entry: _Entry | None = None
-        self._ahead: dict[int, _Answer] = {}
+        self._prepared: dict[int, _Reply] = {}
         self._complete: list[_Entry] = []
         self._has_deleted = False
         self._has_expanded = False
@@ -193,7 +193,7 @@ class ReplicaStream:
         """Origin time of the partly received entry, or None."""
         return None if self._entry is None else self._entry.happened_ms
 
-    async def take(self, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
+    async def receive(self, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
         """Process one message of entry headers and payload chunks.
 
         Raises:
@@ -226,32 +226,32 @@ class ReplicaStream:
         """Release the memory of all uncommitted entries."""
         for entry in (self._entry, *self._complete):
             if entry is not None:
-                self._give_up(entry)
-        for answer in self._ahead.values():
+                self._abort_entry(entry)
+        for answer in self._prepared.values():
             if isinstance(answer, ReplicaGrant):
                 self._driver.post(AbortReplica(answer.id))
         self._entry = None
         self._complete.clear()
-        self._ahead.clear()
+        self._prepared.clear()
 
-    def take_refused(self) -> list[int]:
+    def pop_rejected(self) -> list[int]:
         """Remove and return the rejected entries that are now acknowledged.
 
         A rejection must be reported together with its acknowledgement. The sender would ignore an
         earlier one, consider the block stored and possibly drop its own copy.
         """
-        refused = [sequence for sequence in self._refused if sequence <= self.acknowledged]
-        self._refused = [sequence for sequence in self._refused if sequence > self.acknowledged]
+        refused = [sequence for sequence in self._rejected if sequence <= self.acknowledged]
+        self._rejected = [sequence for sequence in self._rejected if sequence > self.acknowledged]
         return refused
 
     async def _begin_first(self, entries: deque[replication_pb2.ReplicateEntry]) -> None:
         """Start the next entry, first preparing its whole batch if it begins one."""
-        if entries[0].sequence not in self._ahead:
+        if entries[0].sequence not in self._prepared:
             await self._commit()  # the batch may depend on earlier entries
-            await self._ask(first_run(entries))
+            await self._prepare(independent_prefix(entries))
         self._begin(entries.popleft())
 
-    async def _ask(self, run: Sequence[replication_pb2.ReplicateEntry]) -> None:
+    async def _prepare(self, run: Sequence[replication_pb2.ReplicateEntry]) -> None:
         """Allocate memory for a batch of blocks, or apply a batch of tombstones."""
         if self._coding is None and any(part.wire_sizes for one in run for part in one.parts):
             # Slow to import, and needed only on nodes that receive compressed blocks.
@@ -261,13 +261,13 @@ class ReplicaStream:
             try:
                 check_replica(message)
             except KvorumError as error:
-                self._ahead[message.sequence] = error
+                self._prepared[message.sequence] = error
             else:
                 wanted[message.sequence] = self._event(message)
                 self._has_deleted |= message.tombstone
         answers = await self._driver.tell_all(list(wanted.values()))
         for sequence, answer in zip(wanted, answers, strict=True):
-            self._ahead[sequence] = Outcome.STORED if answer is None else answer
+            self._prepared[sequence] = Outcome.STORED if answer is None else answer
 
     def _begin(self, message: replication_pb2.ReplicateEntry) -> None:
         if self._entry is not None or message.sequence <= self._begun:
@@ -282,27 +282,27 @@ class ReplicaStream:
         happened_ms = self._happened_ms(message)
         self._entry = entry = _Entry(message.sequence, size, happened_ms)
         try:
-            self._admit(entry, self._ahead.pop(message.sequence), message)
+            self._admit(entry, self._prepared.pop(message.sequence), message)
         except UnavailableError:
             raise  # not specific to this entry
         except KvorumError as error:
-            self._refuse(entry, error)
+            self._reject(entry, error)
         if not entry.left:
             self._end(entry)
 
     def _admit(
-        self, entry: _Entry, answer: _Answer, message: replication_pb2.ReplicateEntry
+        self, entry: _Entry, answer: _Reply, message: replication_pb2.ReplicateEntry
     ) -> None:
         if isinstance(answer, KvorumError):
             raise answer
         if isinstance(answer, ReplicaGrant):
             entry.grant_id = answer.id
             entry.parts = [
-                self._place(message, part, extent)
+                self._writer(message, part, extent)
                 for part, extent in zip(message.parts, answer.extents, strict=True)
             ]
 
-    def _place(
+    def _writer(
         self,
         message: replication_pb2.ReplicateEntry,
         part: replication_pb2.ReplicatePart,
@@ -361,9 +361,9 @@ class ReplicaStream:
                 check_range(chunk.part, 0, len(entry.parts) - 1, "chunks.part")
                 part = entry.parts[chunk.part]
                 self._has_expanded |= isinstance(part, CompressedPartWriter)
-                part.take(chunk.offset, data)
+                part.write(chunk.offset, data)
             except KvorumError as error:
-                self._refuse(entry, error)
+                self._reject(entry, error)
         if not entry.left:
             self._end(entry)
 
@@ -387,27 +387,27 @@ class ReplicaStream:
         for entry, outcome in zip(granted, outcomes, strict=True):
             entry.grant_id = None
             if isinstance(outcome, KvorumError):
-                self._refuse(entry, outcome)
+                self._reject(entry, outcome)
         if done:
             self.acknowledged = done[-1].sequence
 
-    def _refuse(self, entry: _Entry, error: KvorumError) -> None:
+    def _reject(self, entry: _Entry, error: KvorumError) -> None:
         # An overloaded node rejects many entries. The sender counts them; one warning gives the
         # reason.
-        level = logging.DEBUG if self._has_refused else logging.WARNING
-        self._has_refused = True
+        level = logging.DEBUG if self._has_rejected else logging.WARNING
+        self._has_rejected = True
         _LOG.log(level, "replica rejected: sequence=%d: %s", entry.sequence, error)
-        self._refused.append(entry.sequence)
-        self._give_up(entry, is_corrupt=isinstance(error, ChecksumError))
+        self._rejected.append(entry.sequence)
+        self._abort_entry(entry, is_corrupt=isinstance(error, ChecksumError))
 
-    def _give_up(self, entry: _Entry, *, is_corrupt: bool = False) -> None:
+    def _abort_entry(self, entry: _Entry, *, is_corrupt: bool = False) -> None:
         if entry.grant_id is not None:
             self._driver.post(AbortReplica(entry.grant_id, is_corrupt))
         entry.grant_id = None
         entry.parts = []
 
 
-def first_run(
+def independent_prefix(
     entries: Iterable[replication_pb2.ReplicateEntry],
 ) -> list[replication_pb2.ReplicateEntry]:
     """Return the longest prefix of independent entries: distinct blocks, or tombstones."""
@@ -426,31 +426,31 @@ def first_run(
 class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     """Handlers of `ReplicationService`."""
 
-    def __init__(self, desk: ServiceContext, membership: Membership, resend: Resend) -> None:
-        self._desk = desk
+    def __init__(self, node: ServiceContext, membership: Membership, resend: Resend) -> None:
+        self._node = node
         self._resend = resend
         self._membership = membership
         self._streams: dict[str, object] = {}
-        self._pipes: set[asyncio.Timeout] = set()
+        self._calls: set[asyncio.Timeout] = set()
         self._ended = False
 
     def end(self) -> None:
         """Close all streams with `DrainingError`, including any that open later."""
         self._ended = True
-        for pipe in self._pipes:
-            pipe.reschedule(0)
+        for call in self._calls:
+            call.reschedule(0)
 
     async def Hello(
         self, request: replication_pb2.HelloRequest, context: Context
     ) -> replication_pb2.HelloResponse:
         """Answer a heartbeat."""
-        self._desk.gatekeeper.peer(request.context, context)
+        self._node.authorizer.peer(request.context, context)
         name = self._peer(request.caller)
-        self._membership.called(name, request.caller.incarnation, draining=request.draining)
+        self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
         return replication_pb2.HelloResponse(
-            answerer=self._desk.lifecycle.answerer(),
-            draining=self._desk.lifecycle.draining,
-            unix_ms=max(self._desk.driver.clock.unix_ms(), 0),
+            answerer=self._node.lifecycle.answerer(),
+            draining=self._node.lifecycle.draining,
+            unix_ms=max(self._node.driver.clock.unix_ms(), 0),
             hot_slots=self._membership.hot.own,
         )
 
@@ -458,9 +458,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self, request: replication_pb2.DigestRequest, context: Context
     ) -> replication_pb2.DigestResponse:
         """Return the bucket checksums of a namespace."""
-        self._desk.gatekeeper.peer(request.context, context)
+        self._node.authorizer.peer(request.context, context)
         name = NamespaceId(request.tenant, request.namespace)
-        held = await self._desk.driver.tell(GetDigest(name))
+        held = await self._node.driver.tell(GetDigest(name))
         return replication_pb2.DigestResponse(
             sums=held.sums, blocks=held.blocks, has_room=held.has_room
         )
@@ -469,48 +469,48 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self, request: replication_pb2.OutlineRequest, context: Context
     ) -> replication_pb2.OutlineResponse:
         """Return a sketch of the blocks in the requested slots."""
-        self._desk.gatekeeper.peer(request.context, context)
+        self._node.authorizer.peer(request.context, context)
         check_count(request.buckets, BUCKETS, "buckets", low=0)
         check_count(request.slots, limits.SLOTS, "slots", low=0)
         slots = [slot for bucket in request.buckets for slot in slots_of(bucket)]
         name = NamespaceId(request.tenant, request.namespace)
         event = GetSketch(name, (*slots, *request.slots), request.width)
-        return replication_pb2.OutlineResponse(sketch=await self._desk.driver.tell(event))
+        return replication_pb2.OutlineResponse(sketch=await self._node.driver.tell(event))
 
     async def Audit(
         self, request: replication_pb2.AuditRequest, context: Context
     ) -> replication_pb2.AuditResponse:
         """Check a peer's blocks against local tombstones and part groups."""
-        self._desk.gatekeeper.peer(request.context, context)
+        self._node.authorizer.peer(request.context, context)
         check_count(request.claims, CLAIMS_MAX, "claims", low=0)
         claims = tuple(
             Claim(one.key, one.slot, one.group, one.clock, one.overwrite) for one in request.claims
         )
         name = NamespaceId(request.tenant, request.namespace)
-        found = await self._desk.driver.tell(CheckClaims(name, claims))
+        found = await self._node.driver.tell(CheckClaims(name, claims))
         return replication_pb2.AuditResponse(**found._asdict())
 
     async def Resend(
         self, request: replication_pb2.ResendRequest, context: Context
     ) -> replication_pb2.ResendResponse:
         """Queue blocks for a peer that lost them."""
-        self._desk.gatekeeper.peer(request.context, context)
+        self._node.authorizer.peer(request.context, context)
         name = self._peer(request.caller)
         self._membership.require_current(name, request.caller.incarnation)
         check_count(request.blocks, limits.BATCH_ITEMS_MAX, "blocks", low=0)
-        space = NamespaceId(request.tenant, request.namespace)
+        namespace_id = NamespaceId(request.tenant, request.namespace)
         slots = {block.key: block.slot for block in request.blocks}
         return replication_pb2.ResendResponse(
-            answerer=self._desk.lifecycle.answerer(),
-            held=await self._resend(name, space, slots),
+            answerer=self._node.lifecycle.answerer(),
+            held=await self._resend(name, namespace_id, slots),
         )
 
     async def Prune(
         self, request: replication_pb2.PruneRequest, context: Context
     ) -> replication_pb2.PruneResponse:
         """Report copies of evicted blocks, and evict segments whose prefix is gone."""
-        self._desk.gatekeeper.peer(request.context, context)
-        return await handle_prune(self._desk.driver, request)
+        self._node.authorizer.peer(request.context, context)
+        return await handle_prune(self._node.driver, request)
 
     async def Replicate(  # type: ignore[override]  # frames, not messages
         self,
@@ -519,8 +519,8 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     ) -> None:
         """Receive a peer's replication stream; see `ReplicaStream`."""
         # Registered so that shutdown can end the stream instead of waiting for it.
-        async with asyncio.timeout(0 if self._ended else None) as pipe:
-            self._pipes.add(pipe)
+        async with asyncio.timeout(0 if self._ended else None) as call:
+            self._calls.add(call)
             try:
                 await self._replicate(requests, context)
             except asyncio.CancelledError:
@@ -528,17 +528,17 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
                     raise DrainingError("the node is shutting down", field="node") from None
                 raise
             finally:
-                self._pipes.discard(pipe)
+                self._calls.discard(call)
 
     async def _replicate(
         self, requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]], context: Context
     ) -> None:
         opening = _opening(await _next(requests))
-        self._desk.gatekeeper.peer(opening.context, context)
+        self._node.authorizer.peer(opening.context, context)
         name = self._peer(opening.sender)
         self._membership.require_current(name, opening.sender.incarnation)
-        await self._be_informed()
-        stream = ReplicaStream(self._desk.driver)
+        await self._wait_synced()
+        stream = ReplicaStream(self._node.driver)
         mine = self._streams[name] = object()
         try:
             while (frame := await _next(requests)) is not None:
@@ -546,11 +546,11 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
                 # order.
                 if self._streams.get(name) is not mine:
                     raise DeadlineError(f"{name} opened a newer replication stream", field="open")
-                await stream.take(frame)
-                self._note(name, stream)
+                await stream.receive(frame)
+                self._update_lag(name, stream)
                 answer = replication_pb2.ReplicateResponse(
                     acknowledged_sequence=stream.acknowledged,
-                    refused_sequences=stream.take_refused(),
+                    refused_sequences=stream.pop_rejected(),
                     wire_codecs=WIRE_CODECS,
                 )
                 async with asyncio.timeout(SILENCE_S_MAX):
@@ -559,19 +559,19 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             stream.abort()
             if self._streams.get(name) is mine:
                 del self._streams[name]
-                self._desk.lifecycle.caught_up(name)
+                self._node.lifecycle.clear_lag(name)
 
-    async def _be_informed(self) -> None:
+    async def _wait_synced(self) -> None:
         """Wait briefly for the namespaces to be loaded from the control group.
 
         Blocks of an unknown namespace are rejected, and only repair would send them again.
         """
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(INFORMED_S_MAX):
-                await self._desk.groups.view.reached(1)
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                await self._node.groups.view.wait_applied(1)
 
     def _peer(self, caller: common_pb2.Answerer) -> str:
-        if not self._membership.knows(caller.node):
+        if not self._membership.is_peer(caller.node):
             raise PermissionDeniedError(
                 f"unknown peer {caller.node!r:.140}",
                 field="caller.node",
@@ -583,11 +583,11 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             )
         return caller.node
 
-    def _note(self, name: str, stream: ReplicaStream) -> None:
+    def _update_lag(self, name: str, stream: ReplicaStream) -> None:
         if stream.behind_since_ms is None:
-            self._desk.lifecycle.caught_up(name)
+            self._node.lifecycle.clear_lag(name)
         else:
-            self._desk.lifecycle.announced(name, stream.behind_since_ms)
+            self._node.lifecycle.record_lag(name, stream.behind_since_ms)
 
 
 async def _next(

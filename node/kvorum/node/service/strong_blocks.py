@@ -18,7 +18,7 @@ from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, 
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
-from kvorum.node.handover import Handed, Handover
+from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import miss_value
@@ -52,7 +52,7 @@ class StrongBlocks:
         self._lifecycle = lifecycle
         self._call_s_max = call_s_max
 
-    def holds(self, record: NamespaceRecord) -> bool:
+    def is_strong(self, record: NamespaceRecord) -> bool:
         """Whether a namespace is on the strong tier."""
         return record.policy.tier == TIER_STRONG
 
@@ -74,9 +74,9 @@ class StrongBlocks:
     def left_s(self, context: Context) -> float:
         """Return the time budget of the current call."""
         remaining: float | None = context.time_remaining()
-        return self.share_s(self._call_s_max if remaining is None else remaining)
+        return self.budget_s(self._call_s_max if remaining is None else remaining)
 
-    def share_s(self, left_s: float) -> float:
+    def budget_s(self, left_s: float) -> float:
         """Return the part of `left_s` that can be used while leaving time to respond."""
         left_s = min(left_s, self._call_s_max)
         return max(left_s - min(MARGIN_S, left_s / 4), 0.001)
@@ -101,7 +101,7 @@ class StrongBlocks:
         size, own = blocks_per_segment(tokens), self._lifecycle.identity.member.shard
         heads = zip(keys[::size], shards[::size], strict=True)
         slots = [slot_of(key) for key, shard in heads if shard == own]
-        staleness_ms = await tier.settle(request.consistency, self.left_s(context), slots)
+        staleness_ms = await tier.prepare_read(request.consistency, self.left_s(context), slots)
         if request.namespace.fingerprint_digest == fingerprint_digest(entry.fingerprint):
             states = tier.look_up(entry, keys, shards, tokens)
         else:
@@ -109,7 +109,7 @@ class StrongBlocks:
             states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
         return cache_pb2.LookupResponse(
             answerer=self.answerer(staleness_ms),
-            present_blocks=manifest_ops.present(states),
+            present_blocks=manifest_ops.present_prefix(states),
             blocks=states if request.describe else (),
         )
 
@@ -125,7 +125,7 @@ class StrongBlocks:
         left_s = self.left_s(context)
         end = time.monotonic() + left_s
         slots = {item.block.slot for item, ours in zip(request.items, owned, strict=True) if ours}
-        staleness_ms = await tier.settle(request.consistency, left_s, slots)
+        staleness_ms = await tier.prepare_read(request.consistency, left_s, slots)
         is_other = request.namespace.fingerprint_digest != fingerprint_digest(entry.fingerprint)
         get = tier.get(entry, context.write, end, staleness_ms)
         if is_other:
@@ -169,7 +169,7 @@ class StrongBlocks:
     ) -> tuple[list[cache_pb2.BlockStat], int | None]:
         """Return block statistics and their staleness, which is None if linearizable."""
         entry, tier = self.entry(record), self._host.tier
-        staleness_ms = await tier.settle(consistency, self.left_s(context))
+        staleness_ms = await tier.prepare_read(consistency, self.left_s(context))
         if digest != fingerprint_digest(entry.fingerprint):
             miss = miss_value(Miss.FINGERPRINT)
             return [cache_pb2.BlockStat(miss=miss) for _ in refs], staleness_ms
@@ -202,53 +202,53 @@ class ForwardedPuts:
         self._store = store
         self._stores: set[asyncio.Task[None]] = set()
 
-    def take(self, told: Handover) -> None:
+    def start(self, put: ForwardedPut) -> None:
         """Start a forwarded store. Its result is posted to the data process."""
         try:
-            area = self._find(told.area)
+            area = self._find(put.area)
         except (InternalError, OSError) as error:  # out of file descriptors or memory
             _LOG.warning("cannot map staging area: %s", error)
-            self._refuse(told, UnavailableError("the node cannot read the staging area"))
+            self._reject(put, UnavailableError("the node cannot read the staging area"))
             return
-        messages = pack([area[item.offset : item.offset + item.size]] for item in told.items)
+        messages = pack([area[item.offset : item.offset + item.size]] for item in put.items)
         frames = [Frame(one.head, memoryview(b"".join(one.pieces))) for one in messages]
-        task = asyncio.ensure_future(self._carry_out(told, frames))
+        task = asyncio.ensure_future(self._execute(put, frames))
         self._stores.add(task)
         task.add_done_callback(self._stores.discard)
 
-    async def _carry_out(
-        self, told: Handover, frames: Sequence[Frame[cache_pb2.PutRequest]]
+    async def _execute(
+        self, put: ForwardedPut, frames: Sequence[Frame[cache_pb2.PutRequest]]
     ) -> None:
-        left_s = told.left_ms / 1000
+        left_s = put.left_ms / 1000
         error: KvorumError
         try:
             async with asyncio.timeout(left_s):
-                answer = await self._store(told.namespace, _opening(told), _each(frames), left_s)
-        except KvorumError as refusal:
-            error = refusal
+                answer = await self._store(put.namespace, _opening(put), _each(frames), left_s)
+        except KvorumError as rejection:
+            error = rejection
         except TimeoutError:
             error = OutcomeUnknownError("deadline exceeded while storing the blocks")
         except Exception:  # noqa: BLE001  # a bug fails the store, not the node
             _LOG.exception("forwarded store failed")
             error = OutcomeUnknownError("internal error; see the node's log")
         else:
-            self._driver.post(Handed(told.number, tuple(map(_result, answer.results))))
+            self._driver.post(ForwardedPutResult(put.number, tuple(map(_result, answer.results))))
             return
-        self._refuse(told, error)
+        self._reject(put, error)
 
-    def _refuse(self, told: Handover, error: KvorumError) -> None:
+    def _reject(self, put: ForwardedPut, error: KvorumError) -> None:
         refused = PutResult(REFUSED, error)
-        self._driver.post(Handed(told.number, (refused,) * len(told.items)))
+        self._driver.post(ForwardedPutResult(put.number, (refused,) * len(put.items)))
 
 
-def _opening(told: Handover) -> cache_pb2.PutOpen:
+def _opening(put: ForwardedPut) -> cache_pb2.PutOpen:
     return cache_pb2.PutOpen(
         namespace=common_pb2.NamespaceRef(
-            name=told.namespace.name, fingerprint_digest=told.fingerprint_digest
+            name=put.namespace.name, fingerprint_digest=put.fingerprint_digest
         ),
-        items=map(_item, told.items),
-        condition=cache_pb2.PutCondition.ValueType(told.condition),
-        writer=told.writer,
+        items=map(_item, put.items),
+        condition=cache_pb2.PutCondition.ValueType(put.condition),
+        writer=put.writer,
     )
 
 

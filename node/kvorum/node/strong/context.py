@@ -38,7 +38,7 @@ class StrongContext:
     peers: Sequence[PeerClient]
     find: Callable[[NamespaceId], NamespaceEntry | None]
     namespaces: Callable[[], Iterable[NamespaceEntry]]
-    far: Callable[[int], Sequence[PeerClient]] = lambda _: ()
+    remote_peers: Callable[[int], Sequence[PeerClient]] = lambda _: ()
 
     @property
     def own_bit(self) -> int:
@@ -69,7 +69,7 @@ class StrongContext:
         """Zones that must hold a payload before its manifest commits. Raises like `ownership`."""
         return self.ownership.zones_min
 
-    def reads(self, slot: int, *, is_mapped: bool) -> bool:
+    def serves_reads(self, slot: int, *, is_mapped: bool) -> bool:
         """Whether this shard serves reads of a slot. The group's state overrides the map.
 
         `is_mapped` is the cluster map's answer, used until the group has slots assigned.
@@ -77,15 +77,19 @@ class StrongContext:
         territory = self.group.machine.territory
         return territory.answers(slot) if territory.ownership.epoch else is_mapped
 
-    def writes(self, slot: int, *, is_mapped: bool) -> bool:
+    def accepts_writes(self, slot: int, *, is_mapped: bool) -> bool:
         """Whether this shard accepts writes to a slot, now or once a migration completes."""
         awaited = self.group.machine.territory.is_awaited(slot)
-        return self.reads(slot, is_mapped=is_mapped) or (is_mapped and awaited)
+        return self.serves_reads(slot, is_mapped=is_mapped) or (is_mapped and awaited)
 
-    def former(self, slot: int) -> Sequence[PeerClient]:
+    def source_peers(self, slot: int) -> Sequence[PeerClient]:
         """Return the members of the shard that a slot migrated from, if any."""
         passage = self.group.machine.territory.passages.find(slot)
-        return () if passage is None or passage.origin == NOWHERE else self.far(passage.origin)
+        return (
+            ()
+            if passage is None or passage.origin == NOWHERE
+            else self.remote_peers(passage.origin)
+        )
 
     def zones_of(self, bits: int) -> list[str]:
         """Return the zone names for a manifest's zone bits."""

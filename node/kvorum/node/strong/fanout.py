@@ -21,10 +21,10 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.node.runtime import looked_at
+from kvorum.node.runtime import ignore_exception
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
-from kvorum.node.strong.peer_client import PeerClient, Staging, closed
+from kvorum.node.strong.peer_client import PeerClient, StageStream, channel_closed
 from kvorum.node.strong.store.payload_store import IncomingPayload
 from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import strong_pb2
@@ -33,7 +33,7 @@ from kvorum.v1.status import from_detail, from_rpc_error
 
 QUEUE_FRAMES: Final = 1
 """Queued messages per zone, each of at most 1 MiB."""
-BRIEF_BYTES: Final = 64 << 10
+INLINE_BYTES: Final = 64 << 10
 """Up to this size, verifying inline is faster than passing the chunk to a thread."""
 LAG_S: Final = 0.5
 """How long a zone outside the quorum may delay the others."""
@@ -68,15 +68,15 @@ class _Remote:
         self._payloads = payloads
         self._deadline_s = deadline_s
         self._queue: asyncio.Queue[_Message | None] = asyncio.Queue(QUEUE_FRAMES)
-        self.over = asyncio.ensure_future(self._run())
+        self.task = asyncio.ensure_future(self._run())
 
     async def push(self, message: _Message | None) -> None:
         """Queue a message; None ends the call. Returns immediately if the call has finished."""
-        if self.over.done() or self.try_push(message):
+        if self.task.done() or self.try_push(message):
             return
         waiting = asyncio.ensure_future(self._queue.put(message))
         try:
-            await asyncio.wait((waiting, self.over), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((waiting, self.task), return_when=asyncio.FIRST_COMPLETED)
         finally:
             waiting.cancel()
 
@@ -91,45 +91,49 @@ class _Remote:
         call, is_over = self.peer.stage(), False
         try:
             async with asyncio.timeout(self._deadline_s):
-                is_over = await self._talk(call)
+                is_over = await self._exchange(call)
         except (KvorumError, TimeoutError) as error:
-            told = error if isinstance(error, KvorumError) else _late(self.peer.member.name)
+            failure = (
+                error if isinstance(error, KvorumError) else _timeout_error(self.peer.member.name)
+            )
             for index in range(self._payloads):
-                self.results.setdefault(index, told)
+                self.results.setdefault(index, failure)
         finally:
             if is_over:
-                self.peer.keep(call)
+                self.peer.release(call)
             else:
                 call.cancel()
 
-    async def _talk(self, call: Staging) -> bool:
+    async def _exchange(self, call: StageStream) -> bool:
         """Stage the payloads and return whether the stream can be reused."""
         name = self.peer.member.name
-        answering = asyncio.ensure_future(call.read())
-        answering.add_done_callback(looked_at)  # gRPC raises the call's error even if cancelled
+        pending_response = asyncio.ensure_future(call.read())
+        pending_response.add_done_callback(
+            ignore_exception
+        )  # gRPC raises the call's error even if cancelled
         try:
-            ends = await self._send(call, answering)
-            answer: Any = await answering
+            ends = await self._send(call, pending_response)
+            response: Any = await pending_response
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, name) from error
         except asyncio.CancelledError as error:
-            raise closed(name, error) from error
+            raise channel_closed(name, error) from error
         finally:
-            answering.cancel()
-        if answer is grpc.aio.EOF or len(answer.results) != self._payloads:
+            pending_response.cancel()
+        if response is grpc.aio.EOF or len(response.results) != self._payloads:
             raise UnavailableError(
                 f"invalid stage response from {name}: expected {self._payloads} results",
                 field="results",
             )
-        for index, result in enumerate(answer.results):
-            self.results[index] = None if result.durable else _refusal(name, result)
+        for index, result in enumerate(response.results):
+            self.results[index] = None if result.durable else _rejection(name, result)
         return ends == self._payloads and not any(self.results.values())
 
-    async def _send(self, call: Staging, answering: asyncio.Future[Any]) -> int:
+    async def _send(self, call: StageStream, pending_response: asyncio.Future[Any]) -> int:
         """Send until the queue ends or a response arrives; return the completed payloads."""
         ends = 0
         try:
-            while (message := await self._queue.get()) is not None and not answering.done():
+            while (message := await self._queue.get()) is not None and not pending_response.done():
                 await call.write(message.wire)
                 ends += message.ends
             if ends < self._payloads:  # the peer is still expecting payload
@@ -139,11 +143,11 @@ class _Remote:
         return ends
 
 
-def _late(name: str) -> KvorumError:
+def _timeout_error(name: str) -> KvorumError:
     return DeadlineError(f"staging the payload on {name} timed out", field="payload")
 
 
-def _refusal(name: str, result: strong_pb2.StageResult) -> KvorumError:
+def _rejection(name: str, result: strong_pb2.StageResult) -> KvorumError:
     if result.HasField("error"):
         return from_detail(result.error)
     return UnavailableError(f"{name} rejected the payload without a reason", field="results")
@@ -154,7 +158,7 @@ class _Item:
 
     def __init__(self, payload: Payload) -> None:
         self.payload = payload
-        self.check = PayloadVerifier(payload)
+        self.verifier = PayloadVerifier(payload)
         self.written = 0
         self.incoming: IncomingPayload | None = None
         self.local: asyncio.Future[KvorumError | None] = asyncio.get_running_loop().create_future()
@@ -182,7 +186,7 @@ class Fanout:
         self._ends: list[strong_pb2.StageEnd] = []
         self._is_open = False
 
-    async def take(self, runs: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
+    async def write(self, chunks: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
         """Stage up to 1 MiB of chunks, which must not be modified afterwards.
 
         Returns:
@@ -192,18 +196,18 @@ class Fanout:
             DeadlineError: too few zones accepted the chunks in time.
         """
         head = strong_pb2.StageRequest()
-        for run in runs:
-            head.chunks.add(item=run.item, offset=run.offset, length=run.data.nbytes)
-        pieces = [run.data for run in runs]
-        if self._is_last(runs):  # send the digests in the same message
-            bad = await self._write_all(runs)
+        for chunk in chunks:
+            head.chunks.add(item=chunk.item, offset=chunk.offset, length=chunk.data.nbytes)
+        pieces = [chunk.data for chunk in chunks]
+        if self._is_last(chunks):  # send the digests in the same message
+            bad = await self._write_all(chunks)
             head.ends.extend(self._ends)
             self._ends.clear()
             await self._push(self._message(head, pieces))
             return bad
         pushing = asyncio.ensure_future(self._push(self._message(head, pieces)))
         try:
-            bad = await self._write_all(runs)
+            bad = await self._write_all(chunks)
             await pushing
         finally:
             pushing.cancel()
@@ -221,54 +225,54 @@ class Fanout:
             head.open.payloads.extend(item.payload.to_message() for item in self._items)
         return _Message(encode(Frame(head, pieces=pieces)), len(head.ends))
 
-    def _is_last(self, runs: Sequence[PayloadChunk]) -> bool:
+    def _is_last(self, chunks: Sequence[PayloadChunk]) -> bool:
         """Whether these chunks complete all payloads."""
         missing = sum(item.payload.size_bytes - item.written for item in self._items)
-        return sum(run.data.nbytes for run in runs) >= missing
+        return sum(chunk.data.nbytes for chunk in chunks) >= missing
 
-    async def _write_all(self, runs: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
+    async def _write_all(self, chunks: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
         bad: dict[int, KvorumError] = {}
-        for run in runs:
-            if run.item not in bad:
+        for chunk in chunks:
+            if chunk.item not in bad:
                 try:
-                    await self._write(run)
+                    await self._write(chunk)
                 except KvorumError as error:
-                    bad[run.item] = error
+                    bad[chunk.item] = error
         return bad
 
-    async def _write(self, run: PayloadChunk) -> None:
+    async def _write(self, chunk: PayloadChunk) -> None:
         """Verify a chunk and write it to the local store.
 
         Raises:
             InvalidArgumentError: it is out of order.
             ChecksumError: verification failed.
         """
-        item, data = self._items[run.item], run.data
+        item, data = self._items[chunk.item], chunk.data
         size = item.payload.size_bytes
-        if run.offset != item.written or run.offset + data.nbytes > size:
+        if chunk.offset != item.written or chunk.offset + data.nbytes > size:
             raise InvalidArgumentError(
-                f"invalid chunk of {data.nbytes} bytes at offset {run.offset}: received "
+                f"invalid chunk of {data.nbytes} bytes at offset {chunk.offset}: received "
                 f"{item.written} of {size} so far",
                 field="chunks.offset",
                 hint="send chunks in order, without gaps and within the declared size",
             )
         item.written += data.nbytes
         self._open(item)
-        if self._store.broken is not None:  # it would reject the chunk without verifying it
-            self._give_up(item, self._store.broken)
+        if self._store.failure is not None:  # it would reject the chunk without verifying it
+            self._abort_local(item, self._store.failure)
         try:
             if item.incoming is None or item.local.done():
-                await self._store.work(lambda: item.check.feed(data))
+                await self._store.run_in_thread(lambda: item.verifier.feed(data))
             else:
-                feed, inline = partial(item.check.feed, data), data.nbytes <= BRIEF_BYTES
+                feed, inline = partial(item.verifier.feed, data), data.nbytes <= INLINE_BYTES
                 await self._store.write(item.incoming, data, feed, inline=inline)
         except (ArenaFullError, UnavailableError) as error:
-            self._give_up(item, error)  # other zones may still accept it
+            self._abort_local(item, error)  # other zones may still accept it
         except KvorumError as error:
-            self._give_up(item, error)
+            self._abort_local(item, error)
             raise
         if item.written == size:
-            self._complete(run.item, item)
+            self._complete(chunk.item, item)
 
     def _open(self, item: _Item) -> None:
         if item.incoming is None and not item.local.done():
@@ -278,13 +282,13 @@ class Fanout:
                 item.local.set_result(error)
 
     def _complete(self, index: int, item: _Item) -> None:
-        digest = item.digest = self.digests[index] = item.check.finish()
+        digest = item.digest = self.digests[index] = item.verifier.finish()
         self._ends.append(strong_pb2.StageEnd(item=index, digest=digest))
         task = asyncio.ensure_future(self._finish(item))
         self._finishing.add(task)
         task.add_done_callback(self._finishing.discard)
 
-    def _give_up(self, item: _Item, error: KvorumError) -> None:
+    def _abort_local(self, item: _Item, error: KvorumError) -> None:
         if item.incoming is not None:
             self._store.abort(item.incoming)
         if not item.local.done():
@@ -296,13 +300,13 @@ class Fanout:
         try:
             await self._store.finish(item.incoming, item.digest)
         except KvorumError as error:
-            self._give_up(item, error)
+            self._abort_local(item, error)
         else:
             item.local.set_result(None)
 
     async def _push(self, message: _Message | None) -> None:
         """Queue a message for every zone, waiting for slow ones only if the quorum needs them."""
-        full = [r for r in self._remotes if not (r.over.done() or r.try_push(message))]
+        full = [r for r in self._remotes if not (r.task.done() or r.try_push(message))]
         pushes = {asyncio.ensure_future(r.push(message)): r for r in full}
         if not pushes:
             return
@@ -313,7 +317,7 @@ class Fanout:
             if spare or left_s <= 0:
                 for task in slow:
                     task.cancel()
-                    pushes[task].over.cancel()
+                    pushes[task].task.cancel()
                 if not spare:
                     raise DeadlineError(
                         "too few zones accepted the payload in time", field="payload"
@@ -321,21 +325,21 @@ class Fanout:
                 return
             _, slow = await asyncio.wait(slow, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
-    async def settle(self) -> None:
+    async def wait_quorum(self) -> None:
         """End the input and wait until a quorum has every payload, or can no longer get it."""
         if self._ends:
             await self._push(self._message(strong_pb2.StageRequest(ends=self._ends)))
             self._ends.clear()
         await self._push(None)
-        waited: set[asyncio.Future[Any]] = {r.over for r in self._remotes} | set(self._finishing)
-        while not self._is_settled():
+        waited: set[asyncio.Future[Any]] = {r.task for r in self._remotes} | set(self._finishing)
+        while not self._has_quorum():
             waited = {future for future in waited if not future.done()}
             left_s = self._end - time.monotonic()
             if not waited or left_s <= 0:
                 return
             await asyncio.wait(waited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
-    def _is_settled(self) -> bool:
+    def _has_quorum(self) -> bool:
         return all(
             self.zones(index).bit_count() >= self._needed or index not in self.digests
             for index in range(len(self._items))
@@ -356,14 +360,14 @@ class Fanout:
         local = self._items[index].local
         found = [local.result()] if local.done() and not local.cancelled() else []
         found += [remote.results.get(index) for remote in self._remotes]
-        told = next((error for error in found if error is not None), None)
-        return told or DeadlineError(
+        failure = next((error for error in found if error is not None), None)
+        return failure or DeadlineError(
             "the payload did not become durable in enough zones in time", field="payload"
         )
 
-    async def rest(self, wait_s: float = float("inf")) -> None:
+    async def wait_all(self, wait_s: float = float("inf")) -> None:
         """Wait for the result from every zone, up to `wait_s` or the deadline."""
-        waited = [*(r.over for r in self._remotes), *self._finishing]
+        waited = [*(r.task for r in self._remotes), *self._finishing]
         pending = [future for future in waited if not future.done()]
         left_s = max(min(self._end - time.monotonic(), wait_s), 0)
         if pending:
@@ -372,7 +376,7 @@ class Fanout:
     def close(self) -> None:
         """Cancel the remote calls and abort incomplete local writes."""
         for remote in self._remotes:
-            remote.over.cancel()
+            remote.task.cancel()
         for item in self._items:
-            if item.incoming is not None and not item.incoming.is_over:
+            if item.incoming is not None and not item.incoming.is_closed:
                 self._store.abort(item.incoming)

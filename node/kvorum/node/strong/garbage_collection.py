@@ -53,7 +53,7 @@ class PayloadCollector:
         self._context = context
         self._step_s = step_s
         self._cycle_s = cycle_s
-        self._looked = 0
+        self._scanned = 0
 
     async def run(self) -> NoReturn:
         """Collect until cancelled."""
@@ -75,41 +75,41 @@ class PayloadCollector:
         if not len(store):
             return 0
         for part in range(MANIFEST_PARTS):
-            looked = 0
+            scanned = 0
             for manifest in machine.manifests.readable(part):
-                looked += 1
+                scanned += 1
                 for payload_id in payload_ids(manifest):
-                    store.places.mark(payload_id)
-            await self._pause(looked)
+                    store.index.mark(payload_id)
+            await self._pause(scanned)
         for _, record in named_records(machine):
             reference = named_of(record).reference
             if reference is not None:
-                store.places.mark(PayloadId(reference.write_id, 0))
-        for part in store.places.filled():
-            looked, unnamed = store.places.unmarked(part, clock_ms)
-            if unnamed:
-                await self._collect(unnamed)
-            await self._pause(looked)
+                store.index.mark(PayloadId(reference.write_id, 0))
+        for part in store.index.nonempty_partitions():
+            scanned, unreferenced = store.index.unmarked(part, clock_ms)
+            if unreferenced:
+                await self._collect(unreferenced)
+            await self._pause(scanned)
         return self.collected - before
 
-    async def _pause(self, looked: int) -> None:
-        self._looked += looked
-        if self._looked >= STEP_ENTRIES:
-            self._looked = 0
+    async def _pause(self, scanned: int) -> None:
+        self._scanned += scanned
+        if self._scanned >= STEP_ENTRIES:
+            self._scanned = 0
             await asyncio.sleep(self._step_s)
 
-    async def _collect(self, unnamed: Sequence[PayloadId]) -> None:
+    async def _collect(self, unreferenced: Sequence[PayloadId]) -> None:
         """Remove those of the unreferenced payloads that are collectable."""
         store = self._context.store
-        heads = await store.heads(unnamed)
+        heads = await store.read_headers(unreferenced)
         # A payload without a header is corrupt, or was removed shortly before a crash.
-        gone = [
+        collectable = [
             payload_id
-            for payload_id, head in zip(unnamed, heads, strict=True)
+            for payload_id, head in zip(unreferenced, heads, strict=True)
             if head is None or self._may_collect(head)
         ]
-        await store.remove(gone)
-        self.collected += len(gone)
+        await store.remove(collectable)
+        self.collected += len(collectable)
 
     def _may_collect(self, payload: Payload) -> bool:
         machine, (write_id, _) = self._context.group.machine, payload.id
@@ -144,12 +144,12 @@ class ExpirySweeper:
         Raises:
             KvorumError: a delete was not committed.
         """
-        mortal = {e.number: e for e in self._context.namespaces() if e.policy.ttl_ms}
-        if not mortal:
+        with_ttl = {e.number: e for e in self._context.namespaces() if e.policy.ttl_ms}
+        if not with_ttl:
             return
         batch: list[DeleteItem] = []
         for part in range(PARTS):
-            batch += self._expired(part, mortal)
+            batch += self._expired(part, with_ttl)
             while len(batch) >= limits.BATCH_ITEMS_MAX:
                 await self._delete(batch[: limits.BATCH_ITEMS_MAX])
                 del batch[: limits.BATCH_ITEMS_MAX]
@@ -159,12 +159,12 @@ class ExpirySweeper:
         if batch:
             await self._delete(batch)
 
-    def _expired(self, part: int, mortal: Mapping[int, NamespaceEntry]) -> list[DeleteItem]:
+    def _expired(self, part: int, with_ttl: Mapping[int, NamespaceEntry]) -> list[DeleteItem]:
         machine = self._context.group.machine
         found = []
         for key, manifest in machine.manifests.items(part):
             namespace, block = split_key(key)
-            entry = None if manifest.deleted else mortal.get(namespace)
+            entry = None if manifest.deleted else with_ttl.get(namespace)
             if entry is None or not machine.ownership.owns(manifest.slot):
                 continue
             if manifest_ops.is_expired(entry, manifest, machine.clock_ms):

@@ -42,12 +42,15 @@ class PayloadReader:
         remote_bytes: bytes read from other zones.
     """
 
-    def __init__(self, context: StrongContext, lost: Callable[[PayloadId], None]) -> None:
+    def __init__(self, context: StrongContext, on_lost: Callable[[PayloadId], None]) -> None:
         self.remote_bytes = 0
         self._context = context
         self._store = context.store
-        self._lost = lost
-        self._known: tuple[bytes, Sequence[bytes]] = b"", ()  # cached: write ID, part digests
+        self._on_lost = on_lost
+        self._cached_digests: tuple[bytes, Sequence[bytes]] = (
+            b"",
+            (),
+        )  # cached: write ID, part digests
 
     async def read(
         self, manifest: Manifest, part: int, end: float
@@ -60,10 +63,13 @@ class PayloadReader:
         """
         payload_id = PayloadId(manifest.write_id, part)
         error: KvorumError | None = None
-        for ways in self._ways(manifest, payload_id, end):
+        for source in self._sources(manifest, payload_id, end):
             begun = False
             try:
-                async with aclosing(ways), aclosing(self._verified(ways, manifest, part)) as pieces:
+                async with (
+                    aclosing(source),
+                    aclosing(self._verified(source, manifest, part)) as pieces,
+                ):
                     async for piece in pieces:
                         yield piece
                         begun = True
@@ -75,60 +81,66 @@ class PayloadReader:
                 return
         raise error or UnavailableError("no reachable zone holds the payload")
 
-    def _ways(
+    def _sources(
         self, manifest: Manifest, payload_id: PayloadId, end: float
     ) -> list[AsyncGenerator[Payload | memoryview, None]]:
         found = []
         if self._store.find(payload_id) is not None:
-            found.append(self._own(payload_id))
+            found.append(self._from_store(payload_id))
         holders = [peer for peer in self._context.peers if manifest.zones >> peer.bit & 1]
         others = [peer for peer in self._context.peers if peer not in holders]
-        far = self._context.former(manifest.slot)  # the source of a recent migration
-        found += [self._from_peer(peer, payload_id, end) for peer in (*holders, *far, *others)]
+        migrated_from = self._context.source_peers(
+            manifest.slot
+        )  # the source of a recent migration
+        found += [
+            self._from_peer(peer, payload_id, end) for peer in (*holders, *migrated_from, *others)
+        ]
         return found
 
-    async def _own(self, payload_id: PayloadId) -> AsyncGenerator[Payload | memoryview, None]:
+    async def _from_store(
+        self, payload_id: PayloadId
+    ) -> AsyncGenerator[Payload | memoryview, None]:
         try:
             place = self._store.find(payload_id)
-            if place is not None and place.extent.room_bytes <= WHOLE_BYTES_MAX:
+            if place is not None and place.extent.disk_bytes <= WHOLE_BYTES_MAX:
                 payload, data = await self._store.load(payload_id)
                 yield payload
                 yield memoryview(data)
                 return
-            yield await self._store.head(payload_id)
-            async for piece in self._store.pieces(payload_id):
+            yield await self._store.read_header(payload_id)
+            async for piece in self._store.read_chunks(payload_id):
                 yield piece
         except ChecksumError:
             if self._store.find(payload_id) is not None:
-                await self._store.spoiled(payload_id)
-                self._lost(payload_id)
+                await self._store.remove_corrupt(payload_id)
+                self._on_lost(payload_id)
             raise
 
     async def _from_peer(
         self, peer: PeerClient, payload_id: PayloadId, end: float
     ) -> AsyncGenerator[Payload | memoryview, None]:
-        check: PayloadVerifier | None = None
+        verifier: PayloadVerifier | None = None
         left_s = max(end - time.monotonic(), 0.001)
         async with aclosing(peer.fetch(payload_id, left_s)) as pieces:
             async for piece in pieces:
                 if isinstance(piece, Payload):
-                    check = PayloadVerifier(piece)
-                elif check is not None:
-                    await self._store.work(partial(check.feed, piece))
+                    verifier = PayloadVerifier(piece)
+                elif verifier is not None:
+                    await self._store.run_in_thread(partial(verifier.feed, piece))
                     self.remote_bytes += piece.nbytes
                 yield piece
-        if check is not None:
-            check.finish()
+        if verifier is not None:
+            verifier.finish()
 
     async def _verified(
-        self, way: AsyncGenerator[Payload | memoryview, None], manifest: Manifest, part: int
+        self, source: AsyncGenerator[Payload | memoryview, None], manifest: Manifest, part: int
     ) -> AsyncGenerator[Payload | memoryview, None]:
         """Pass `source` through, buffering a small payload until all of it is verified."""
         held: list[Payload | memoryview] = []
         is_small = False
-        async for piece in way:
+        async for piece in source:
             if isinstance(piece, Payload):
-                await self._check_named(piece, manifest, part)
+                await self._check_manifest(piece, manifest, part)
                 is_small = piece.size_bytes <= WHOLE_BYTES_MAX
             held.append(piece)
             if not is_small:
@@ -138,15 +150,15 @@ class PayloadReader:
         for each in held:
             yield each
 
-    async def _check_named(self, payload: Payload, manifest: Manifest, part: int) -> None:
+    async def _check_manifest(self, payload: Payload, manifest: Manifest, part: int) -> None:
         """Raise `ChecksumError` unless `payload` is the one that the manifest references."""
-        is_it = payload.id == (manifest.write_id, part) and payload.parts == manifest.parts
+        matches = payload.id == (manifest.write_id, part) and payload.parts == manifest.parts
         if manifest.parts == 1:
-            is_it = is_it and payload.digest == manifest.digest
+            matches = matches and payload.digest == manifest.digest
         elif digests := await self._digests(manifest):
-            is_it = is_it and block_digest(digests) == manifest.digest
-            is_it = is_it and payload.digest == digests[part]
-        if not is_it:
+            matches = matches and block_digest(digests) == manifest.digest
+            matches = matches and payload.digest == digests[part]
+        if not matches:
             raise ChecksumError(
                 f"payload does not match part {part} of manifest {manifest.write_id.hex()}",
                 field="digest",
@@ -154,17 +166,17 @@ class PayloadReader:
 
     async def _digests(self, manifest: Manifest) -> Sequence[bytes]:
         """Return the digests of all parts, or nothing unless all are stored locally."""
-        write_id, digests = self._known  # the parts of a block are usually read together
+        write_id, digests = self._cached_digests  # the parts of a block are usually read together
         if write_id == manifest.write_id:
             return digests
         ids = [PayloadId(manifest.write_id, number) for number in range(manifest.parts)]
         if any(self._store.find(payload_id) is None for payload_id in ids):
             return ()
-        heads = await self._store.heads(ids)
+        heads = await self._store.read_headers(ids)
         digests = [head.digest for head in heads if head is not None]
         if len(digests) < manifest.parts:
             return ()
-        self._known = manifest.write_id, digests
+        self._cached_digests = manifest.write_id, digests
         return digests
 
 
@@ -187,7 +199,7 @@ class StrongGet:
     ) -> None:
         self._context = context
         self._machine = context.group.machine
-        self._source = source
+        self._reader = source
         self._entry = entry
         self._send = send
         self._end = end
@@ -205,7 +217,7 @@ class StrongGet:
         """
         found = [
             self._find(item)
-            if self._context.reads(item.block.slot, is_mapped=ours)
+            if self._context.serves_reads(item.block.slot, is_mapped=ours)
             else Miss.STALE_EPOCH
             for item, ours in zip(items, owned, strict=True)
         ]
@@ -231,16 +243,16 @@ class StrongGet:
         return manifest if item.part < manifest.parts else Miss.FINGERPRINT
 
     async def _send_item(self, index: int, item: cache_pb2.GetItem, manifest: Manifest) -> None:
-        sending: _PartSender | None = None
+        sender: _PartSender | None = None
         try:
-            async with aclosing(self._source.read(manifest, item.part, self._end)) as pieces:
+            async with aclosing(self._reader.read(manifest, item.part, self._end)) as pieces:
                 async for piece in pieces:
                     if isinstance(piece, Payload):
-                        sending = _PartSender(index, item, piece)
-                    elif sending is not None:
-                        await self._send_piece(index, sending, manifest, piece)
+                        sender = _PartSender(index, item, piece)
+                    elif sender is not None:
+                        await self._send_piece(index, sender, manifest, piece)
         except ChecksumError:
-            if sending is None or not sending.sent:
+            if sender is None or not sender.sent:
                 await self._send_miss(index, Miss.CHECKSUM)
             else:
                 frame = await self._open_frame()
@@ -248,23 +260,23 @@ class StrongGet:
                 frame.add(_NOTHING)
 
     async def _send_piece(
-        self, index: int, sending: _PartSender, manifest: Manifest, piece: memoryview
+        self, index: int, sender: _PartSender, manifest: Manifest, piece: memoryview
     ) -> None:
-        data = sending.wanted(piece)
+        data = sender.wanted(piece)
         while data.nbytes:
             frame = await self._open_frame()
             run = data[: frame.room]
-            chunk = frame.head.chunks.add(item=index, offset=sending.sent, length=run.nbytes)
+            chunk = frame.head.chunks.add(item=index, offset=sender.sent, length=run.nbytes)
             frame.add(run)
-            if not sending.sent:
+            if not sender.sent:
                 header = chunk.header
-                header.frame_sizes.extend(sending.frame_sizes)
-                header.frame_crc32c.extend(sending.frame_crc32c)
-                header.codec = sending.codec
+                header.frame_sizes.extend(sender.frame_sizes)
+                header.frame_crc32c.extend(sender.frame_crc32c)
+                header.codec = sender.codec
                 header.group = header.version = manifest.version
                 header.staleness_ms = self._staleness_ms or 0
-                frame.add(_NOTHING, FRAME_HEAD_BYTES * len(sending.frame_sizes))
-            sending.sent += run.nbytes
+                frame.add(_NOTHING, FRAME_HEAD_BYTES * len(sender.frame_sizes))
+            sender.sent += run.nbytes
             data = data[run.nbytes :]
 
     async def _send_miss(self, index: int, miss: Miss) -> None:

@@ -69,7 +69,7 @@ _ITEM_ERRORS: Final[dict[Outcome, tuple[type[KvorumError], str, float | None]]] 
     Outcome.FORBIDDEN: (UnavailableError, "too few zones hold the payload", STALE_S),
 }
 
-LOOK_S: Final = 0.005
+POLL_S: Final = 0.005
 """Polling interval while a slot is switching owners."""
 
 
@@ -153,14 +153,14 @@ async def read_barrier(context: StrongContext, slots: Collection[int], end: floa
         is_coming = any(passages.stage(slot) is MigrationStage.COMING for slot in slots)
         if not is_coming or time.monotonic() >= end:
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
-async def let_pass(context: StrongContext, slots: Collection[int], end: float) -> bool:
+async def wait_writable(context: StrongContext, slots: Collection[int], end: float) -> bool:
     """Wait while writes to `slots` are blocked; return False if `end` passes first."""
     is_awaited = context.group.machine.territory.is_awaited
     while any(is_awaited(slot) for slot in slots):
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         if time.monotonic() >= end:
             return False
     return True
@@ -188,21 +188,21 @@ async def submit_items(
     waiting = list(slots)
     while waiting:
         try:
-            answers = await attempt(waiting, max(end - time.monotonic(), 0.001))
+            results = await attempt(waiting, max(end - time.monotonic(), 0.001))
         except KvorumError as error:
             found.update(dict.fromkeys(waiting, error))
             break
-        answered = dict(zip(waiting, answers, strict=True))
+        answered = dict(zip(waiting, results, strict=True))
         found.update(answered)
         waiting = [index for index, one in answered.items() if one.outcome is Outcome.HELD]
-        if not await let_pass(context, {slots[index] for index in waiting}, end):
+        if not await wait_writable(context, {slots[index] for index in waiting}, end):
             break
     return found
 
 
 async def submit(
     context: StrongContext,
-    what: tuple[Kind, bytes],
+    command: tuple[Kind, bytes],
     slot: int,
     left_s: float,
     until_ms: int | None = None,
@@ -210,9 +210,9 @@ async def submit(
     """Like `Group.submit` for one slot, but waits while a migration blocks its writes."""
     end = time.monotonic() + left_s
     while True:
-        if not await let_pass(context, (slot,), end):
+        if not await wait_writable(context, (slot,), end):
             return Result(Outcome.HELD)
-        result = await context.group.submit(*what, end - time.monotonic(), until_ms=until_ms)
+        result = await context.group.submit(*command, end - time.monotonic(), until_ms=until_ms)
         if result.outcome is not Outcome.HELD:
             return result
 
@@ -235,7 +235,7 @@ def look_up(
     for index, key in enumerate(keys):
         if index % size == 0:
             is_broken = False
-            is_ours = context.reads(slot_of(key), is_mapped=shards[index] == shard)
+            is_ours = context.serves_reads(slot_of(key), is_mapped=shards[index] == shard)
         if not is_ours:
             stale = miss_value(Miss.STALE_EPOCH)
             states.append(cache_pb2.BlockState(miss=stale, shard=shards[index]))
@@ -262,7 +262,7 @@ def _state(context: StrongContext, manifest: Manifest, shard: int) -> cache_pb2.
     )
 
 
-def present(states: Sequence[cache_pb2.BlockState]) -> int:
+def present_prefix(states: Sequence[cache_pb2.BlockState]) -> int:
     """Return the length of the prefix of present blocks."""
     return next((at for at, state in enumerate(states) if state.miss), len(states))
 
@@ -275,7 +275,7 @@ def describe(
     stats = []
     for ref in refs:
         found: Manifest | Miss = Miss.STALE_EPOCH
-        if context.reads(ref.slot, is_mapped=True):
+        if context.serves_reads(ref.slot, is_mapped=True):
             found = find(machine, entry, ref.key)
         if isinstance(found, Miss):
             stats.append(cache_pb2.BlockStat(miss=miss_value(found)))
@@ -316,13 +316,13 @@ async def delete(
         return item_results(result, len(waiting))
 
     slots = dict(enumerate(ref.slot for ref in refs))
-    answers = await submit_items(context, slots, attempt, time.monotonic() + deadline_s)
+    results = await submit_items(context, slots, attempt, time.monotonic() + deadline_s)
     counts = []
     for index in slots:
-        answer = answers[index]
-        if isinstance(answer, KvorumError):
-            raise answer
-        if answer.outcome not in (Outcome.OK, Outcome.NOT_FOUND):
-            raise item_error(answer, f"blocks[{index}]")
-        counts.append(int(answer.outcome is Outcome.OK))
+        result_or_error = results[index]
+        if isinstance(result_or_error, KvorumError):
+            raise result_or_error
+        if result_or_error.outcome not in (Outcome.OK, Outcome.NOT_FOUND):
+            raise item_error(result_or_error, f"blocks[{index}]")
+        counts.append(int(result_or_error.outcome is Outcome.OK))
     return counts

@@ -88,10 +88,10 @@ async def stage_value(
     fanout = Fanout(context, [payload], time.monotonic() + deadline_s)
     try:
         for number, piece in enumerate(pieces):
-            bad = await fanout.take([PayloadChunk(0, number * _FRAME_BYTES, piece)])
+            bad = await fanout.write([PayloadChunk(0, number * _FRAME_BYTES, piece)])
             if bad:
                 raise bad[0]
-        await fanout.settle()
+        await fanout.wait_quorum()
         zones = fanout.zones(0)
         if zones.bit_count() < context.zones_min:
             raise fanout.error(0)
@@ -101,7 +101,7 @@ async def stage_value(
     return StagedValue(reference, until_ms)
 
 
-async def load_value(source: PayloadReader, value: NamedValue, deadline_s: float) -> bytes:
+async def load_value(reader: PayloadReader, value: NamedValue, deadline_s: float) -> bytes:
     """Return the verified bytes of a value that is stored as a payload.
 
     Raises:
@@ -114,7 +114,7 @@ async def load_value(source: PayloadReader, value: NamedValue, deadline_s: float
         raise InternalError("expected a payload reference, got an inline value")
     manifest = as_manifest(value, reference)
     end, data = time.monotonic() + deadline_s, bytearray()
-    async with aclosing(source.read(manifest, 0, end)) as pieces:
+    async with aclosing(reader.read(manifest, 0, end)) as pieces:
         async for piece in pieces:
             if not isinstance(piece, Payload):
                 data += piece
@@ -165,9 +165,9 @@ class WatchUpdate(NamedTuple):
 class NamedValueStore:
     """Reads, writes and watches the named values of this node's shard."""
 
-    def __init__(self, context: StrongContext, source: PayloadReader) -> None:
+    def __init__(self, context: StrongContext, reader: PayloadReader) -> None:
         self._context = context
-        self._source = source
+        self._reader = reader
         self._changes = ChangeNotifier(context.group)
 
     async def put(
@@ -204,8 +204,8 @@ class NamedValueStore:
         body = NamedPut(
             epoch, entry.number, entry.generation, name.slot, name.name, data, *when, ttl_ms
         ).encode()
-        what = Kind.PUT_NAMED, body
-        return _written(await submit(self._context, what, name.slot, left_s, until_ms))
+        command = Kind.PUT_NAMED, body
+        return _write_result(await submit(self._context, command, name.slot, left_s, until_ms))
 
     async def delete(self, name: ValueName, if_version: int, left_s: float) -> WriteResult:
         """Delete a value if it has `if_version`, or unconditionally if that is 0.
@@ -219,7 +219,9 @@ class NamedValueStore:
         body = NamedDelete(
             epoch, name.entry.number, name.slot, name.name, condition, if_version
         ).encode()
-        return _written(await submit(self._context, (Kind.DELETE_NAMED, body), name.slot, left_s))
+        return _write_result(
+            await submit(self._context, (Kind.DELETE_NAMED, body), name.slot, left_s)
+        )
 
     def find(self, name: ValueName) -> NamedValue | None:
         """Return this replica's value, which is linearizable right after a read barrier.
@@ -240,7 +242,7 @@ class NamedValueStore:
         Raises:
             KvorumError: no zone provided an intact copy in time.
         """
-        return await load_value(self._source, value, left_s) if value.is_reference else value.data
+        return await load_value(self._reader, value, left_s) if value.is_reference else value.data
 
     def page(
         self, entry: NamespaceEntry, prefix: str, after: str, count: int
@@ -262,8 +264,8 @@ class NamedValueStore:
         """Yield the changes after a revision (0 for now), and an empty update when idle."""
         start = named_key(entry.number, prefix)
         revision = after or self._context.group.machine.revision
-        pace = KeepaliveTimer()
-        async for machine in self._changes.rounds():
+        keepalive = KeepaliveTimer()
+        async for machine in self._changes.changes():
             while True:
                 changes = machine.feed.since(revision, CHANGES_MAX, start)
                 if changes is None:
@@ -273,7 +275,7 @@ class NamedValueStore:
                 more = len(changes) >= CHANGES_MAX
                 revision = changes[-1].revision if more else max(revision, machine.revision)
                 named = [one for one in changes if one.kind == NAMED]
-                if pace.is_due(has_news=bool(named)):
+                if keepalive.is_due(has_changes=bool(named)):
                     yield WatchUpdate(named, revision)
                 if not more:
                     break
@@ -285,13 +287,13 @@ def size_of(value: NamedValue) -> int:
     return len(value.data) if reference is None else reference.size_bytes
 
 
-def changed(change: Change) -> tuple[str, NamedValue | None]:
+def decode_change(change: Change) -> tuple[str, NamedValue | None]:
     """Decode a change into the name and the new value, which is None for a delete."""
     value = named_of(change.value) if change.value else None
     return change.name[4:].decode(), value
 
 
-def _written(result: Result) -> WriteResult:
+def _write_result(result: Result) -> WriteResult:
     match result.outcome:
         case Outcome.OK:
             return WriteResult(applied=True, version=Reader(result.body).u64())

@@ -91,7 +91,7 @@ class Payload:
         )
 
     @classmethod
-    def of_message(cls, message: strong_pb2.Payload, field: str = "payload") -> Payload:
+    def from_message(cls, message: strong_pb2.Payload, field: str = "payload") -> Payload:
         """Validate and convert a protobuf message.
 
         Raises:
@@ -158,7 +158,7 @@ class RecordHeader(NamedTuple):
     durable: int
 
 
-def room_bytes(size_bytes: int) -> int:
+def disk_bytes(size_bytes: int) -> int:
     """Round a record size up to whole granules."""
     return -(-size_bytes // GRANULE_BYTES) * GRANULE_BYTES
 
@@ -168,14 +168,14 @@ def head_bytes(payload: Payload) -> int:
     return _HEAD.size + payload.to_message().ByteSize() + (0 if payload.digest else _DIGEST_FIELD)
 
 
-def encode_head(payload: Payload, seal: int, batch: int, durable: int) -> bytes:
+def encode_header(payload: Payload, seal: int, batch: int, durable: int) -> bytes:
     """Encode a record header. `payload` must have its digest."""
     message = payload.to_message().SerializeToString(deterministic=True)
     start = _HEAD.pack(_MAGIC, len(message), batch, durable, 0)[:_UNSEALED]
     return start + _CRC.pack(crc32c(message, crc32c(start, seal))) + message
 
 
-def decode_head(data: bytes, seal: int) -> RecordHeader:
+def decode_header(data: bytes, seal: int) -> RecordHeader:
     """Decode a record header.
 
     Raises:
@@ -188,13 +188,13 @@ def decode_head(data: bytes, seal: int) -> RecordHeader:
     if len(message) != size or crc32c(message, crc32c(data[:_UNSEALED], seal)) != checksum:
         raise ChecksumError("payload record header is corrupt", field="payload")
     try:
-        found = Payload.of_message(strong_pb2.Payload.FromString(message))
+        found = Payload.from_message(strong_pb2.Payload.FromString(message))
     except (DecodeError, InvalidArgumentError) as error:
         raise ChecksumError("cannot decode payload record header", field="payload") from error
     return RecordHeader(found, _HEAD.size + size, batch, durable)
 
 
-def head_length(data: bytes) -> int:
+def header_length(data: bytes) -> int:
     """Return the unverified header length that `data` declares."""
     return min(int.from_bytes(data[4:8], "little") + _HEAD.size, HEAD_BYTES_MAX)
 

@@ -21,10 +21,10 @@ IDLE_MAX: Final = 16
 """Idle stage streams kept per peer."""
 IDLE_S: Final = 20.0
 """An idle stream is not reused after this long, because the peer may be about to close it."""
-PIECE_S: Final = 2.0
+CHUNK_TIMEOUT_S: Final = 2.0
 """Timeout for each chunk of a fetch."""
 
-Staging: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
+StageStream: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
 
 class PeerClient:
@@ -37,10 +37,10 @@ class PeerClient:
         self._metadata = channels.metadata
         channel = channels.open(member)
         self._stage = stage_frames(channel)
-        self._idle: list[tuple[Staging, float]] = []
+        self._idle: list[tuple[StageStream, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
 
-    def stage(self) -> Staging:
+    def stage(self) -> StageStream:
         """Take a stage stream from the pool or open one. The caller must release or cancel it."""
         while self._idle:
             call, since = self._idle.pop()
@@ -49,7 +49,7 @@ class PeerClient:
             call.cancel()
         return self._stage(metadata=self._metadata)
 
-    def keep(self, call: Staging) -> None:
+    def release(self, call: StageStream) -> None:
         """Return a stream to the pool. All payloads of its last staging must be durable."""
         if len(self._idle) < IDLE_MAX:
             self._idle.append((call, time.monotonic()))
@@ -73,7 +73,7 @@ class PeerClient:
             first = await self._next(call)
             if first is None or not first.head.HasField("head"):
                 raise ChecksumError(f"{self.member.name} sent no payload header", field="head")
-            payload = Payload.of_message(first.head.head, "head")
+            payload = Payload.from_message(first.head.head, "head")
             if payload.id != payload_id:
                 raise ChecksumError(f"{self.member.name} sent the wrong payload", field="head")
             yield payload
@@ -89,20 +89,20 @@ class PeerClient:
         self, call: grpc.aio.UnaryStreamCall[Any, Any]
     ) -> Frame[strong_pb2.FetchResponse] | None:
         try:
-            async with asyncio.timeout(PIECE_S):
+            async with asyncio.timeout(CHUNK_TIMEOUT_S):
                 frame: Any = await call.read()
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, self.member.name) from error
         except TimeoutError as error:
             raise UnavailableError(
-                f"{self.member.name} sent nothing for {PIECE_S:g} s", field="payload"
+                f"{self.member.name} sent nothing for {CHUNK_TIMEOUT_S:g} s", field="payload"
             ) from error
         except asyncio.CancelledError as error:
-            raise closed(self.member.name, error) from error
+            raise channel_closed(self.member.name, error) from error
         return None if frame is grpc.aio.EOF else frame
 
 
-def closed(name: str, error: asyncio.CancelledError) -> KvorumError:
+def channel_closed(name: str, error: asyncio.CancelledError) -> KvorumError:
     """Return the error for a call that was cancelled because its channel closed.
 
     Raises:

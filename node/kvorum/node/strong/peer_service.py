@@ -37,8 +37,8 @@ IDLE_S_MAX: Final = 60.0
 class StrongService(strong_pb2_grpc.StrongServiceServicer):
     """Handlers of `StrongService`. `store` raises `UnavailableError` until the store is open."""
 
-    def __init__(self, desk: ServiceContext, store: Callable[[], PayloadStore]) -> None:
-        self._desk = desk
+    def __init__(self, node: ServiceContext, store: Callable[[], PayloadStore]) -> None:
+        self._node = node
         self._open_store = store
         self._stages = ConcurrencyLimit("strong stages", STAGES_MAX)
         self._fetches = ConcurrencyLimit("strong fetches", FETCHES_MAX)
@@ -56,9 +56,9 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
     ) -> None:
         """Serve a sequence of stagings on one stream."""
         while (first := await self._first(requests)) is not None:
-            answer = await self.stage(first, requests, context)
-            await context.write(answer)
-            if not all(result.durable for result in answer.results):
+            response = await self.stage(first, requests, context)
+            await context.write(response)
+            if not all(result.durable for result in response.results):
                 # Leftover messages cannot be distinguished from the next staging, so drain the
                 # stream. The client must close it: gRPC may drop the response if we do.
                 while await _next(requests) is not None:
@@ -93,22 +93,22 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         with self._stages.enter():
             frame: Frame[strong_pb2.StageRequest] | None = first
             opening = _opening(first)
-            self._desk.gatekeeper.peer(opening.context, context)
+            self._node.authorizer.peer(opening.context, context)
             check_count(opening.payloads, limits.BATCH_ITEMS_MAX, "open.payloads")
             payloads = [
-                Payload.of_message(message, f"open.payloads[{index}]")
+                Payload.from_message(message, f"open.payloads[{index}]")
                 for index, message in enumerate(opening.payloads)
             ]
-            arriving = _StageReceiver(self._open_store(), payloads)
+            receiver = _StageReceiver(self._open_store(), payloads)
             try:
                 while frame is not None:
-                    await arriving.take(frame)
-                    frame = None if arriving.is_complete else await _next(requests)
-                results = await arriving.settle()
+                    await receiver.receive(frame)
+                    frame = None if receiver.is_complete else await _next(requests)
+                results = await receiver.results_when_durable()
             finally:
-                arriving.close()
+                receiver.close()
         return strong_pb2.StageResponse(
-            answerer=self._desk.lifecycle.answerer(),
+            answerer=self._node.lifecycle.answerer(),
             results=[
                 strong_pb2.StageResult(durable=True)
                 if error is None
@@ -122,7 +122,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
     ) -> None:
         """Stream one payload. A corrupt copy is removed and reported to the caller."""
         with self._fetches.enter():
-            self._desk.gatekeeper.peer(request.context, context)
+            self._node.authorizer.peer(request.context, context)
             check_range(len(request.write_id), WRITE_ID_BYTES, WRITE_ID_BYTES, "write_id")
             check_range(request.part, 0, limits.PARTS_MAX - 1, "part")
             payload_id = PayloadId(request.write_id, request.part)
@@ -130,14 +130,14 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             if store.find(payload_id) is None:
                 raise ChecksumError("payload not found", field="write_id")
             try:
-                head = await store.head(payload_id)
+                head = await store.read_header(payload_id)
                 frame = Frame(strong_pb2.FetchResponse(head=head.to_message()))
                 await context.write(frame)
-                async for piece in store.pieces(payload_id):
+                async for piece in store.read_chunks(payload_id):
                     await context.write(Frame(strong_pb2.FetchResponse(), pieces=[piece]))
             except ChecksumError:
                 if store.find(payload_id) is not None:
-                    await store.spoiled(payload_id)
+                    await store.remove_corrupt(payload_id)
                 raise
 
 
@@ -156,7 +156,7 @@ class _StageReceiver:
         """Whether every payload has been completed or rejected."""
         return len(self._finishing.keys() | self._results.keys()) == len(self._payloads)
 
-    async def take(self, frame: Frame[strong_pb2.StageRequest]) -> None:
+    async def receive(self, frame: Frame[strong_pb2.StageRequest]) -> None:
         """Process one message.
 
         Raises:
@@ -174,7 +174,7 @@ class _StageReceiver:
                 try:
                     await self._write(chunk.item, chunk.offset, data)
                 except KvorumError as error:
-                    self._refuse(chunk.item, error)
+                    self._reject(chunk.item, error)
         for end in frame.head.ends:
             check_range(end.item, 0, last, "ends.item")
             check_range(len(end.digest), DIGEST_BYTES, DIGEST_BYTES, "ends.digest")
@@ -187,36 +187,36 @@ class _StageReceiver:
                 self._store.begin(payload),
                 PayloadVerifier(payload, hashed=False),
             )
-        incoming, check = self._incoming[index]
+        incoming, verifier = self._incoming[index]
         if offset != incoming.written:
             raise InvalidArgumentError(
                 f"chunk out of order: expected offset {incoming.written}, got {offset}",
                 field="chunks.offset",
                 hint="send chunks in order and without gaps",
             )
-        await self._store.write(incoming, data, lambda: check.feed(data), inline=True)
+        await self._store.write(incoming, data, lambda: verifier.feed(data), inline=True)
 
     def _end(self, index: int, digest: bytes) -> None:
         if index in self._incoming and index not in self._results:
             finish = self._store.finish(self._incoming[index][0], digest)
             self._finishing.setdefault(index, asyncio.ensure_future(finish))
 
-    def _refuse(self, index: int, error: KvorumError) -> None:
+    def _reject(self, index: int, error: KvorumError) -> None:
         self._results[index] = error
         if index in self._incoming:
             self._store.abort(self._incoming[index][0])
 
-    async def settle(self) -> list[KvorumError | None]:
+    async def results_when_durable(self) -> list[KvorumError | None]:
         """Wait for the syncs and return each payload's error, or None if it is durable."""
         for index, task in self._finishing.items():
             try:
                 await task
             except KvorumError as error:
-                self._refuse(index, error)
+                self._reject(index, error)
             else:
                 self._results[index] = None
-        cut_short = UnavailableError("the payload is incomplete", field="chunks")
-        return [self._results.get(index, cut_short) for index in range(len(self._payloads))]
+        incomplete = UnavailableError("the payload is incomplete", field="chunks")
+        return [self._results.get(index, incomplete) for index in range(len(self._payloads))]
 
     def close(self) -> None:
         """Abort the payloads that are not being committed."""

@@ -45,7 +45,7 @@ GROUP_S: Final = 30.0
 
 STAGE_MS: Final = 90_000
 """How long after staging, in log time, a commit may reference a payload."""
-ANSWER_SHARE: Final = 0.9
+COMMIT_SHARE: Final = 0.9
 """Share of the remaining time that a commit may use, so that its result reaches the client."""
 PARTS_S: Final = 1.0
 """How long a part of a multi-part block waits for zones beyond the quorum."""
@@ -163,7 +163,7 @@ class Stored:
     zones: int = 0
 
 
-class _Placed(NamedTuple):
+class _StagingItem(NamedTuple):
     """An item being staged, with its part group if the block has several parts."""
 
     payload: Payload
@@ -200,24 +200,24 @@ class StrongPut:
         self._epoch = self._machine.ownership.epoch
         self._deadline_ms = context.group.now_ms + STAGE_MS
         self._present: list[int] = []
-        self._placed: dict[int, _Placed] = {}
+        self._staging: dict[int, _StagingItem] = {}
         for index, ours in enumerate(owned):
-            self._place(index, ours=ours)
-        self._at = {index: at for at, index in enumerate(self._placed)}
-        payloads = [placed.payload for placed in self._placed.values()]
+            self._plan(index, ours=ours)
+        self._at = {index: at for at, index in enumerate(self._staging)}
+        payloads = [staging.payload for staging in self._staging.values()]
         self.fanout = Fanout(context, payloads, end)
         self.confirmed: list[tuple[ConfirmItem, int]] = []
 
     # Staging
 
-    def _place(self, index: int, *, ours: bool) -> None:
+    def _plan(self, index: int, *, ours: bool) -> None:
         item = self._opening.items[index]
-        if not self._context.writes(item.block.slot, is_mapped=ours):
+        if not self._context.accepts_writes(item.block.slot, is_mapped=ours):
             self.results[index] = not_owned(index)
             return
         if (
             self._condition(item)[0] is Condition.IF_ABSENT
-            and self._context.reads(item.block.slot, is_mapped=ours)
+            and self._context.serves_reads(item.block.slot, is_mapped=ours)
             and isinstance(manifest_ops.find(self._machine, self._entry, item.block.key), Manifest)
         ):
             self._present.append(index)
@@ -245,7 +245,7 @@ class StrongPut:
             frame_crc32c=tuple(item.frame_crc32c),
             codec=item.codec,
         )
-        self._placed[index] = _Placed(payload, group, key)
+        self._staging[index] = _StagingItem(payload, group, key)
 
     def _condition(self, item: cache_pb2.PutItem) -> tuple[Condition, int]:
         condition = _CONDITIONS[self._opening.condition]
@@ -257,34 +257,34 @@ class StrongPut:
                 return Condition.IF_VERSION, manifest.version  # an expired block counts as absent
         return condition, 0
 
-    async def take(self, frame: Frame[cache_pb2.PutRequest]) -> None:
+    async def write(self, frame: Frame[cache_pb2.PutRequest]) -> None:
         """Stage the payload of one validated message.
 
         Raises:
             DeadlineError: too few zones accepted it in time.
         """
-        runs, start = [], 0
+        chunks, start = [], 0
         for chunk in frame.head.chunks:
             data = frame.payload[start : start + chunk.length]
             start += chunk.length
             if data.nbytes and chunk.item in self._at and chunk.item not in self.results:
-                runs.append(PayloadChunk(self._at[chunk.item], chunk.offset, data))
-        if runs:
-            bad = await self.fanout.take(runs)
-            indices = list(self._placed)
+                chunks.append(PayloadChunk(self._at[chunk.item], chunk.offset, data))
+        if chunks:
+            bad = await self.fanout.write(chunks)
+            indices = list(self._staging)
             self.results.update({indices[at]: error for at, error in bad.items()})
 
     # Committing
 
     async def finish(self) -> None:
         """Wait for the zones, then commit the items that reached a quorum."""
-        await self.fanout.settle()
-        if any(placed.group is not None for placed in self._placed.values()):
+        await self.fanout.wait_quorum()
+        if any(staging.group is not None for staging in self._staging.values()):
             # A block counts only zones that hold all its parts, so wait for every zone.
-            await self.fanout.rest(PARTS_S)
+            await self.fanout.wait_all(PARTS_S)
         items = {
             index: item
-            for index in self._placed
+            for index in self._staging
             if index not in self.results and (item := self._staged(index)) is not None
         }
         if items:
@@ -294,8 +294,8 @@ class StrongPut:
 
     def _staged(self, index: int) -> CommitItem | None:
         """Return an item's commit, or set its result and return None if there is none."""
-        placed, at = self._placed[index], self._at[index]
-        size = placed.payload.size_bytes
+        staging, at = self._staging[index], self._at[index]
+        size = staging.payload.size_bytes
         if at not in self.fanout.digests:
             self.results[index] = InvalidArgumentError(
                 "the item's payload is incomplete",
@@ -305,21 +305,21 @@ class StrongPut:
             return None
         zones = self.fanout.zones(at)
         if zones.bit_count() < self._context.zones_min:
-            self.results[index] = self._too_few(index, zones)
+            self.results[index] = self._quorum_error(index, zones)
             return None
         part = StagedPart(self.fanout.digests[at], size, zones)
-        if placed.group is None:
-            return self._item(index, placed, [part], zones)
-        placed.group.parts[placed.payload.id.part] = part
-        if len(placed.group.parts) < placed.payload.parts:
+        if staging.group is None:
+            return self._item(index, staging, [part], zones)
+        staging.group.parts[staging.payload.id.part] = part
+        if len(staging.group.parts) < staging.payload.parts:
             self.results[index] = Stored(cache_pb2.PUT_OUTCOME_STAGED)
             return None
-        self._groups.end(placed.key, placed.group)
-        parts = [placed.group.parts[number] for number in range(placed.payload.parts)]
-        return self._item(index, placed, parts, placed.group.zones)
+        self._groups.end(staging.key, staging.group)
+        parts = [staging.group.parts[number] for number in range(staging.payload.parts)]
+        return self._item(index, staging, parts, staging.group.zones)
 
     def _item(
-        self, index: int, placed: _Placed, parts: Sequence[StagedPart], zones: int
+        self, index: int, staging: _StagingItem, parts: Sequence[StagedPart], zones: int
     ) -> CommitItem:
         item = self._opening.items[index]
         condition, if_version = self._condition(item)
@@ -335,10 +335,10 @@ class StrongPut:
             slot=item.block.slot,
             generation=self._entry.generation,
             group=0,
-            write_id=placed.payload.id.write_id,
+            write_id=staging.payload.id.write_id,
         )
 
-    def _too_few(self, index: int, zones: int) -> KvorumError:
+    def _quorum_error(self, index: int, zones: int) -> KvorumError:
         error = self.fanout.error(self._at[index])
         if error.retryable:
             return error
@@ -349,7 +349,7 @@ class StrongPut:
         )
 
     async def _commit(self, items: dict[int, CommitItem]) -> None:
-        until_ms = min(self._placed[index].payload.deadline_ms for index in items)
+        until_ms = min(self._staging[index].payload.deadline_ms for index in items)
 
         async def attempt(waiting: Sequence[int], left_s: float) -> list[ItemResult]:
             body = encode_commit(self._epoch, [items[index] for index in waiting])
@@ -357,7 +357,7 @@ class StrongPut:
             return manifest_ops.item_results(result, len(waiting))
 
         slots = {index: item.slot for index, item in items.items()}
-        end = self._end - (self._end - time.monotonic()) * (1 - ANSWER_SHARE)
+        end = self._end - (self._end - time.monotonic()) * (1 - COMMIT_SHARE)
         answers = await manifest_ops.submit_items(self._context, slots, attempt, end)
         for index, answer in answers.items():
             if isinstance(answer, KvorumError):
@@ -388,7 +388,7 @@ class StrongPut:
         for index in self._present:
             block = self._opening.items[index].block
             found = manifest_ops.find(self._machine, self._entry, block.key)
-            if not self._context.reads(block.slot, is_mapped=True):
+            if not self._context.serves_reads(block.slot, is_mapped=True):
                 self.results[index] = not_owned(index)
             elif isinstance(found, Manifest):
                 self.results[index] = Stored(
@@ -399,12 +399,12 @@ class StrongPut:
                     "the block was removed during the store", field=f"open.items[{index}]"
                 )
 
-    async def rest(self) -> list[ConfirmItem]:
+    async def late_confirmations(self) -> list[ConfirmItem]:
         """Wait for the zones outside the quorum and return the confirmations for them."""
-        await self.fanout.rest()
+        await self.fanout.wait_all()
         gained = []
         for item, at in self.confirmed:
-            stored = self.results[list(self._placed)[at]]
+            stored = self.results[list(self._staging)[at]]
             known = stored.zones if isinstance(stored, Stored) else 0
             if more := self.fanout.zones(at) & ~known:
                 gained.append(item._replace(gained=more))
@@ -413,9 +413,9 @@ class StrongPut:
     def close(self) -> None:
         """Abort unfinished staging and remove its parts from their groups."""
         self.fanout.close()
-        for index, placed in self._placed.items():
-            if placed.group is not None and placed.payload.id.part not in placed.group.parts:
-                self._groups.leave(placed.key, placed.group, placed.payload.id.part)
+        for index, staging in self._staging.items():
+            if staging.group is not None and staging.payload.id.part not in staging.group.parts:
+                self._groups.leave(staging.key, staging.group, staging.payload.id.part)
             self.results.setdefault(
                 index, UnavailableError("the store was aborted", field=f"open.items[{index}]")
             )

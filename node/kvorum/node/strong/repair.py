@@ -39,7 +39,7 @@ from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 QUEUED_MAX: Final = 65_536
 """Maximum queued repairs. The periodic scan finds any that are dropped."""
 
-Subject: TypeAlias = tuple[int, bytes]
+EntryKey: TypeAlias = tuple[int, bytes]
 """An entry's kind, `BLOCK` or `NAMED`, and its key in the shard's state machine."""
 
 _LOG: Final = logging.getLogger(__name__)
@@ -63,13 +63,13 @@ FETCH_S: Final = 60.0
 _POLL_S: Final = 0.25
 _CHANGES: Final = 1_024
 
-TOGETHER: Final = 8
+FETCH_CONCURRENCY: Final = 8
 """Entries fetched concurrently during a migration."""
 STEP_ENTRIES: Final = 4_096
 """Entries scanned between yields to the event loop."""
-_ASK_S: Final = 5.0
+_PROBE_S: Final = 5.0
 
-REST_S: Final = 1_800.0
+SCRUB_INTERVAL_S: Final = 1_800.0
 """Delay before the first scrub and between scrubs."""
 
 
@@ -77,25 +77,25 @@ class RepairQueue:
     """Entries to repair and the monotonic time at which each is due."""
 
     def __init__(self) -> None:
-        self._times: dict[Subject, float] = {}
+        self._times: dict[EntryKey, float] = {}
 
-    def add(self, subject: Subject) -> None:
+    def add(self, entry: EntryKey) -> None:
         """Queue an entry as due now, unless it is already scheduled."""
-        self._set(subject, self._times.get(subject, 0.0))
+        self._set(entry, self._times.get(entry, 0.0))
 
-    def put(self, subject: Subject, due: float | None) -> None:
+    def put(self, entry: EntryKey, due: float | None) -> None:
         """Reschedule an entry, or remove it if `due` is None."""
-        self._times.pop(subject, None)
+        self._times.pop(entry, None)
         if due is not None:
-            self._set(subject, due)
+            self._set(entry, due)
 
-    def _set(self, subject: Subject, due: float) -> None:
-        if subject in self._times or len(self._times) < QUEUED_MAX:
-            self._times[subject] = due
+    def _set(self, entry: EntryKey, due: float) -> None:
+        if entry in self._times or len(self._times) < QUEUED_MAX:
+            self._times[entry] = due
 
-    def due(self, now: float) -> list[Subject]:
+    def due(self, now: float) -> list[EntryKey]:
         """Return the due entries. They stay queued until `put` removes them."""
-        return [subject for subject, due in self._times.items() if due <= now]
+        return [entry for entry, due in self._times.items() if due <= now]
 
 
 class ZoneConfirmer:
@@ -146,48 +146,48 @@ class PayloadRepair:
     """Follows the log and scans the manifests for payloads that this zone lacks."""
 
     def __init__(
-        self, context: StrongContext, source: PayloadReader, confirmer: ZoneConfirmer
+        self, context: StrongContext, reader: PayloadReader, confirmer: ZoneConfirmer
     ) -> None:
         self.fetched = 0
         self._context = context
         self._machine = context.group.machine
-        self._source = source
+        self._reader = reader
         self._confirmer = confirmer
         self._revision = self._machine.revision
-        self._agenda = RepairQueue()
-        self._again = asyncio.Event()
+        self._queue = RepairQueue()
+        self._scan_requested = asyncio.Event()
 
-    def soon(self) -> None:
+    def request_scan(self) -> None:
         """Start a scan now, because a local payload was lost."""
-        self._again.set()
+        self._scan_requested.set()
 
     async def run(self) -> NoReturn:
         """Repair until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._rounds(), name="strong repair scan")
+            tasks.create_task(self._scan_loop(), name="strong repair scan")
             while True:
-                self._hear()
-                await self._work()
+                self._poll_changes()
+                await self._repair_due()
                 await asyncio.sleep(_POLL_S)
 
     # Finding missing payloads
 
-    async def _rounds(self) -> NoReturn:
+    async def _scan_loop(self) -> NoReturn:
         while True:
-            self._again.clear()
+            self._scan_requested.clear()
             for part in range(PARTS):
                 for key, manifest in list(self._machine.manifests.items(part)):
-                    if self._is_wanting(manifest):
-                        self._agenda.add((BLOCK, key))
+                    if self._needs_repair(manifest):
+                        self._queue.add((BLOCK, key))
                 await asyncio.sleep(STEP_S if len(self._machine.manifests) > PARTS else 0)
             for key, record in named_records(self._machine):
-                if self._wants_named(record):
-                    self._agenda.add((NAMED, key))
+                if self._named_needs_repair(record):
+                    self._queue.add((NAMED, key))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ROUND_S):
-                    await self._again.wait()
+                    await self._scan_requested.wait()
 
-    def _hear(self) -> None:
+    def _poll_changes(self) -> None:
         """Queue repairs for the changes applied since the last call."""
         # The machine's revision can go back when a snapshot replaces its state.
         self._revision = min(self._revision, self._machine.revision)
@@ -195,29 +195,29 @@ class PayloadRepair:
             changes = self._machine.feed.since(self._revision, _CHANGES)
             if changes is None:
                 self._revision = self._machine.revision
-                self._again.set()
+                self._scan_requested.set()
                 return
             if not changes:
                 return
             for change in changes:
-                self._take(change)
+                self._on_change(change)
             self._revision = changes[-1].revision
 
-    def _take(self, change: Change) -> None:
+    def _on_change(self, change: Change) -> None:
         if change.kind == BLOCK:
-            is_wanting = self._is_wanting(manifest_of(change.value))
+            needs_repair = self._needs_repair(manifest_of(change.value))
         else:
-            is_wanting = bool(change.value) and self._wants_named(change.value)
+            needs_repair = bool(change.value) and self._named_needs_repair(change.value)
         # A newer version restarts the delay: its payload is still being delivered too.
-        due = time.monotonic() + DELAY_S if is_wanting else None
-        self._agenda.put((change.kind, change.name), due)
+        due = time.monotonic() + DELAY_S if needs_repair else None
+        self._queue.put((change.kind, change.name), due)
 
-    def _is_wanting(self, manifest: Manifest) -> bool:
-        if manifest.deleted or not self._is_settled(manifest):
+    def _needs_repair(self, manifest: Manifest) -> bool:
+        if manifest.deleted or not self._owns(manifest):
             return False
         return not manifest.zones & self._context.own_bit or bool(self.missing(manifest))
 
-    def _is_settled(self, manifest: Manifest) -> bool:
+    def _owns(self, manifest: Manifest) -> bool:
         """Whether this shard owns the slot. Incoming slots are fetched at the migration's rate."""
         return self._machine.ownership.owns(manifest.slot)
 
@@ -226,33 +226,33 @@ class PayloadRepair:
         store = self._context.store
         return [each for each in payload_ids(manifest) if store.find(each) is None]
 
-    def _wants_named(self, record: bytes) -> bool:
+    def _named_needs_repair(self, record: bytes) -> bool:
         found = named_payload(NAMED, record)
-        return found is not None and self._is_settled(found) and bool(self.missing(found))
+        return found is not None and self._owns(found) and bool(self.missing(found))
 
     # Fetching them
 
-    async def _work(self) -> None:
-        for kind, key in self._agenda.due(time.monotonic()):
-            self._agenda.put((kind, key), None)
+    async def _repair_due(self) -> None:
+        for kind, key in self._queue.due(time.monotonic()):
+            self._queue.put((kind, key), None)
             try:
-                await self.mend(kind, key)
+                await self.repair(kind, key)
             except ArenaFullError as error:
                 _LOG.warning("payload repair stopped, the store is full: %s", error)
                 return
             except KvorumError as error:
                 _LOG.info("payload repair failed: %s", error)
 
-    async def mend(self, kind: int, key: bytes) -> None:
+    async def repair(self, kind: int, key: bytes) -> None:
         """Fetch the missing payloads of a block or named value.
 
         Raises:
             ArenaFullError: the store is full.
             KvorumError: no zone could provide a payload.
         """
-        await (self._mend_block(key) if kind == BLOCK else self._mend_named(key))
+        await (self._repair_block(key) if kind == BLOCK else self._repair_named(key))
 
-    async def _mend_block(self, key: bytes) -> None:
+    async def _repair_block(self, key: bytes) -> None:
         manifest = self._machine.manifests.find(key)
         if manifest is None:
             return
@@ -260,7 +260,7 @@ class PayloadRepair:
         own = self._context.own_bit
         for payload_id in self.missing(manifest):
             try:
-                await self._bring(manifest, payload_id)
+                await self._fetch_payload(manifest, payload_id)
             except ArenaFullError:
                 raise
             except KvorumError:
@@ -271,7 +271,7 @@ class PayloadRepair:
         if not manifest.zones & own:
             self._confirmer.add([ConfirmItem(namespace, block, manifest.version, own)])
 
-    async def _mend_named(self, key: bytes) -> None:
+    async def _repair_named(self, key: bytes) -> None:
         namespace, name = split_key(key)
         value = self._machine.value(namespace, name.decode())
         reference = None if value is None else value.reference
@@ -279,32 +279,32 @@ class PayloadRepair:
             return
         manifest = as_manifest(value, reference)
         for payload_id in self.missing(manifest):
-            await self._bring(manifest, payload_id)
+            await self._fetch_payload(manifest, payload_id)
 
-    async def _bring(self, manifest: Manifest, payload_id: PayloadId) -> None:
+    async def _fetch_payload(self, manifest: Manifest, payload_id: PayloadId) -> None:
         """Fetch one payload into the local store."""
         store, incoming = self._context.store, None
         end = time.monotonic() + FETCH_S
         payload: Payload | None = None
         try:
-            async for piece in self._source.read(manifest, payload_id.part, end):
+            async for piece in self._reader.read(manifest, payload_id.part, end):
                 if isinstance(piece, Payload):
-                    payload = _arrived(piece, self._context.group.now_ms)
+                    payload = _with_local_deadline(piece, self._context.group.now_ms)
                     incoming = store.begin(payload)
                 elif incoming is not None:
                     await store.write(incoming, piece)
             if incoming is not None and payload is not None:
-                await self._keep(incoming, payload)
+                await self._finish(incoming, payload)
         finally:
             if incoming is not None:
                 store.abort(incoming)
 
-    async def _keep(self, incoming: IncomingPayload, payload: Payload) -> None:
+    async def _finish(self, incoming: IncomingPayload, payload: Payload) -> None:
         await self._context.store.finish(incoming, payload.digest)
         self.fetched += 1
 
 
-def _arrived(payload: Payload, now_ms: int) -> Payload:
+def _with_local_deadline(payload: Payload, now_ms: int) -> Payload:
     """Cap a fetched payload's deadline at the current log time.
 
     It is already committed, and its original deadline may be in another shard's log time.
@@ -326,13 +326,13 @@ class MigrationFetcher:
             The number of entries that still lack a payload, excluding those lost everywhere.
         """
         machine, bits = self._context.group.machine, slot_export.encode_slot_set(slots)
-        limiter, left, looked = RateLimiter(bytes_per_s), 0, 0
+        limiter, left, scanned = RateLimiter(bytes_per_s), 0, 0
         for number in range(slot_export.SECTIONS):
             kind, rows = slot_export.read_section(machine, number, bits)
             found = ((key, named_payload(kind, record)) for key, record in rows)
             lacking = [(key, one) for key, one in found if one and self._repair.missing(one)]
-            for start in range(0, len(lacking), TOGETHER):
-                batch, begun = lacking[start : start + TOGETHER], time.monotonic()
+            for start in range(0, len(lacking), FETCH_CONCURRENCY):
+                batch, begun = lacking[start : start + FETCH_CONCURRENCY], time.monotonic()
                 if begun >= end:
                     left += len(batch)
                     continue
@@ -340,9 +340,9 @@ class MigrationFetcher:
                 left += done.count(False)
                 due = begun + limiter.reserve(sum(one.size_bytes for _, one in batch), begun)
                 await asyncio.sleep(max(min(due, end) - time.monotonic(), 0))
-            looked += slot_export.section_size(machine, number)
-            if looked >= STEP_ENTRIES:
-                looked = 0
+            scanned += slot_export.section_size(machine, number)
+            if scanned >= STEP_ENTRIES:
+                scanned = 0
                 await asyncio.sleep(0)
         return left
 
@@ -350,7 +350,7 @@ class MigrationFetcher:
         """Fetch one entry's missing payloads; return False if a retry may succeed."""
         try:
             async with asyncio.timeout(max(end - time.monotonic(), 0.001)):
-                await self._repair.mend(kind, key)
+                await self._repair.repair(kind, key)
         except ChecksumError:
             if not await self._is_lost(named):
                 return False
@@ -362,7 +362,7 @@ class MigrationFetcher:
 
     async def _is_lost(self, named: Manifest) -> bool:
         """Whether every member of both shards reports that it lacks the payload."""
-        peers = (*self._context.peers, *self._context.former(named.slot))
+        peers = (*self._context.peers, *self._context.source_peers(named.slot))
         missing = self._repair.missing(named)
         answers = [await _lacks(peer, missing[0]) for peer in peers if missing]
         return bool(answers) and all(answers)
@@ -371,7 +371,7 @@ class MigrationFetcher:
 async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
     """Whether a member definitely has no intact copy of a payload."""
     try:
-        async with aclosing(peer.fetch(payload_id, _ASK_S)) as pieces:
+        async with aclosing(peer.fetch(payload_id, _PROBE_S)) as pieces:
             async for _ in pieces:
                 pass
     except ChecksumError:
@@ -388,20 +388,20 @@ class Scrubber:
         self, store: PayloadStore, lost: Callable[[PayloadId], None], bytes_per_s: int
     ) -> None:
         self._store = store
-        self._lost = lost
+        self._on_lost = lost
         self._limiter = RateLimiter(bytes_per_s)
 
     async def run(self) -> NoReturn:
         """Go on until cancelled."""
         while True:
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(SCRUB_INTERVAL_S)
             try:
-                wrong = await self.pass_once()
+                corrupt = await self.pass_once()
             except KvorumError as error:
                 _LOG.info("payload scrub failed: %s", error)
                 continue
-            if wrong:
-                _LOG.warning("scrub found corrupt payloads: count=%d", wrong)
+            if corrupt:
+                _LOG.warning("scrub found corrupt payloads: count=%d", corrupt)
 
     async def pass_once(self) -> int:
         """Verify every payload and return the number of corrupt ones.
@@ -409,16 +409,16 @@ class Scrubber:
         Raises:
             PayloadDiskError: the disk failed.
         """
-        wrong = 0
-        for payload_id in self._store.places.ids():
+        corrupt = 0
+        for payload_id in self._store.index.ids():
             if self._store.find(payload_id) is None:
                 continue  # removed during the scan
             try:
-                async for piece in self._store.pieces(payload_id):
+                async for piece in self._store.read_chunks(payload_id):
                     await asyncio.sleep(self._limiter.reserve(len(piece), time.monotonic()))
             except ChecksumError:
                 if self._store.find(payload_id) is not None:
-                    await self._store.spoiled(payload_id)
-                    self._lost(payload_id)
-                    wrong += 1
-        return wrong
+                    await self._store.remove_corrupt(payload_id)
+                    self._on_lost(payload_id)
+                    corrupt += 1
+        return corrupt

@@ -36,7 +36,7 @@ from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 
 TIER_STRONG: Final = 2
-FOLLOW_MAX: Final = 16
+BACKGROUND_PUTS_MAX: Final = 16
 """Completed stores that may still be waiting for zones outside the quorum."""
 BARRIER_SHARE: Final = 0.8
 """Share of a call's timeout for its read barrier, so that an error still reaches the client."""
@@ -56,21 +56,21 @@ class StrongTier:
 
     def __init__(self, context: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
         self.context = context
-        self.source = PayloadReader(context, self._lost)
-        self.naming = NamedValueStore(context, self.source)
+        self.reader = PayloadReader(context, self._on_lost)
+        self.named_values = NamedValueStore(context, self.reader)
         self._shard = shard
         self._groups = PartGroups(time.monotonic)
         self._confirmer = ZoneConfirmer(context)
-        self._repair = PayloadRepair(context, self.source, self._confirmer)
-        self.arrivals = MigrationFetcher(context, self._repair)
+        self._repair = PayloadRepair(context, self.reader, self._confirmer)
+        self.migration_fetcher = MigrationFetcher(context, self._repair)
         self._collector = PayloadCollector(context)
         self._expiry = ExpirySweeper(context)
         self._scrubber = None
         if scrub_bytes_per_s:
-            self._scrubber = Scrubber(context.store, self._lost, scrub_bytes_per_s)
-        self._following: set[asyncio.Task[None]] = set()
+            self._scrubber = Scrubber(context.store, self._on_lost, scrub_bytes_per_s)
+        self._background_puts: set[asyncio.Task[None]] = set()
         self._applied_at = time.monotonic()
-        context.group.subscribe(self._hear)
+        context.group.subscribe(self._on_event)
 
     async def run(self) -> NoReturn:
         """Run the background tasks until cancelled."""
@@ -83,13 +83,13 @@ class StrongTier:
                     tasks.create_task(self._scrubber.run(), name="strong scrubber")
                 await self._repair.run()
         finally:
-            for task in self._following:
+            for task in self._background_puts:
                 task.cancel()
 
-    def _lost(self, _payload_id: PayloadId) -> None:
-        self._repair.soon()
+    def _on_lost(self, _payload_id: PayloadId) -> None:
+        self._repair.request_scan()
 
-    def _hear(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         if isinstance(event, AppliedThrough):
             self._applied_at = time.monotonic()
 
@@ -113,13 +113,13 @@ class StrongTier:
             "strong_payloads_collected": self._collector.collected,
             "strong_payloads_fetched": self._repair.fetched,
             "strong_blocks_expired": self._expiry.expired,
-            "strong_disk_failed": int(store.broken is not None),
-            "strong_remote_bytes": self.source.remote_bytes,
+            "strong_disk_failed": int(store.failure is not None),
+            "strong_remote_bytes": self.reader.remote_bytes,
         }
 
     # Reads
 
-    async def settle(
+    async def prepare_read(
         self,
         consistency: common_pb2.ReadConsistency.ValueType,
         left_s: float,
@@ -158,7 +158,7 @@ class StrongTier:
         self, entry: NamespaceEntry, send: Send, end: float, staleness_ms: int | None
     ) -> StrongGet:
         """Create a `Get` call. Run it right after `prepare_read`."""
-        return StrongGet(self.context, self.source, entry, send, end, staleness_ms=staleness_ms)
+        return StrongGet(self.context, self.reader, entry, send, end, staleness_ms=staleness_ms)
 
     # Writes
 
@@ -178,27 +178,27 @@ class StrongTier:
             KvorumError: nothing was stored.
         """
         put = StrongPut(self.context, self._groups, entry, opening, owned, end)
-        is_followed = False
+        in_background = False
         try:
             async for frame in frames:
-                await put.take(frame)
+                await put.write(frame)
                 del frame  # release it before the next one is read
             await put.finish()
             results = [put.results[index] for index in range(len(opening.items))]
-            if len(self._following) < FOLLOW_MAX:
-                task = asyncio.ensure_future(self._follow(put))
-                self._following.add(task)
-                task.add_done_callback(self._following.discard)
-                is_followed = True
+            if len(self._background_puts) < BACKGROUND_PUTS_MAX:
+                task = asyncio.ensure_future(self._confirm_late_zones(put))
+                self._background_puts.add(task)
+                task.add_done_callback(self._background_puts.discard)
+                in_background = True
         finally:
-            if not is_followed:
+            if not in_background:
                 put.close()
         return results
 
-    async def _follow(self, put: StrongPut) -> None:
+    async def _confirm_late_zones(self, put: StrongPut) -> None:
         """Confirm the zones that finish after the response was sent."""
         try:
-            self._confirmer.add(await put.rest())
+            self._confirmer.add(await put.late_confirmations())
         finally:
             put.close()
 
@@ -292,11 +292,11 @@ class StrongHost:
             peers,
             view.namespaces.get,
             view.namespaces.values,
-            self._far,
+            self._remote_peers,
         )
         self._tier = StrongTier(context, self._member.shard, self._config.scrub_max)
 
-    def _far(self, shard: int) -> Sequence[PeerClient]:
+    def _remote_peers(self, shard: int) -> Sequence[PeerClient]:
         """Return the members of another shard, nearest first."""
         found = self._peers.get(shard)
         if found is None:

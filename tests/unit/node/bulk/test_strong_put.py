@@ -14,7 +14,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeEr
 from kvorum.node.bulk import strong_put
 from kvorum.node.bulk.strong_put import Handing
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
-from kvorum.node.handover import Handed, Handover
+from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.client import Areas
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import Client, Rig, item, refused, running
@@ -32,14 +32,14 @@ class Control:
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.areas = Areas()
         self.areas.open(near)
-        self.told: asyncio.Queue[Handover | int] = asyncio.Queue()
+        self.told: asyncio.Queue[ForwardedPut | int] = asyncio.Queue()
         self.handing = Handing(far, self.told.put_nowait)
         self.far = far
 
-    async def store(self) -> Handover:
+    async def store(self) -> ForwardedPut:
         """Return the next store."""
         told = await self.told.get()
-        assert isinstance(told, Handover)
+        assert isinstance(told, ForwardedPut)
         return told
 
 
@@ -72,7 +72,7 @@ async def test_a_store_is_carried_out_where_its_bytes_can_be_read() -> None:
             with pytest.raises(TypeError):
                 found[0] = 1
             assert (told.namespace.name, told.fingerprint_digest) == ("strong", OPAQUE.digest())
-            control.handing.answered(Handed(told.number, (STORED,)))
+            control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
             assert await asking == [STORED]
             shown.add(told.area)
         client.close()
@@ -89,7 +89,7 @@ async def test_a_store_goes_on_without_its_client() -> None:
         assert await control.told.get() == told.area
         control.areas.forget(told.area)
         assert len(found) == len(DATA)  # whoever reads keeps it
-        control.handing.answered(Handed(told.number, (STORED,)))
+        control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
 
 
 async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
         told = await control.store()
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
-        control.handing.answered(Handed(told.number, (STORED,)))
+        control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
         assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
 
 
@@ -119,10 +119,10 @@ async def test_no_more_bytes_are_under_way_than_may_be_staged() -> None:
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
         for one in told:
-            control.handing.answered(Handed(one.number, (STORED,)))
+            control.handing.answered(ForwardedPutResult(one.number, (STORED,)))
             assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
         asking = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
-        control.handing.answered(Handed((await control.store()).number, (STORED,)))
+        control.handing.answered(ForwardedPutResult((await control.store()).number, (STORED,)))
         assert await asking == [STORED]
 
 

@@ -35,7 +35,9 @@ class Rig:
     def hear(self, *skews_ms: int) -> None:
         """Hear members whose clocks differ so much from what this one's was at the start."""
         for number, skew_ms in enumerate(skews_ms):
-            self.times.heard(f"n{number}", self.clock.now_ms() + skew_ms - 10, took_ms=20)
+            self.times.record_sample(
+                f"n{number}", self.clock.now_ms() + skew_ms - 10, round_trip_ms=20
+            )
 
 
 @pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])

@@ -28,21 +28,21 @@ def test_numbers_are_those_of_the_wire() -> None:
 
 def test_only_the_others_are_known() -> None:
     members, _ = made()
-    assert members.knows(PEER)
-    assert not members.knows("kvorum-a-0")
-    assert not members.knows("nobody")
+    assert members.is_peer(PEER)
+    assert not members.is_peer("kvorum-a-0")
+    assert not members.is_peer("nobody")
 
 
 def test_a_member_is_unknown_then_up_then_down_then_up_again() -> None:
     members, time = made()
     assert members.state(PEER) is MemberState.UNKNOWN
-    members.heard(PEER, 7, draining=False)
+    members.record_response(PEER, 7, draining=False)
     assert members.state(PEER) is MemberState.UP
     time.pass_ms(3_000)
     assert members.state(PEER) is MemberState.UP
     time.pass_ms(1)
     assert members.state(PEER) is MemberState.DOWN
-    members.heard(PEER, 7, draining=True)
+    members.record_response(PEER, 7, draining=True)
     assert members.state(PEER) is MemberState.DRAINING
 
 
@@ -54,23 +54,23 @@ def test_a_member_that_never_answers_goes_down() -> None:
 
 def test_a_member_that_calls_and_does_not_answer_goes_down() -> None:
     members, time = made()
-    members.heard(PEER, 7, draining=False)
+    members.record_response(PEER, 7, draining=False)
     time.pass_ms(3_001)
-    assert not members.called(PEER, 7, draining=False)
+    assert not members.record_request(PEER, 7, draining=False)
     assert members.state(PEER) is MemberState.DOWN
-    assert members.called(PEER, 9, draining=False)
+    assert members.record_request(PEER, 9, draining=False)
     assert members.incarnation(PEER) == 9
     with pytest.raises(IncarnationError):
-        members.called(PEER, 7, draining=False)
+        members.record_request(PEER, 7, draining=False)
 
 
 def test_a_new_life_is_news_and_an_old_one_is_a_ghost() -> None:
     members, _ = made()
-    assert members.heard(PEER, 7, draining=False)
-    assert not members.heard(PEER, 7, draining=False)
-    assert members.heard(PEER, 9, draining=False)
+    assert members.record_response(PEER, 7, draining=False)
+    assert not members.record_response(PEER, 7, draining=False)
+    assert members.record_response(PEER, 9, draining=False)
     with pytest.raises(IncarnationError) as caught:
-        members.heard(PEER, 7, draining=True)
+        members.record_response(PEER, 7, draining=True)
     assert caught.value.limit == "at least 9"
     assert members.incarnation(PEER) == 9
     assert members.state(PEER) is MemberState.UP

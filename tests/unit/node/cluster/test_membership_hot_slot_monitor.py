@@ -30,19 +30,19 @@ async def until(holds: Callable[[], bool]) -> None:
 async def test_the_engine_hears_of_this_shards_hot_slots_until_those_who_say_so_are_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hot_slot_monitor, "LOOK_S", 0.001)
+    monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 0.001)
     made, hot = stand(), HotSlots()
     membership = Membership(FILE.map, "kvorum-a-0", made.driver.clock, 3_000, hot)
-    membership.heard("kvorum-b-0", 1, draining=False)
-    hot.heard("kvorum-b-0", (OURS, THEIRS))
+    membership.record_response("kvorum-b-0", 1, draining=False)
+    hot.record_report("kvorum-b-0", (OURS, THEIRS))
     running = asyncio.ensure_future(
         HotSlotMonitor(membership, ServedSlots(0, FILE.map, _untold), made.near).run()
     )
     try:
-        await until(lambda: hot.here == (OURS,))
+        await until(lambda: hot.served == (OURS,))
         assert made.driver.engine._state.demand.slots == {OURS}
         made.time.pass_ms(3_001)
-        await until(lambda: hot.here == ())
+        await until(lambda: hot.served == ())
         assert hot.slots == made.driver.engine._state.demand.slots == set()
     finally:
         running.cancel()

@@ -52,27 +52,27 @@ def test_whoever_reads_the_copies_keeps_the_slot_hot_when_its_home_reads_nothing
     """Method: all readers are in one zone, and the only copy was in another."""
     home, reader = HotSlots(), HotSlots()
     home.measure([(5, ENOUGH)], ENOUGH, 1)
-    reader.heard("home", home.own)
+    reader.record_report("home", home.own)
     reader.measure([(5, ENOUGH // 3)], ENOUGH // 3, 1)
-    home.heard("reader", reader.own)
+    home.record_report("reader", reader.own)
     home.measure([], 0, 0)
-    reader.heard("home", home.own)
+    reader.record_report("home", home.own)
     assert home.own == set()
     assert home.slots == reader.slots == {5}
     reader.measure([], 0, 0)
-    home.heard("reader", reader.own)
+    home.record_report("reader", reader.own)
     assert home.slots == reader.slots == set()
-    assert home.tellers == ()
+    assert home.reporters == ()
 
 
 def test_nobody_is_told_of_more_slots_than_a_node_may_name() -> None:
     hot = HotSlots()
-    hot.heard("other", [1 << 20, *range(2 * HOT_MAX)])
+    hot.record_report("other", [1 << 20, *range(2 * HOT_MAX)])
     assert hot.slots == set(range(HOT_MAX - 1))
 
 
 def test_who_takes_no_part_says_and_hears_nothing() -> None:
     hot = HotSlots(enabled=False)
     hot.measure([(5, ENOUGH)], ENOUGH, 1)
-    hot.heard("other", [5])
+    hot.record_report("other", [5])
     assert hot.own == hot.slots == set()

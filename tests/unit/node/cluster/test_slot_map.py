@@ -32,20 +32,20 @@ class Told:
         self.maps.append(cluster_map)
 
 
-def at(atlas: ClusterMapStore) -> tuple[int, SlotMap]:
-    return atlas.map.epoch, atlas.map.slots
+def at(map_store: ClusterMapStore) -> tuple[int, SlotMap]:
+    return map_store.map.epoch, map_store.map.slots
 
 
 async def test_it_goes_by_what_is_newer_and_tells_the_data_process(tmp_path: Path) -> None:
     told = Told()
-    atlas = ClusterMapStore(CLUSTER, tmp_path, told)
-    assert at(atlas) == (1, FIRST)
-    await atlas.adopt(1, ALL_0)  # what founds the group is what founded this node
+    map_store = ClusterMapStore(CLUSTER, tmp_path, told)
+    assert at(map_store) == (1, FIRST)
+    await map_store.adopt(1, ALL_0)  # what founds the group is what founded this node
     assert told.maps == []
-    await atlas.adopt(3, ALL_1)
-    await atlas.adopt(2, ALL_0)
-    assert at(atlas) == (3, ALL_1)
-    assert told.maps == [atlas.map]
+    await map_store.adopt(3, ALL_1)
+    await map_store.adopt(2, ALL_0)
+    assert at(map_store) == (3, ALL_1)
+    assert told.maps == [map_store.map]
 
 
 async def test_a_node_started_again_knows_the_newest_map(tmp_path: Path) -> None:
@@ -71,35 +71,35 @@ async def test_nothing_is_obeyed_that_the_data_process_has_not_heard(tmp_path: P
     """Both halves of a node must place alike: who tells the atlas tries again."""
     told = Told()
     told.deaf = True
-    atlas = ClusterMapStore(CLUSTER, tmp_path, told)
+    map_store = ClusterMapStore(CLUSTER, tmp_path, told)
     with pytest.raises(UnavailableError):
-        await atlas.adopt(2, ALL_1)
-    assert at(atlas) == (1, FIRST)
+        await map_store.adopt(2, ALL_1)
+    assert at(map_store) == (1, FIRST)
     told.deaf = False
-    await atlas.adopt(2, ALL_1)
-    assert at(atlas) == (2, ALL_1)
+    await map_store.adopt(2, ALL_1)
+    assert at(map_store) == (2, ALL_1)
     assert len(told.maps) == 1
 
 
 async def test_a_map_counts_even_if_the_disk_refuses(tmp_path: Path) -> None:
-    atlas = ClusterMapStore(CLUSTER, tmp_path / "missing", Told())
-    await atlas.adopt(2, ALL_1)
-    assert at(atlas) == (2, ALL_1)
+    map_store = ClusterMapStore(CLUSTER, tmp_path / "missing", Told())
+    await map_store.adopt(2, ALL_1)
+    assert at(map_store) == (2, ALL_1)
 
 
 async def test_owners_without_members_are_refused(tmp_path: Path) -> None:
-    atlas = ClusterMapStore(CLUSTER, tmp_path, Told())
-    await atlas.adopt(2, SlotMap((2,) * limits.SLOTS))
-    assert at(atlas) == (1, FIRST)
+    map_store = ClusterMapStore(CLUSTER, tmp_path, Told())
+    await map_store.adopt(2, SlotMap((2,) * limits.SLOTS))
+    assert at(map_store) == (1, FIRST)
 
 
 async def test_who_waits_for_a_newer_map_gets_it(tmp_path: Path) -> None:
-    atlas = ClusterMapStore(CLUSTER, tmp_path, Told())
-    waiting = [asyncio.ensure_future(atlas.after(epoch)) for epoch in (1, 1, 2)]
+    map_store = ClusterMapStore(CLUSTER, tmp_path, Told())
+    waiting = [asyncio.ensure_future(map_store.wait_newer(epoch)) for epoch in (1, 1, 2)]
     await asyncio.sleep(0)
-    await atlas.adopt(2, ALL_0)
-    assert await asyncio.gather(*waiting[:2]) == [atlas.map] * 2
+    await map_store.adopt(2, ALL_0)
+    assert await asyncio.gather(*waiting[:2]) == [map_store.map] * 2
     assert not waiting[2].done()
-    await atlas.adopt(3, ALL_1)
+    await map_store.adopt(3, ALL_1)
     assert (await waiting[2]).epoch == 3
-    assert (await atlas.after(0)).epoch == 3
+    assert (await map_store.wait_newer(0)).epoch == 3

@@ -24,7 +24,7 @@ class Shard:
     def __init__(self, shard: int) -> None:
         self.told: list[SlotMap] = []
         self.deaf = False
-        self.standing = ServedSlots(shard, FIRST, self._tell)
+        self.served_slots = ServedSlots(shard, FIRST, self._tell)
 
     async def _tell(self, slots: SlotMap) -> None:
         if self.deaf:
@@ -32,7 +32,7 @@ class Shard:
         self.told.append(slots)
 
     async def come_to(self, step: MoveStep) -> None:
-        await self.standing.shift(NUMBER, MoveEntry(NUMBER, BATCH, step, 0))
+        await self.served_slots.update_move(NUMBER, MoveEntry(NUMBER, BATCH, step, 0))
 
 
 async def test_both_shards_serve_a_slot_from_the_first_step_until_it_is_over() -> None:
@@ -40,16 +40,16 @@ async def test_both_shards_serve_a_slot_from_the_first_step_until_it_is_over() -
     for step in list(MoveStep)[:7]:
         for one in (source, target, other):
             if step is MoveStep.SWITCH:
-                await one.standing.adopt(AFTER)
+                await one.served_slots.adopt(AFTER)
             await one.come_to(step)
-        serving = [one.standing.serves(3) for one in (source, target, other)]
+        serving = [one.served_slots.serves(3) for one in (source, target, other)]
         is_under_way = step in COPYING | SWITCHED
         owner = [step < MoveStep.SWITCH, step >= MoveStep.SWITCH]
         assert serving == [*([True, True] if is_under_way else owner), False]
-        assert source.standing.onward == ({3: 1} if is_under_way else {})
-        assert target.standing.onward == {}
-    assert other.standing.moves == {}
-    assert [one.standing.slots for one in (source, target)] == [AFTER.slots] * 2
+        assert source.served_slots.forward_targets == ({3: 1} if is_under_way else {})
+        assert target.served_slots.forward_targets == {}
+    assert other.served_slots.moves == {}
+    assert [one.served_slots.slots for one in (source, target)] == [AFTER.slots] * 2
 
 
 async def test_a_cancelled_slot_is_the_sources_alone() -> None:
@@ -57,18 +57,18 @@ async def test_a_cancelled_slot_is_the_sources_alone() -> None:
     for step in (MoveStep.PREPARE, MoveStep.COPY, MoveStep.CANCEL):
         await source.come_to(step)
         await target.come_to(step)
-    assert (source.standing.serves(3), target.standing.serves(3)) == (True, False)
+    assert (source.served_slots.serves(3), target.served_slots.serves(3)) == (True, False)
 
 
 async def test_who_leaves_slots_serves_them_no_more_and_still_hands_on_what_comes() -> None:
     source = Shard(0)
-    await source.standing.adopt(AFTER)
+    await source.served_slots.adopt(AFTER)
     await source.come_to(MoveStep.CLEAN)
-    await source.standing.leave(NUMBER)
-    assert not source.standing.serves(3)
-    assert source.standing.onward == {3: 1}
-    await source.standing.shift(NUMBER, None)
-    assert source.standing.onward == {}
+    await source.served_slots.release(NUMBER)
+    assert not source.served_slots.serves(3)
+    assert source.served_slots.forward_targets == {3: 1}
+    await source.served_slots.update_move(NUMBER, None)
+    assert source.served_slots.forward_targets == {}
 
 
 async def test_nothing_counts_here_before_the_data_process_knows_it() -> None:
@@ -76,8 +76,8 @@ async def test_nothing_counts_here_before_the_data_process_knows_it() -> None:
     target.deaf = True
     with pytest.raises(UnavailableError):
         await target.come_to(MoveStep.PREPARE)
-    assert not target.standing.serves(3)
+    assert not target.served_slots.serves(3)
     target.deaf = False
     await target.come_to(MoveStep.PREPARE)
-    assert target.standing.serves(3)
+    assert target.served_slots.serves(3)
     assert [slots.owner(3) for slots in target.told] == [1]

@@ -81,14 +81,14 @@ class Follower:
         self.moves[number] = entry
 
     async def _source(self, revision: int) -> AsyncIterator[ControlUpdate]:
-        async for step in self.feeding.steps(revision):
+        async for step in self.feeding.updates(revision):
             if self.cut:
                 raise UnavailableError("the stream broke")
             yield step
 
     async def obeys(self, control: Control) -> None:
         async with asyncio.timeout(PATIENCE_S):
-            await self.view.reached(control.machine.revision)
+            await self.view.wait_applied(control.machine.revision)
 
     def names(self) -> set[str]:
         records = self.stand.near.records()
@@ -190,12 +190,12 @@ async def test_whoever_is_too_far_behind_is_told_of_the_whole_state() -> None:
 async def test_a_large_state_comes_in_pieces_and_counts_when_all_are_there(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control_view, "STEP_BYTES_MAX", 600)
+    monkeypatch.setattr(control_view, "UPDATE_BYTES_MAX", 600)
     control = Control()
     names = {f"ns-{number}" for number in range(20)}
     for name in sorted(names):
         control.create(name)
-    steps = ControlFeed(cast("Any", control)).steps(0)
+    steps = ControlFeed(cast("Any", control)).updates(0)
     pieces = [await anext(steps)]
     while pieces[-1].more:
         pieces.append(await anext(steps))

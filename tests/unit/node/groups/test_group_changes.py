@@ -13,7 +13,7 @@ from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Out
 from kvorum.consensus.machines.command import NOBODY
 from kvorum.consensus.machines.control.commands import create_namespace
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate
-from kvorum.node.groups.group import QUIET_S
+from kvorum.node.groups.group import KEEPALIVE_S
 from kvorum.node.strong.named_values import NamedValueStore, WatchUpdate
 from tests.unit.node.stand import OPAQUE
 
@@ -55,7 +55,7 @@ async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
     steps: list[ControlUpdate] = []
 
     async def follow() -> None:
-        async for step in ControlFeed(cast("Any", control)).steps(0):
+        async for step in ControlFeed(cast("Any", control)).updates(0):
             steps.append(step)  # noqa: PERF401  # one at a time
 
     began = time.monotonic()
@@ -69,7 +69,7 @@ async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
             await asyncio.sleep(0)
         news = len([step for step in steps if step.changes])
         assert news == 2
-        assert len(steps) <= news + (time.monotonic() - began) / QUIET_S
+        assert len(steps) <= news + (time.monotonic() - began) / KEEPALIVE_S
         while steps[-1].changes:  # nothing happens, and that is told too
             await asyncio.sleep(0.01)
     following.cancel()
@@ -78,10 +78,10 @@ async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
 async def test_watchers_of_values_do_not_hear_of_what_is_none_of_theirs() -> None:
     control = Control()
     told: list[WatchUpdate] = []
-    naming = NamedValueStore(cast("Any", SimpleNamespace(group=control)), cast("Any", None))
+    named_values = NamedValueStore(cast("Any", SimpleNamespace(group=control)), cast("Any", None))
 
     async def watch() -> None:
-        async for one in naming.watch(cast("Any", SimpleNamespace(number=1)), "", 0):
+        async for one in named_values.watch(cast("Any", SimpleNamespace(number=1)), "", 0):
             told.append(one)  # noqa: PERF401  # one at a time
 
     began = time.monotonic()
@@ -90,7 +90,7 @@ async def test_watchers_of_values_do_not_hear_of_what_is_none_of_theirs() -> Non
         while not told:
             await asyncio.sleep(0)
         await control.change_nothing()
-        assert len(told) <= 1 + (time.monotonic() - began) / QUIET_S
+        assert len(told) <= 1 + (time.monotonic() - began) / KEEPALIVE_S
         last = control.machine.revision
         while told[-1].revision != last:  # who goes on elsewhere begins behind what it has seen
             await asyncio.sleep(0.01)

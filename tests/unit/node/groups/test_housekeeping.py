@@ -31,7 +31,7 @@ class Leader:
 
     def __init__(self, log: Shard) -> None:
         self.term = 1
-        self.barriers = self.looks = 0
+        self.barriers = self.rounds = 0
         self.kinds: list[Kind] = []
         self._log = log
 
@@ -40,7 +40,7 @@ class Leader:
         return self._log.machine
 
     def status(self) -> Any:
-        self.looks += 1
+        self.rounds += 1
         return SimpleNamespace(term=self.term)
 
     async def barrier(self, _deadline_s: float) -> None:
@@ -55,21 +55,21 @@ class Leader:
 
 
 class Decides:
-    async def decide(self, *_: object) -> tuple[Result, None]:
+    async def submit(self, *_: object) -> tuple[Result, None]:
         return Result(Outcome.OK), None
 
 
-async def _until_looked(leader: Leader, looks: int) -> None:
-    end = leader.looks + looks
+async def _until_looked(leader: Leader, rounds: int) -> None:
+    end = leader.rounds + rounds
     async with asyncio.timeout(PATIENCE_S):
-        while leader.looks < end:
+        while leader.rounds < end:
             await asyncio.sleep(0)
 
 
 async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(housekeeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
     log = Shard(ShardMachine())
     log.own()
     log.commit(block(1), block(2 << 32), block(3 << 32, generation=2))  # each in a part of its own
@@ -77,12 +77,13 @@ async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
     groups = SimpleNamespace(
         control=None, shard=leader, all=lambda: [leader], view=SimpleNamespace(namespaces={})
     )
-    atlas = SimpleNamespace(
-        map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)), after=lambda _: asyncio.Event().wait()
+    map_store = SimpleNamespace(
+        map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)),
+        wait_newer=lambda _: asyncio.Event().wait(),
     )
     keeping = Housekeeper(
-        cast("Any", groups), cast("Any", Decides()), cast("Any", atlas), (), LocalNode(MEMBER, 1),
-        cast("Any", None),
+        cast("Any", groups), cast("Any", Decides()), cast("Any", map_store), (),
+        LocalNode(MEMBER, 1), cast("Any", None),
     )  # fmt: skip
     task = asyncio.create_task(keeping.run())
     try:

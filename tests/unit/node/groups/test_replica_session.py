@@ -136,7 +136,7 @@ async def test_a_node_that_counts_another_time_than_the_group_opens_a_session(
     net = Net()
     net.machine.clock_ms = 1_000_000
     net.session = Session(net.propose, lambda: net.machine.clock_ms + ahead_ms)
-    await net.session._opened(asyncio.get_running_loop().time() + DEADLINE_S)
+    await net.session._open(asyncio.get_running_loop().time() + DEADLINE_S)
 
 
 async def test_a_session_that_ended_behind_an_open_attempt_leaves_it_unknown() -> None:

@@ -14,9 +14,9 @@ PATIENCE_S = 30.0
 
 async def test_who_waits_for_an_index_goes_on_when_it_is_applied() -> None:
     applied = AppliedIndex(5)
-    await applied.reached(5)
-    later, last = (asyncio.ensure_future(applied.reached(index)) for index in (7, 9))
-    gone = asyncio.ensure_future(applied.reached(7))
+    await applied.wait_applied(5)
+    later, last = (asyncio.ensure_future(applied.wait_applied(index)) for index in (7, 9))
+    gone = asyncio.ensure_future(applied.wait_applied(7))
     await asyncio.sleep(0)
     gone.cancel()
     applied.advance(6)

@@ -234,9 +234,9 @@ class World:
             return
 
         group = SimpleNamespace(machine=self.shards[shard].machine, barrier=barrier)
-        host = SimpleNamespace(tier=SimpleNamespace(ground=SimpleNamespace(group=group)))
-        gatekeeper = SimpleNamespace(peer=lambda *_: None)
-        service = PassageService(cast("Any", gatekeeper), cast("Any", host))
+        host = SimpleNamespace(tier=SimpleNamespace(context=SimpleNamespace(group=group)))
+        authorizer = SimpleNamespace(peer=lambda *_: None)
+        service = PassageService(cast("Any", authorizer), cast("Any", host))
         request = strong_pb2.ExportSlotsRequest(slots=slots, after_revision=after)
         await service.ExportSlots(request, cast("Any", SimpleNamespace(write=write)))
         for answer in answers:

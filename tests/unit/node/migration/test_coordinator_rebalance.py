@@ -18,14 +18,14 @@ CALL_S = 10.0
 HALF = limits.SLOTS // 2
 
 
-def rebalancing(control: Control | None) -> Rebalancer:
-    ground = cast("Any", SimpleNamespace(groups=SimpleNamespace(control=control)))
-    return Rebalancer(ground)
+def rebalancer(control: Control | None) -> Rebalancer:
+    context = cast("Any", SimpleNamespace(groups=SimpleNamespace(control=control)))
+    return Rebalancer(context)
 
 
 async def test_a_plan_is_shown_made_followed_and_cancelled() -> None:
     control = Control()
-    asked = rebalancing(control)
+    asked = rebalancer(control)
     shown = await asked.rebalance(RebalanceTarget(remove=(1,)), CALL_S, dry_run=True)
     assert sum(len(batch.slots) for batch in shown) == HALF
     assert control.log.entries == []
@@ -45,22 +45,22 @@ async def test_a_plan_is_shown_made_followed_and_cancelled() -> None:
 
 async def test_a_plan_that_would_move_nothing_is_none() -> None:
     control = Control()
-    assert await rebalancing(control).rebalance(RebalanceTarget(), CALL_S) == ()
-    assert context.throttle_of(control.machine) == context.BYTES_PER_S
+    assert await rebalancer(control).rebalance(RebalanceTarget(), CALL_S) == ()
+    assert context.rate_limit_of(control.machine) == context.BYTES_PER_S
 
 
 async def test_who_is_no_member_of_the_control_group_says_so() -> None:
     with pytest.raises(UnavailableError, match="not a member"):
-        await rebalancing(None).state(CALL_S)
+        await rebalancer(None).state(CALL_S)
 
 
 def test_shards_that_cannot_take_slots_are_refused() -> None:
     members = [Member(f"{zone}0", zone, 0, f"h{zone}:1") for zone in "ab"]
     members.append(Member("a1", "a", 1, "h:2"))
     known = ClusterMap("c", 1, tuple(members), SlotMap((0,) * limits.SLOTS))
-    with pytest.raises(InvalidArgumentError, match="nobody in b"):
+    with pytest.raises(InvalidArgumentError, match="no member in b"):
         planned_moves(known, RebalanceTarget(add=(1,)))
-    with pytest.raises(InvalidArgumentError, match="no shard 2"):
+    with pytest.raises(InvalidArgumentError, match="unknown shard 2"):
         planned_moves(known, RebalanceTarget(add=(2,)))
     with pytest.raises(InvalidArgumentError, match="no shards"):
         planned_moves(known, RebalanceTarget(remove=(0,)))

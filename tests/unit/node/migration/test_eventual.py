@@ -11,7 +11,7 @@ import pytest
 from kvorum.core.errors import UnavailableError
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration import eventual
-from kvorum.node.migration.eventual import FEW, EventualMigrator
+from kvorum.node.migration.eventual import MISSING_TOLERATED, EventualMigrator
 from kvorum.placement import Action, Batch, ClusterMap, Member, MoveStep, SlotMap
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence
@@ -40,13 +40,15 @@ class Cluster:
         self.cut_short = 0
         self.away: set[str] = set()
         control = SimpleNamespace(machine=SimpleNamespace(revision=9))
-        ground = SimpleNamespace(
+        context = SimpleNamespace(
             standing=SimpleNamespace(map=ClusterMap("c", 1, MEMBERS, SlotMap.even(3))),
-            groups=SimpleNamespace(control=control, calls=SimpleNamespace(settle=self._settle)),
+            groups=SimpleNamespace(
+                control=control, client=SimpleNamespace(wait_applied=self._settle)
+            ),
             lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
             membership=SimpleNamespace(state=self._state),
         )
-        self.mover = EventualMigrator(cast("Any", ground), cast("Any", self))
+        self.mover = EventualMigrator(cast("Any", context), cast("Any", self))
 
     def _state(self, name: str) -> MemberState:
         assert name != MEMBERS[0].name, "nobody watches itself"
@@ -60,14 +62,14 @@ class Cluster:
         self.cut_short -= 1
         return self.cut_short >= 0
 
-    async def bring(self, member: Member, _: Order, scope: Any, share: int = 1) -> Any:
+    async def backfill(self, member: Member, _: Order, scope: Any, share: int = 1) -> Any:
         self.asked.append((member.name, f"{SCOPES.Name(scope)[12:]}/{share}"))
         is_look = scope == SCOPES.BRING_SCOPE_ALL and self.lacking
         entries = self.lacking.pop(0) if is_look else 0
         more = scope != SCOPES.BRING_SCOPE_DELETES and self._more()
         return shard_pb2.BringResponse(entries=entries, more=more)
 
-    async def leave(self, member: Member, _: Order) -> Any:
+    async def drop_slots(self, member: Member, _: Order) -> Any:
         self.asked.append((member.name, "leave"))
         return shard_pb2.LeaveResponse(more=self._more())
 
@@ -81,7 +83,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr(eventual, "REST_S", 0.0)
+    monkeypatch.setattr(eventual, "GRACE_S", 0.0)
     return Cluster()
 
 
@@ -104,15 +106,15 @@ async def test_each_zone_brings_its_blocks_with_its_share_of_the_rate(cluster: C
 
 async def test_who_fails_ends_what_the_others_do(cluster: Cluster) -> None:
     """Else they go on beside whatever the driver orders next."""
-    bring, cluster.cut_short = cluster.bring, 1_000
+    backfill, cluster.cut_short = cluster.backfill, 1_000
 
     async def fail_in_b(member: Member, *rest: Any) -> Any:
         if member.zone == "b":
             raise UnavailableError("gone")
         await asyncio.sleep(0)
-        return await bring(member, *rest)
+        return await backfill(member, *rest)
 
-    cast("Any", cluster).bring = fail_in_b
+    cast("Any", cluster).backfill = fail_in_b
     with pytest.raises(UnavailableError):
         await cluster.carry_out(Action.CARRY)
     await asyncio.sleep(0)
@@ -126,7 +128,7 @@ async def test_who_fails_ends_what_the_others_do(cluster: Cluster) -> None:
     ("lacking", "rounds"),
     [
         ([], 1),
-        ([FEW // 2] * 2, 1),
+        ([MISSING_TOLERATED // 2] * 2, 1),
         ([99, 1, 1, 1], 2),
         ([99, 0] * 2, 2),
         ([99, 0, 50, 0, 60, 0], 3),

@@ -46,7 +46,7 @@ class Node:
     def __init__(self) -> None:
         self.away: set[str] = set()
         standing = SimpleNamespace(
-            map=ClusterMap("c", 1, MEMBERS, SlotMap.even(2)), onward={SLOT: 1}
+            map=ClusterMap("c", 1, MEMBERS, SlotMap.even(2)), forward_targets={SLOT: 1}
         )
         ground = SimpleNamespace(
             standing=standing,
@@ -58,7 +58,7 @@ class Node:
         self.bridges = MigrationStreams(cast("Any", ground))
         self.bringing = Backfill(cast("Any", ground), self.bridges)
         self.links = {member.name: Link() for member in MEMBERS}
-        cast("Any", self.bridges).link = lambda member: self.links[member.name]
+        cast("Any", self.bridges).stream_to = lambda member: self.links[member.name]
 
     def state(self, name: str) -> MemberState:
         return MemberState.DOWN if name in self.away else MemberState.UP
@@ -96,7 +96,7 @@ async def test_nothing_counts_as_brought_if_nobody_is_there_to_take_it() -> None
     node = Node()
     node.away = {"a1", "b1", "c1"}
     with pytest.raises(UnavailableError):
-        await node.bringing.blocks(BackfillRequest([SLOT], 1, 1, lambda: None))
+        await node.bringing.send_blocks(BackfillRequest([SLOT], 1, 1, lambda: None))
 
 
 class Full:
@@ -105,10 +105,10 @@ class Full:
     def __init__(self) -> None:
         self.taken: list[object] = []
         self.offer = self.taken.append
-        self.pipe = ReplicationQueue(100, 100)  # what goes in is out again at once
+        self.queue = ReplicationQueue(100, 100)  # what goes in is out again at once
 
-    async def missing(self, *_: object, for_good: bool) -> AsyncIterator[tuple[Replicate, ...]]:
-        assert for_good
+    async def missing(self, *_: object, releasing: bool) -> AsyncIterator[tuple[Replicate, ...]]:
+        assert releasing
         yield block(SLOT), block(SLOT)
         yield (block(SLOT),)
 
@@ -126,10 +126,10 @@ async def test_it_comes_to_an_end_though_nothing_stays_there(
         node.links[name] = cast("Any", full)
         node.bringing._comparers[name] = cast("Any", full)
     for order, zone_only, wanted in ((1, True, 3), (1, False, 9), (2, True, 3)):
-        cargo = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, for_good=True, order=(7, order))
+        cargo = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True, order=(7, order))
         full.taken.clear()
         calls = 1
-        while (await node.bringing.blocks(cargo, zone_only=zone_only)).more:
+        while (await node.bringing.send_blocks(cargo, zone_only=zone_only)).more:
             calls += 1
             assert calls <= wanted + 1
         assert (len(full.taken), calls) == (wanted, wanted + 1)
@@ -152,7 +152,7 @@ async def test_slots_are_let_go_at_the_right_step_after_what_came_late_was_hande
     async def blocks(cargo: BackfillRequest, *, zone_only: bool = False) -> BackfillResult:
         assert (cargo.shard, driver.blocks) == (1, 3)
         # What the owner evicted since, or nobody remembers a delete of, does not come back.
-        assert cargo.for_good == (moves[7].step is MoveStep.VERIFY)
+        assert cargo.releasing == (moves[7].step is MoveStep.VERIFY)
         assert not zone_only
         return brought.pop()
 
@@ -162,26 +162,28 @@ async def test_slots_are_let_go_at_the_right_step_after_what_came_late_was_hande
     left: list[int] = []
     moves = {7: SimpleNamespace(batch=Batch(0, 1, (SLOT,)), step=MoveStep.VERIFY)}
     ground = SimpleNamespace(
-        standing=SimpleNamespace(moves=moves, leave=leave),
+        standing=SimpleNamespace(moves=moves, release=leave),
         driver=driver,
         lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
     )
-    departing = MigrationExecutor(cast("Any", ground), cast("Any", SimpleNamespace(blocks=blocks)))
+    departing = MigrationExecutor(
+        cast("Any", ground), cast("Any", SimpleNamespace(send_blocks=blocks))
+    )
 
     def order(step: MoveStep, serial: int) -> shard_pb2.MoveOrder:
         return shard_pb2.MoveOrder(batch=7, step=step, token=1, serial=serial)
 
     for step in (MoveStep.VERIFY, MoveStep.CLEAN):  # ours still, or it has not been heard of
         with pytest.raises(UnavailableError):
-            await departing.leave(order(step, 1))
+            await departing.drop_slots(order(step, 1))
     scope = shard_pb2.BringScope.BRING_SCOPE_ALL
-    assert (await departing.bring(order(MoveStep.VERIFY, 1), scope)).more
+    assert (await departing.backfill(order(MoveStep.VERIFY, 1), scope)).more
     brought.append(BackfillResult(1, more=True))
     moves[7].step = MoveStep.CLEAN
-    assert await departing.leave(order(MoveStep.CLEAN, 2))
+    assert await departing.drop_slots(order(MoveStep.CLEAN, 2))
     assert (left, driver.blocks) == ([7], 3)
     brought.append(BackfillResult(0, more=False))
-    assert not await departing.leave(order(MoveStep.CLEAN, 2))
+    assert not await departing.drop_slots(order(MoveStep.CLEAN, 2))
     assert driver.blocks == 0
     with pytest.raises(InvalidArgumentError):
-        await departing.leave(order(MoveStep.CLEAN, 1))
+        await departing.drop_slots(order(MoveStep.CLEAN, 1))

@@ -22,7 +22,7 @@ MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in r
 OURS, THEIRS, MOVING = slot("a"), slot("b"), slot("c")
 
 
-class Bringing:
+class FakeBackfill:
     """Notes what is brought to whom, in two turns."""
 
     def __init__(self) -> None:
@@ -30,16 +30,16 @@ class Bringing:
         self.deletes_of: list[tuple[int, list[int]]] = []
         self.is_cut = False
 
-    async def deletes(self, cargo: BackfillRequest) -> int:
+    async def send_tombstones(self, request: BackfillRequest) -> int:
         if self.is_cut:
             raise UnavailableError("the other shard is not there")
-        self.deletes_of.append((cargo.shard, list(cargo.slots)))
+        self.deletes_of.append((request.shard, list(request.slots)))
         return 1
 
-    async def blocks(self, cargo: BackfillRequest) -> BackfillResult:
+    async def send_blocks(self, request: BackfillRequest) -> BackfillResult:
         if self.is_cut:
             raise UnavailableError("the other shard is not there")
-        self.brought.append((cargo.shard, list(cargo.slots)))
+        self.brought.append((request.shard, list(request.slots)))
         return BackfillResult(1, more=len(self.brought) == 1)
 
 
@@ -47,43 +47,43 @@ async def tell(_: SlotMap) -> None:
     """Stand for the data process."""
 
 
-async def node(bringing: Bringing) -> tuple[OrphanCleanup, Stand]:
+async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, Stand]:
     """Return a node of shard 0 with a block in three slots, of which it owns one."""
     made = stand()
     define(made.driver.engine, "chat")
     for word in "abc":
         put(made.driver.engine, "chat", word)
     owners = [int(at in (THEIRS, MOVING)) for at in range(limits.SLOTS)]
-    standing = ServedSlots(0, ClusterMap("c", 1, MEMBERS, SlotMap(tuple(owners))), tell)
-    await standing.shift(1, MoveEntry(1, Batch(0, 1, (MOVING,)), MoveStep.CLEAN, 0))
-    await standing.leave(1)
-    ground = SimpleNamespace(
+    served_slots = ServedSlots(0, ClusterMap("c", 1, MEMBERS, SlotMap(tuple(owners))), tell)
+    await served_slots.update_move(1, MoveEntry(1, Batch(0, 1, (MOVING,)), MoveStep.CLEAN, 0))
+    await served_slots.release(1)
+    context = SimpleNamespace(
         config=SimpleNamespace(repair_s=1.0, repair_max=1),
         groups=SimpleNamespace(view=None),
-        standing=standing,
+        standing=served_slots,
         driver=made.near,
         lifecycle=None,
     )
-    return OrphanCleanup(cast("Any", ground), cast("Any", bringing)), made
+    return OrphanCleanup(cast("Any", context), cast("Any", backfill)), made
 
 
 async def test_what_is_another_shards_goes_there_and_then_from_here() -> None:
     """Goal: slots on their way are left to whoever drives that."""
-    bringing = Bringing()
-    tidying, made = await node(bringing)
-    await tidying.tidy()
-    assert bringing.brought == [(1, [THEIRS])] * 2
+    backfill = FakeBackfill()
+    tidying, made = await node(backfill)
+    await tidying.run_once()
+    assert backfill.brought == [(1, [THEIRS])] * 2
     assert made.driver.engine.status().blocks == 2
-    await tidying.tidy()
-    assert len(bringing.brought) == 2
+    await tidying.run_once()
+    assert len(backfill.brought) == 2
 
 
 async def test_nothing_goes_that_could_not_be_handed_on() -> None:
-    bringing = Bringing()
-    bringing.is_cut = True
-    tidying, made = await node(bringing)
+    backfill = FakeBackfill()
+    backfill.is_cut = True
+    tidying, made = await node(backfill)
     with pytest.raises(UnavailableError):
-        await tidying.tidy()
+        await tidying.run_once()
     assert made.driver.engine.status().blocks == 3
 
 
@@ -92,16 +92,16 @@ async def test_what_was_deleted_here_is_deleted_there_too() -> None:
 
     The owner hears of it once, as soon as it can.
     """
-    bringing = Bringing()
-    tidying, made = await node(bringing)
+    backfill = FakeBackfill()
+    tidying, made = await node(backfill)
     keys = tuple(map(key_of, "abc"))
     made.driver.tell(
         Delete(NamespaceId("t", "chat"), fingerprint().digest(), keys, (OURS, THEIRS, MOVING))
     )
-    bringing.is_cut = True
+    backfill.is_cut = True
     with pytest.raises(UnavailableError):
-        await tidying.tidy()
-    bringing.is_cut = False
+        await tidying.run_once()
+    backfill.is_cut = False
     for _ in range(2):
-        await tidying.tidy()
-    assert bringing.deletes_of == [(1, [THEIRS])]
+        await tidying.run_once()
+    assert backfill.deletes_of == [(1, [THEIRS])]

@@ -38,9 +38,9 @@ async def repairing(
     repair_s: float, look: Callable[[], frozenset[str]]
 ) -> AsyncIterator[asyncio.Queue[Replicate]]:
     """Repair at a node that owns the lower slots and serves all; yield what its peer is offered."""
-    link = SimpleNamespace(peer=MEMBERS[1], connected=True, pipe=ReplicationQueue(100, 1 << 20))
+    stream = SimpleNamespace(peer=MEMBERS[1], connected=True, queue=ReplicationQueue(100, 1 << 20))
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
-    link.offer = offered.put_nowait
+    stream.offer = offered.put_nowait
     record = SimpleNamespace(id=None, deleted=False, policy=Policy(2))
     made = AntiEntropy(
         cast(
@@ -58,8 +58,8 @@ async def repairing(
         cast(
             "Any",
             SimpleNamespace(
-                links={"nb": link},
-                absences=SimpleNamespace(look=look, names=frozenset({"nc"})),
+                streams={"nb": stream},
+                absences=SimpleNamespace(refresh=look, names=frozenset({"nc"})),
                 hot=HotSlots(),
             ),
         ),

@@ -37,7 +37,7 @@ class Pair:
     async def tell(self, event: Event[Any]) -> Any:
         return self.here.handle(event, 0)[0]
 
-    async def unlike(self, _: NamespaceId, slots: tuple[int, ...]) -> tuple[int, ...]:
+    async def differing_slots(self, _: NamespaceId, slots: tuple[int, ...]) -> tuple[int, ...]:
         return slots
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
@@ -45,7 +45,7 @@ class Pair:
         return self.there.handle(CheckClaims(namespace, tuple(claims)), 0)[0]
 
     async def turn(self) -> list[bytes]:
-        return [block.key async for block in self.auditor.turn(CHAT, ALL_SLOTS)]
+        return [block.key async for block in self.auditor.audit_pages(CHAT, ALL_SLOTS)]
 
 
 def delete(one: Engine, word: str, now_ms: int) -> None:

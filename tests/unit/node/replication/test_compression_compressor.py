@@ -26,7 +26,8 @@ from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request
 from kvorum.v1.frames import encode as encode_message
 from tests.unit.core.codecs.frames import normal
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, put_frame, stand, take
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, put_frame, stand
+from tests.unit.node.stand import take as put
 
 TENSORS = replace(
     OPAQUE,
@@ -66,16 +67,16 @@ async def store(
     stream = PutStream(made.near, SPACE, opening, [True])
     for offset in range(0, len(data), MIB):
         run = data[offset : offset + MIB]
-        await take(stream, put_frame((0, offset, len(run)), payload=run))
+        await put(stream, put_frame((0, offset, len(run)), payload=run))
     return one.block.key
 
 
 async def send(made: Stand, compressor: Compressor) -> Sent:
     """Send all that a node has to tell, compressed where that pays."""
-    sent, pipe = Sent(), ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
+    sent, queue = Sent(), ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
         assert isinstance(effect, Replicate)
-        pipe.push(effect, 0)
+        queue.push(effect, 0)
     made.effects.clear()
 
     async def write(frame: Frame[replication_pb2.ReplicateRequest]) -> None:
@@ -83,7 +84,7 @@ async def send(made: Stand, compressor: Compressor) -> Sent:
 
     writer = ReplicationEncoder(made.near, write, lambda: None, sent.traffic)
     writer.compressor = compressor
-    entries = pipe.take()
+    entries = queue.take()
     await writer.open(entries)
     for entry in entries:
         assert await writer.send(entry)
@@ -96,9 +97,9 @@ async def take(made: Stand, messages: Messages) -> list[int]:
     """Take messages; return what was refused."""
     stream = ReplicaStream(made.near)
     for message in messages:
-        await stream.take(message)
+        await stream.receive(message)
     assert made.open_grants == 0
-    return stream.take_refused()
+    return stream.pop_rejected()
 
 
 def held(made: Stand, fingerprint: Fingerprint, *keys: bytes) -> list[tuple[Miss | None, int, int]]:
@@ -311,4 +312,4 @@ async def test_blocks_that_are_encoded_already_are_not_touched() -> None:
 )
 def test_who_gets_compressed_blocks(mode: str, address: str, zone: str, serves: bool) -> None:
     own, peer = Member("n-a-0", "a", 0, "10.0.1.1:7000"), Member("n-b-0", zone, 0, address)
-    assert Compressor(mode).serves(own, peer) is serves
+    assert Compressor(mode).applies_to(own, peer) is serves

@@ -59,28 +59,28 @@ class Home:
     def __init__(self, peer: Member, refuses: set[bytes]) -> None:
         self.peer = peer
         self.blocks = set[bytes]()
-        self.pipe = ReplicationQueue(100, 1 << 20)
+        self.queue = ReplicationQueue(100, 1 << 20)
         self.refuses = refuses
         self.offers = Counter[bytes]()
-        self.life = 1
+        self.peer_incarnation = 1
         self.is_cut_off = False
 
     async def missing(
-        self, _: NamespaceId, slots: Collection[int], *, for_good: bool
+        self, _: NamespaceId, slots: Collection[int], *, releasing: bool
     ) -> AsyncIterator[tuple[Replicate, ...]]:
-        assert for_good
+        assert releasing
         assert slots == [SLOT]
         yield tuple(block for key, block in BLOCKS.items() if key not in self.blocks)
 
     def offer(self, effect: Replicate) -> None:
         self.offers[effect.key] += 1
         if self.is_cut_off:
-            self.pipe.overflowed += 1
+            self.queue.overflowed += 1
             return
-        last = self.pipe.push(effect, 0)
-        self.pipe.take()
+        last = self.queue.push(effect, 0)
+        self.queue.take()
         refused = effect.key in self.refuses
-        self.pipe.acknowledge(last, refused=[last] if refused else [])
+        self.queue.acknowledge(last, refused=[last] if refused else [])
         if not refused:
             self.blocks.add(effect.key)
 
@@ -134,7 +134,7 @@ def test_what_others_refuse_stays_and_is_offered_less_and_less_often() -> None:
         assert engine.blocks.keys() == REFUSED
         assert second.offers == {key: TRIES_MAX if key in REFUSED else 1 for key in BLOCKS}
 
-        second.life, second.refuses = 2, set()  # born again, with room
+        second.peer_incarnation, second.refuses = 2, set()  # born again, with room
         await pass_hours()
         assert not engine.blocks
         assert returning.kept_blocks == 0
@@ -182,8 +182,8 @@ def test_a_block_that_is_gone_from_here_is_forgotten() -> None:
 
 def test_what_was_stored_in_the_place_of_a_refused_block_is_offered_at_once() -> None:
     refusals, block = RejectedBlocks(), BLOCKS[min(REFUSED)]
-    refusals.note([block], (1,), 0.0)
+    refusals.record([block], (1,), 0.0)
     assert refusals.due([block], (1,), 1.0) == []
     newer = block._replace(clock=block.clock + 1)
     assert refusals.due([block, newer], (1,), 1.0) == [newer]
-    assert refusals.among([block, newer]) == [block]
+    assert refusals.rejected([block, newer]) == [block]

@@ -57,7 +57,7 @@ async def asking(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
     one = Refetcher(peers, channels, made.near, lifecycle, membership)
     stubs: dict[str, Any] = {}
     for peer, answer in zip(peers, answers, strict=True):
-        membership.heard(peer.name, 1, draining=False)
+        membership.record_response(peer.name, 1, draining=False)
 
         async def resend(
             request: replication_pb2.ResendRequest, *, answer: Answer = answer, **_: object
@@ -105,7 +105,7 @@ async def test_what_one_member_lacks_the_next_one_is_asked_for() -> None:
 async def test_what_was_promised_and_does_not_come_is_asked_for_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "ARRIVE_S", 0.01)
+    monkeypatch.setattr(module, "ARRIVAL_TIMEOUT_S", 0.01)
     made = stand()
 
     def second(keys: list[bytes]) -> list[bytes]:

@@ -15,7 +15,7 @@ from kvorum.node.engine.events import Replicate
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication import stream as module
-from kvorum.node.replication.stream import ReplicationStream, runs
+from kvorum.node.replication.stream import ReplicationStream, read_batches
 from kvorum.placement import ClusterFile
 from tests.unit.node.stand import SPACE, Time, stand
 
@@ -23,7 +23,7 @@ FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 
 
 @pytest.fixture
-async def link() -> AsyncIterator[ReplicationStream]:
+async def stream() -> AsyncIterator[ReplicationStream]:
     """A link that was never connected, with six entries that were taken from its pipe."""
     clock = Clock(Time())
     own, peer = FILE.map.members
@@ -35,77 +35,79 @@ async def link() -> AsyncIterator[ReplicationStream]:
     )
     for number in range(6):
         made.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
-    assert len(made.pipe.take()) == 6
+    assert len(made.queue.take()) == 6
     yield made
     await channels.close()
 
 
-def sent(link: ReplicationStream, *passed_over: int) -> None:
+def sent(stream: ReplicationStream, *passed_over: int) -> None:
     """Note six entries as sent, but for those that were passed over."""
-    link._under_way.extend((number, number not in passed_over) for number in range(1, 7))
+    stream._in_flight.extend((number, number not in passed_over) for number in range(1, 7))
 
 
-def test_all_up_to_a_position_is_acknowledged(link: ReplicationStream) -> None:
-    sent(link)
-    link._acknowledge(4)
-    assert (link.pipe.acknowledged, len(link.pipe)) == (4, 2)
-    link._acknowledge(2)
-    assert link.pipe.acknowledged == 4
+def test_all_up_to_a_position_is_acknowledged(stream: ReplicationStream) -> None:
+    sent(stream)
+    stream._acknowledge(4)
+    assert (stream.queue.acknowledged, len(stream.queue)) == (4, 2)
+    stream._acknowledge(2)
+    assert stream.queue.acknowledged == 4
 
 
-def test_what_was_passed_over_right_behind_counts_as_acknowledged(link: ReplicationStream) -> None:
-    sent(link, 3, 4, 6)
-    link._acknowledge(1)
-    assert link.pipe.acknowledged == 1
-    link._acknowledge(2)
-    assert link.pipe.acknowledged == 4
-    link._acknowledge(5)
-    assert (link.pipe.acknowledged, len(link.pipe)) == (6, 0)
+def test_what_was_passed_over_right_behind_counts_as_acknowledged(
+    stream: ReplicationStream,
+) -> None:
+    sent(stream, 3, 4, 6)
+    stream._acknowledge(1)
+    assert stream.queue.acknowledged == 1
+    stream._acknowledge(2)
+    assert stream.queue.acknowledged == 4
+    stream._acknowledge(5)
+    assert (stream.queue.acknowledged, len(stream.queue)) == (6, 0)
 
 
-def test_what_was_passed_over_first_needs_no_answer(link: ReplicationStream) -> None:
-    sent(link, 1, 2)
-    link._acknowledge(link.pipe.acknowledged)
-    assert link.pipe.acknowledged == 2
+def test_what_was_passed_over_first_needs_no_answer(stream: ReplicationStream) -> None:
+    sent(stream, 1, 2)
+    stream._acknowledge(stream.queue.acknowledged)
+    assert stream.queue.acknowledged == 2
 
 
-def test_refusals_are_counted(link: ReplicationStream) -> None:
-    sent(link)
-    link._acknowledge(3, {1, 3})
-    assert link.pipe.refused == 2
+def test_refusals_are_counted(stream: ReplicationStream) -> None:
+    sent(stream)
+    stream._acknowledge(3, {1, 3})
+    assert stream.queue.refused == 2
 
 
 def test_a_peer_that_acknowledges_what_was_never_sent_breaks_the_link(
-    link: ReplicationStream,
+    stream: ReplicationStream,
 ) -> None:
-    sent(link)
+    sent(stream)
     with pytest.raises(InvalidArgumentError):
-        link._acknowledge(7)
+        stream._acknowledge(7)
 
 
 def test_entries_are_opened_in_runs_of_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_RUN_ENTRIES", 3)
-    monkeypatch.setattr(module, "_RUN_BYTES", 10)
+    monkeypatch.setattr(module, "_BATCH_ENTRIES", 3)
+    monkeypatch.setattr(module, "_BATCH_BYTES", 10)
     sizes = [1, 1, 1, 1, 20, 5, 5, 5]
     entries = tuple(
         QueueEntry(n, Replicate(SPACE, bytes(64), 0, 2, 1, size, overwrite=False), 0)
         for n, size in enumerate(sizes)
     )
-    cut = [[entry.size_bytes for entry in run] for run in runs(entries)]
+    cut = [[entry.size_bytes for entry in run] for run in read_batches(entries)]
     assert cut == [[1, 1, 1], [1], [20], [5, 5], [5]]
-    assert list(runs(())) == []
+    assert list(read_batches(())) == []
 
 
 def test_a_pipe_that_fills_up_stops_compressing_if_that_holds_it_up(
-    link: ReplicationStream,
+    stream: ReplicationStream,
 ) -> None:
-    link._peer_expands = True
-    link.traffic.compressing_s, link.traffic.writing_s = 2.0, 1.0
-    assert link._compresses(), "six entries of a hundred"
+    stream._peer_supports_codecs = True
+    stream.traffic.compressing_s, stream.traffic.writing_s = 2.0, 1.0
+    assert stream._should_compress(), "six entries of a hundred"
     for number in range(6, 60):
-        link.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
-    assert not link._compresses()
-    link.traffic.writing_s = 3.0
-    assert link._compresses(), "the way is slower, and fewer bytes help"
-    link._peer_expands = False
-    assert not link._compresses()
+        stream.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
+    assert not stream._should_compress()
+    stream.traffic.writing_s = 3.0
+    assert stream._should_compress(), "the way is slower, and fewer bytes help"
+    stream._peer_supports_codecs = False
+    assert not stream._should_compress()

@@ -22,22 +22,22 @@ def block(number: int) -> Replicate:
 
 def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
     """Else whoever brings it something does nothing for the others any more."""
-    pipe = ReplicationQueue(8, 1 << 20)
-    link = SimpleNamespace(
-        pipe=pipe,
+    queue = ReplicationQueue(8, 1 << 20)
+    stream = SimpleNamespace(
+        queue=queue,
         peer=SimpleNamespace(name="gone"),
-        offer=lambda effect: pipe.push(effect, 0),
+        offer=lambda effect: queue.push(effect, 0),
     )
     config = SimpleNamespace(pipe_entries_max=8, pipe_bytes_max=1 << 20)
 
     async def offer_all() -> None:
-        ration = BackfillThrottle(cast("Any", config), 1 << 30)
+        throttle = BackfillThrottle(cast("Any", config), 1 << 30)
         for number in range(4):
-            await ration.offer(cast("ReplicationStream", link), block(number))
+            await throttle.offer(cast("ReplicationStream", stream), block(number))
 
     with pytest.raises(UnavailableError, match="gone"):
         virtual.run(offer_all())
-    assert len(pipe) == 2
+    assert len(queue) == 2
 
 
 async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,7 +51,7 @@ async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.Mon
     late = SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop)
     monkeypatch.setattr(stream, "asyncio", late)
     config: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
-    link: Any = SimpleNamespace(pipe=ReplicationQueue(100, 1 << 20), offer=lambda _: None)
+    link: Any = SimpleNamespace(queue=ReplicationQueue(100, 1 << 20), offer=lambda _: None)
     made = stream.BackfillThrottle(config, 1_000)
     for _ in range(250):
         await made.offer(link, Replicate(NamespaceId("t", "n"), b"k", 0, 2, 0, 4, overwrite=False))

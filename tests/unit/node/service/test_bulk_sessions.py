@@ -31,12 +31,12 @@ class Rig:
         async def tell(event: OpenSession) -> None:
             self.told.append(event)
 
-        desk: Any = SimpleNamespace(
-            gatekeeper=SimpleNamespace(tenant=lambda *_: self.tenant),
+        node: Any = SimpleNamespace(
+            authorizer=SimpleNamespace(tenant=lambda *_: self.tenant),
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             driver=SimpleNamespace(clock=Clock(self.time), tell=tell),
         )
-        self._service = BulkService(desk, "10.0.0.1", endpoints)
+        self._service = BulkService(node, "10.0.0.1", endpoints)
 
     async def hello(self, session: bytes = b"") -> bulk_pb2.BulkServiceHelloResponse:
         nobody: Any = None

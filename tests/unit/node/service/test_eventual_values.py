@@ -18,8 +18,8 @@ RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(replicas=1), revision=1)
 
 async def test_a_namespace_whose_blocks_stay_at_their_writers_has_no_values() -> None:
     """Each zone would read its own last write for ever, whatever others wrote since."""
-    standing = SimpleNamespace(serves=lambda _: True)
-    values = LastWriterValues(cast("Any", None), cast("Any", standing))
+    served_slots = SimpleNamespace(serves=lambda _: True)
+    values = LastWriterValues(cast("Any", None), cast("Any", served_slots))
     record = replace(RECORD, policy=replace(RECORD.policy, at_writer=True))
     for refused in (
         values.put(record, "name", memoryview(b"x")),

@@ -49,4 +49,4 @@ async def test_a_failure_behind_the_first_message_leaves_no_traceback(
         await server.stop(None)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert not caplog.records
-    assert not admission.calls.inside
+    assert not admission.calls.active

@@ -13,10 +13,10 @@ def test_a_full_gate_refuses_at_once_and_opens_again() -> None:
     with gate.enter():
         with gate.enter(), pytest.raises(OverloadedError) as caught, gate.enter():
             pytest.fail("a third one came in")
-        assert gate.inside == 1
+        assert gate.active == 1
         with gate.enter():
-            assert gate.inside == 2
-    assert (gate.inside, gate.refused) == (0, 1)
+            assert gate.active == 2
+    assert (gate.active, gate.refused) == (0, 1)
     assert caught.value.field == "concurrent_gets_max"
     assert caught.value.limit == "2 at once"
     assert caught.value.retryable
@@ -27,4 +27,4 @@ def test_whoever_fails_inside_leaves_the_gate() -> None:
     gate = ConcurrencyLimit("calls", 1)
     with pytest.raises(RuntimeError), gate.enter():
         raise RuntimeError
-    assert gate.inside == 0
+    assert gate.active == 0

@@ -220,6 +220,6 @@ async def test_no_message_is_kept_while_the_next_one_comes() -> None:
     """Goal: each of many stores at once takes the memory of one message, not of two."""
     stream = begun(stand(), item(DATA))
     sender = Sender([1_000, 1_500, 500])
-    await stream.take_all(messages(cast("Context", sender)))
+    await stream.receive(messages(cast("Context", sender)))
     assert outcomes(stream) == [Outcome.STORED]
     assert sender.kept == [0, 0, 0, 0]

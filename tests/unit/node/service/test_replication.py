@@ -38,15 +38,15 @@ def serve(view: AppliedIndex) -> replication.ReplicationService:
     members = tuple(
         Member(f"n-{zone}-0", zone, 0, f"127.0.0.1:{port}") for port, zone in enumerate("ab", 1)
     )
-    desk: Any = SimpleNamespace(
-        gatekeeper=SimpleNamespace(peer=lambda *_: None),
+    node: Any = SimpleNamespace(
+        authorizer=SimpleNamespace(peer=lambda *_: None),
         driver=driver,
         lifecycle=Lifecycle(NodeIdentity(members[0], 1, bytes(32)), driver.clock),
         groups=SimpleNamespace(view=view),
     )
     cluster_map = ClusterMap("c", 1, members, SlotMap.even(1))
     membership = Membership(cluster_map, "n-a-0", driver.clock, 3_000)
-    return replication.ReplicationService(desk, membership, nothing)
+    return replication.ReplicationService(node, membership, nothing)
 
 
 async def test_a_peer_that_does_not_read_its_acknowledgements_loses_its_pipe(
@@ -85,6 +85,6 @@ async def test_a_pipe_begins_when_the_node_knows_which_namespaces_there_are(
         await pipe
     assert read.is_set()
     read.clear()
-    monkeypatch.setattr(replication, "INFORMED_S_MAX", 0.01)
+    monkeypatch.setattr(replication, "SYNC_TIMEOUT_S", 0.01)
     await serve(AppliedIndex(0)).Replicate(messages(), context)
     assert read.is_set(), "a node that hears nobody takes what it can"

@@ -19,7 +19,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.handover import Handed, Handover
+from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.service.strong_blocks import ForwardedPuts
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
@@ -31,11 +31,11 @@ class Posted:
     """Stands for the data process."""
 
     def __init__(self) -> None:
-        self.told: asyncio.Queue[Handed] = asyncio.Queue()
+        self.told: asyncio.Queue[ForwardedPutResult] = asyncio.Queue()
         self.post = self.told.put_nowait
 
 
-def handover(*sizes: int, left_ms: int = 60_000) -> Handover:
+def handover(*sizes: int, left_ms: int = 60_000) -> ForwardedPut:
     items, at = [], 0
     for index, size in enumerate(sizes):
         key = bytes([index]) * limits.KEY_BYTES
@@ -44,7 +44,7 @@ def handover(*sizes: int, left_ms: int = 60_000) -> Handover:
             bulk.PutItem(key, bytes(64), index, 3, 0, 1, (size,), crc, offset=at, size=size)
         )
         at += size
-    return Handover(5, 1, SPACE, b"d" * 64, "w", bulk.OVERWRITE, tuple(items), left_ms)
+    return ForwardedPut(5, 1, SPACE, b"d" * 64, "w", bulk.OVERWRITE, tuple(items), left_ms)
 
 
 async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> None:
@@ -81,9 +81,9 @@ async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> Non
         return cache_pb2.PutResponse(results=[result, result])
 
     stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: memoryview(area), store)
-    stores.take(handover(1_001, limits.FRAME_BYTES + 7))
+    stores.start(handover(1_001, limits.FRAME_BYTES + 7))
     told = await posted.told.get()
-    assert told == Handed(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
+    assert told == ForwardedPutResult(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
     assert got == {0: whole[:1_001], 1: whole[1_001:][: limits.FRAME_BYTES + 7]}
 
 
@@ -106,7 +106,7 @@ async def test_every_end_is_told(end: Exception | None, kind: type[KvorumError])
 
     area = memoryview(bytes(10))
     stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: area, store)
-    stores.take(handover(4, 6, left_ms=60_000 if end else 1))
+    stores.start(handover(4, 6, left_ms=60_000 if end else 1))
     told = await posted.told.get()
     assert [result.outcome for result in told.results] == [bulk.REFUSED] * 2
     assert {type(result.error) for result in told.results} == {kind}
@@ -122,6 +122,6 @@ async def test_a_store_whose_memory_cannot_be_had_is_refused_and_nothing_else_fa
         raise end
 
     posted = Posted()
-    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).take(handover(4, 6))
+    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).start(handover(4, 6))
     told = await posted.told.get()
     assert [type(result.error) for result in told.results] == [UnavailableError] * 2

@@ -32,18 +32,18 @@ class Group:
 
 async def test_nothing_is_refused_for_good_before_the_group_knows_what_it_owns() -> None:
     anything = cast("Any", None)
-    ground = StrongContext(cast("Any", Group()), anything, (), 0, (), anything, anything)
+    context = StrongContext(cast("Any", Group()), anything, (), 0, (), anything, anything)
     entry = cast("Any", SimpleNamespace(number=1, generation=1))
-    naming, name = NamedValueStore(ground, anything), ValueName(entry, "name", 7)
+    named_values, name = NamedValueStore(context, anything), ValueName(entry, "name", 7)
     with pytest.raises(UnavailableError, match="not initialized"):
-        _ = ground.zones_min
+        _ = context.zones_min
     for size in (5, 1 << 20):
         value = memoryview(bytes(size))
         with pytest.raises(UnavailableError, match="not initialized"):
-            await naming.put(name, value, (Condition.OVERWRITE, 0), 0, 5.0)
+            await named_values.put(name, value, (Condition.OVERWRITE, 0), 0, 5.0)
     with pytest.raises(UnavailableError, match="not initialized"):
-        await naming.delete(name, 0, 5.0)
+        await named_values.delete(name, 0, 5.0)
     with pytest.raises(UnavailableError, match="not initialized"):
-        naming.find(name)
+        named_values.find(name)
     with pytest.raises(UnavailableError, match="not initialized"):
-        await manifest_ops.delete(ground, entry, [common_pb2.BlockRef(key=bytes(64), slot=7)], 5.0)
+        await manifest_ops.delete(context, entry, [common_pb2.BlockRef(key=bytes(64), slot=7)], 5.0)

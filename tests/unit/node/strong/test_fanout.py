@@ -25,7 +25,7 @@ async def test_a_read_that_fails_as_it_is_given_up_is_no_defect(
     call = SimpleNamespace(read=read, cancel=lambda: None)
     peer: Any = SimpleNamespace(member=SimpleNamespace(name="b"), stage=lambda: call)
     remote = _Remote(peer, 1, 0.01)
-    await remote.over
+    await remote.task
     await asyncio.sleep(0.01)
     gc.collect()
     assert isinstance(remote.results[0], DeadlineError)

@@ -26,7 +26,7 @@ def test_a_pass_finds_what_is_damaged_and_nothing_else(tmp_path: Path) -> None:
         assert await scrubber.pass_once() == 1
         assert lost == [ids[1]]
         assert store.corrupt == 1
-        assert set(store.places.ids()) == {ids[0], ids[2]}
+        assert set(store.index.ids()) == {ids[0], ids[2]}
         await store.close()
 
     run(scenario())

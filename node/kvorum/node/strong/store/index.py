@@ -36,7 +36,7 @@ class Extent(NamedTuple):
         return self.granule * GRANULE_BYTES
 
     @property
-    def room_bytes(self) -> int:
+    def disk_bytes(self) -> int:
         """Size on disk."""
         return self.granules * GRANULE_BYTES
 
@@ -61,17 +61,17 @@ class PayloadIndex:
     def find(self, payload_id: PayloadId) -> IndexEntry | None:
         """Return a payload's entry, or None."""
         part, at = self._seek(payload_id)
-        return None if at < 0 else _place(part, at)
+        return None if at < 0 else _entry(part, at)
 
-    def put(self, payload_id: PayloadId, place: IndexEntry) -> IndexEntry | None:
+    def put(self, payload_id: PayloadId, entry: IndexEntry) -> IndexEntry | None:
         """Set a payload's entry and return the previous one."""
         part, at = self._seek(payload_id)
-        row = _NAME.pack(*payload_id) + _PLACE.pack(*place.extent, place.deadline_ms) + b"\0"
+        row = _NAME.pack(*payload_id) + _PLACE.pack(*entry.extent, entry.deadline_ms) + b"\0"
         if at < 0:
             part += row
             self._count += 1
             return None
-        before = _place(part, at)
+        before = _entry(part, at)
         part[at : at + _ROW_BYTES] = row
         return before
 
@@ -80,7 +80,7 @@ class PayloadIndex:
         part, at = self._seek(payload_id)
         if at < 0:
             return None
-        before, last = _place(part, at), part[-_ROW_BYTES:]
+        before, last = _entry(part, at), part[-_ROW_BYTES:]
         del part[-_ROW_BYTES:]
         if at < len(part):
             part[at : at + _ROW_BYTES] = last
@@ -95,7 +95,7 @@ class PayloadIndex:
         if at >= 0:
             part[at + _MARK] = 1
 
-    def filled(self) -> list[int]:
+    def nonempty_partitions(self) -> list[int]:
         """Return the numbers of the non-empty partitions."""
         return [number for number, part in enumerate(self._parts) if part]
 
@@ -111,7 +111,7 @@ class PayloadIndex:
         found, row = [], marks.find(0)
         while row >= 0:
             at = row * _ROW_BYTES
-            if _place(part, at).deadline_ms < clock_ms:
+            if _entry(part, at).deadline_ms < clock_ms:
                 found.append(_name(part, at))
             row = marks.find(0, row + 1)
         return len(marks), found
@@ -123,7 +123,7 @@ class PayloadIndex:
         for part in self._parts:
             yield from [_name(part, at) for at in range(0, len(part), _ROW_BYTES)]
 
-    def rooms(self) -> dict[int, list[int]]:
+    def segment_usage(self) -> dict[int, list[int]]:
         """Return [payloads, granules] for each segment."""
         found: dict[int, list[int]] = {}
         for part in self._parts:
@@ -136,8 +136,8 @@ class PayloadIndex:
     def drop(self, segments: Collection[int]) -> None:
         """Remove all payloads in the given segments."""
         for payload_id in list(self.ids()) if segments else ():
-            place = self.find(payload_id)
-            if place is not None and place.extent.segment in segments:
+            entry = self.find(payload_id)
+            if entry is not None and entry.extent.segment in segments:
                 self.remove(payload_id)
 
     def encoded(self) -> Iterator[tuple[int, bytes]]:
@@ -173,6 +173,6 @@ def _name(part: bytearray, at: int) -> PayloadId:
     return PayloadId._make(_NAME.unpack_from(part, at))
 
 
-def _place(part: bytearray, at: int) -> IndexEntry:
+def _entry(part: bytearray, at: int) -> IndexEntry:
     segment, granule, granules, deadline_ms = _PLACE.unpack_from(part, at + _NAME.size)
     return IndexEntry(Extent(segment, granule, granules), deadline_ms)

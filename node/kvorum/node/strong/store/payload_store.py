@@ -42,8 +42,8 @@ from kvorum.node.strong.payload import (
     Payload,
     PayloadId,
     RecordHeader,
+    disk_bytes,
     head_bytes,
-    room_bytes,
 )
 from kvorum.node.strong.store import recovery
 from kvorum.node.strong.store.index import Extent, IndexEntry, PayloadIndex
@@ -62,11 +62,11 @@ _LOG: Final = logging.getLogger(__name__)
 
 BATCH_RECORDS_MAX: Final = 512
 """Maximum payloads per group commit."""
-_LANES: Final = 2
+_CONCURRENT_BATCHES: Final = 2
 """Concurrent batches: the next is written while one is being synced."""
 
 
-PIECE_BYTES: Final = 1 << 20
+CHUNK_BYTES: Final = 1 << 20
 """Maximum chunk size of a read."""
 _THREADS: Final = 4
 
@@ -80,10 +80,10 @@ class IncomingPayload:
         self.payload = payload
         self.written = 0
         self.offset = head_bytes(payload)
-        self.room_bytes = room_bytes(self.offset + payload.size_bytes)
+        self.disk_bytes = disk_bytes(self.offset + payload.size_bytes)
         self.extent: Extent | None = None
         self.fd = -1
-        self.is_over = False
+        self.is_closed = False
         self.busy: Future[None] | None = None
         self.held: memoryview | None = None
 
@@ -102,16 +102,16 @@ class PayloadStore:
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
         self.corrupt = 0
-        self.broken: PayloadDiskError | None = None
-        self.places = PayloadIndex()
+        self.failure: PayloadDiskError | None = None
+        self.index = PayloadIndex()
         self._segments = segments
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="payload")
         self._group_commit = GroupCommit(
-            self._commit_batch, items_max=BATCH_RECORDS_MAX, concurrency=_LANES
+            self._commit_batch, items_max=BATCH_RECORDS_MAX, concurrency=_CONCURRENT_BATCHES
         )
-        self._checkpoints = recovery.Checkpointer(segments, self.work)
+        self._checkpoints = recovery.Checkpointer(segments, self.run_in_thread)
         self._readers: Counter[Extent] = Counter()
-        self._doomed: set[Extent] = set()  # removed, but still being read
+        self._pending_free: set[Extent] = set()  # removed, but still being read
 
     @classmethod
     async def open(cls, path: Path, capacity_bytes: int) -> PayloadStore:
@@ -123,7 +123,7 @@ class PayloadStore:
         segments = await asyncio.to_thread(Segments, path)
         store = cls(segments, capacity_bytes)
         try:
-            store._checkpoints.changed(store.places, await store.work(store._rebuild))
+            store._checkpoints.changed(store.index, await store.run_in_thread(store._rebuild))
         except BaseException:
             await store.close()
             raise
@@ -132,41 +132,41 @@ class PayloadStore:
     def _rebuild(self) -> int:
         """Rebuild the index and return the number of payloads that the checkpoint lacked."""
         segments = self._segments
-        places, since = recovery.load_checkpoint(segments.path) or (
-            self.places,
+        index, since = recovery.load_checkpoint(segments.path) or (
+            self.index,
             recovery.ReplayPoint(FIRST, 0),
         )
-        rooms = places.rooms()
-        gone = rooms.keys() - set(segments.numbers())
-        places.drop(gone)
-        found = recover(segments, places, since.extent)
+        usage = index.segment_usage()
+        gone = usage.keys() - set(segments.numbers())
+        index.drop(gone)
+        found = recover(segments, index, since.extent)
         if gone or found.records:
-            rooms = places.rooms()
-        live = {number: records for number, (records, _) in rooms.items()}
-        segments.adopt(live, max(found.batch, since.batch))
-        self.used_bytes = sum(granules for _, granules in rooms.values()) * GRANULE_BYTES
-        self.places = places
+            usage = index.segment_usage()
+        live = {number: records for number, (records, _) in usage.items()}
+        segments.resume(live, max(found.batch, since.batch))
+        self.used_bytes = sum(granules for _, granules in usage.values()) * GRANULE_BYTES
+        self.index = index
         return found.records
 
     async def close(self) -> None:
         """Finish pending work, write a checkpoint and unlock the directory."""
         await self._group_commit.drain()
-        await self._checkpoints.end(self.places)
+        await self._checkpoints.close(self.index)
         await asyncio.to_thread(self._pool.shutdown, wait=True)
         await asyncio.to_thread(self._segments.close)
 
-    async def work(self, call: Callable[[], T]) -> T:
+    async def run_in_thread(self, call: Callable[[], T]) -> T:
         """Run `call` in the store's thread pool. Once started, it cannot be cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._pool, call)
 
     # Index
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self.index)
 
     def find(self, payload_id: PayloadId) -> IndexEntry | None:
         """Return the index entry of a durable payload, or None."""
-        return self.places.find(payload_id)
+        return self.index.find(payload_id)
 
     # Staging
 
@@ -179,14 +179,14 @@ class PayloadStore:
         """
         self._check_disk()
         incoming = IncomingPayload(payload)
-        if self.used_bytes + incoming.room_bytes > self.capacity_bytes:
+        if self.used_bytes + incoming.disk_bytes > self.capacity_bytes:
             raise ArenaFullError(
-                f"payload store is full: {self.used_bytes} bytes used, {incoming.room_bytes} "
+                f"payload store is full: {self.used_bytes} bytes used, {incoming.disk_bytes} "
                 "requested",
                 field="payload_max",
                 limit=f"{self.capacity_bytes} bytes",
             )
-        self.used_bytes += incoming.room_bytes
+        self.used_bytes += incoming.disk_bytes
         return incoming
 
     async def write(
@@ -219,11 +219,11 @@ class PayloadStore:
                 limit=f"{size} bytes",
             )
         incoming.written += data.nbytes
-        if data.nbytes == size <= PIECE_BYTES:  # the group commit writes it along with its header
+        if data.nbytes == size <= CHUNK_BYTES:  # the group commit writes it along with its header
             if verify is not None and inline:
                 verify()
             elif verify is not None:
-                await self.work(verify)
+                await self.run_in_thread(verify)
             incoming.held = data
             return
 
@@ -240,7 +240,7 @@ class PayloadStore:
             incoming.busy = self._pool.submit(write)
             await asyncio.wrap_future(incoming.busy)
         except PayloadDiskError as error:
-            raise self._break(error) from error
+            raise self._fail(error) from error
 
     async def finish(self, incoming: IncomingPayload, digest: bytes) -> None:
         """Make a payload durable.
@@ -252,58 +252,58 @@ class PayloadStore:
         """
         self._check_disk()
         payload = replace(incoming.payload, digest=digest)
-        if incoming.written != payload.size_bytes or incoming.is_over:
+        if incoming.written != payload.size_bytes or incoming.is_closed:
             raise InvalidArgumentError(
                 f"cannot finish a payload that is incomplete or closed: {incoming.written} bytes "
                 "written",
                 field="payload",
                 limit=f"{payload.size_bytes} bytes",
             )
-        incoming.is_over = True
-        whole = CompletedPayload(
+        incoming.is_closed = True
+        record = CompletedPayload(
             payload, incoming.offset, incoming.held, incoming.extent, incoming.fd
         )
-        if (error := await self._group_commit.submit(whole)) is not None:
+        if (error := await self._group_commit.submit(record)) is not None:
             raise error
 
     async def _commit_batch(self, records: list[CompletedPayload]) -> list[KvorumError | None]:
         """Write, sync and index payloads, even those whose callers were cancelled."""
         try:
-            results = await self.work(partial(self._segments.commit, records))
+            results = await self.run_in_thread(partial(self._segments.commit, records))
         except Exception as error:  # noqa: BLE001  # the state of the disk is unknown
             _LOG.exception("payload commit failed")
             failed = PayloadDiskError(f"cannot write payloads: {error}", field="state_dir")
             results = [CommitResult(None, failed)] * len(records)
-        return list(map(self._settle, records, results))
+        return list(map(self._apply_result, records, results))
 
-    def _settle(self, whole: CompletedPayload, outcome: CommitResult) -> KvorumError | None:
+    def _apply_result(self, record: CompletedPayload, outcome: CommitResult) -> KvorumError | None:
         """Add a committed payload to the index, or return its error."""
         extent, error = outcome
-        if error is None and self.broken is not None:  # a concurrent sync received the disk error
-            error = self.broken
+        if error is None and self.failure is not None:  # a concurrent sync received the disk error
+            error = self.failure
         if error is None and extent is not None:
-            payload = whole.payload
-            replaced = self.places.put(payload.id, IndexEntry(extent, payload.deadline_ms))
-            self._segments.settle([extent])
+            payload = record.payload
+            replaced = self.index.put(payload.id, IndexEntry(extent, payload.deadline_ms))
+            self._segments.mark_indexed([extent])
             if replaced is not None:  # a duplicate with the same bytes
-                self.used_bytes -= replaced.extent.room_bytes
-                self._let_go([replaced.extent])
-            self._checkpoints.changed(self.places, 1)
+                self.used_bytes -= replaced.extent.disk_bytes
+                self._free_later([replaced.extent])
+            self._checkpoints.changed(self.index, 1)
             return None
-        self.used_bytes -= room_bytes(whole.offset + whole.payload.size_bytes)
+        self.used_bytes -= disk_bytes(record.offset + record.payload.size_bytes)
         if isinstance(error, PayloadDiskError):
-            self.broken = self.broken or error
-            return PayloadDiskError(self.broken.message, field=self.broken.field)
+            self.failure = self.failure or error
+            return PayloadDiskError(self.failure.message, field=self.failure.field)
         if extent is not None:
-            self._let_go([extent])
+            self._free_later([extent])
         return error or InternalError("payload commit returned neither an extent nor an error")
 
     def abort(self, incoming: IncomingPayload) -> None:
         """Abort an unfinished payload. Has no effect after `finish` or `abort`."""
-        if incoming.is_over:
+        if incoming.is_closed:
             return
-        incoming.is_over = True
-        self.used_bytes -= incoming.room_bytes
+        incoming.is_closed = True
+        self.used_bytes -= incoming.disk_bytes
         if incoming.busy is not None:  # a cancelled write keeps running in its thread
             incoming.busy.add_done_callback(lambda _: self._discard(incoming))
 
@@ -318,10 +318,10 @@ class PayloadStore:
     @contextmanager
     def _reading(self, payload_id: PayloadId) -> Iterator[Extent]:
         """Keep a payload's extent from being freed within the context."""
-        place = self.find(payload_id)
-        if place is None:
+        entry = self.find(payload_id)
+        if entry is None:
             raise ChecksumError("payload not found", field="payload")
-        extent = place.extent
+        extent = entry.extent
         self._readers[extent] += 1
         try:
             yield extent
@@ -329,43 +329,43 @@ class PayloadStore:
             self._readers[extent] -= 1
             if not self._readers[extent]:
                 del self._readers[extent]
-                if extent in self._doomed:
-                    self._doomed.remove(extent)
-                    self._let_go([extent])
+                if extent in self._pending_free:
+                    self._pending_free.remove(extent)
+                    self._free_later([extent])
 
     def _head(self, fd: int, extent: Extent, payload_id: PayloadId) -> RecordHeader:
-        head = self._segments.head(fd, extent)
+        head = self._segments.read_header(fd, extent)
         if head.payload.id != payload_id:
             raise ChecksumError("the record belongs to another payload", field="payload")
         return head
 
-    async def heads(self, ids: Sequence[PayloadId]) -> list[Payload | None]:
+    async def read_headers(self, ids: Sequence[PayloadId]) -> list[Payload | None]:
         """Read payload metadata; None for a payload that is corrupt or missing.
 
         Raises:
             PayloadDiskError: the disk failed.
         """
-        places = [self.find(payload_id) for payload_id in ids]
+        index = [self.find(payload_id) for payload_id in ids]
 
-        def read(payload_id: PayloadId, place: IndexEntry | None) -> Payload | None:
-            if place is None:
+        def read(payload_id: PayloadId, entry: IndexEntry | None) -> Payload | None:
+            if entry is None:
                 return None
             try:
-                with self._segments.opened(place.extent.segment) as fd:
-                    return self._head(fd, place.extent, payload_id).payload
+                with self._segments.opened(entry.extent.segment) as fd:
+                    return self._head(fd, entry.extent, payload_id).payload
             except ChecksumError:
                 return None
 
-        return await self.work(lambda: list(map(read, ids, places)))
+        return await self.run_in_thread(lambda: list(map(read, ids, index)))
 
-    async def head(self, payload_id: PayloadId) -> Payload:
+    async def read_header(self, payload_id: PayloadId) -> Payload:
         """Read one payload's metadata.
 
         Raises:
             ChecksumError: it is corrupt or missing.
             PayloadDiskError: the disk failed.
         """
-        (found,) = await self.heads([payload_id])
+        (found,) = await self.read_headers([payload_id])
         if found is None:
             raise ChecksumError("the payload is corrupt or missing", field="payload")
         return found
@@ -383,14 +383,14 @@ class PayloadStore:
                 with self._segments.opened(extent.segment) as fd:
                     payload, start, _, _ = self._head(fd, extent, payload_id)
                     data = read_at(fd, payload.size_bytes, extent.offset + start)
-                check = PayloadVerifier(payload)
-                check.feed(memoryview(data))
-                check.finish()
+                verifier = PayloadVerifier(payload)
+                verifier.feed(memoryview(data))
+                verifier.finish()
                 return payload, data
 
-            return await self.work(read)
+            return await self.run_in_thread(read)
 
-    async def pieces(self, payload_id: PayloadId) -> AsyncIterator[memoryview]:
+    async def read_chunks(self, payload_id: PayloadId) -> AsyncIterator[memoryview]:
         """Yield a payload in chunks of at most 1 MiB, verifying each frame as it completes.
 
         Raises:
@@ -398,21 +398,23 @@ class PayloadStore:
             PayloadDiskError: the disk failed.
         """
         with self._reading(payload_id) as extent:
-            fd = await self.work(lambda: self._segments.open(extent.segment))
+            fd = await self.run_in_thread(lambda: self._segments.open(extent.segment))
             try:
-                payload, head, _, _ = await self.work(lambda: self._head(fd, extent, payload_id))
-                check, size, first = (
+                payload, head, _, _ = await self.run_in_thread(
+                    lambda: self._head(fd, extent, payload_id)
+                )
+                verifier, size, first = (
                     PayloadVerifier(payload),
                     payload.size_bytes,
                     extent.offset + head,
                 )
-                for start in range(0, size, PIECE_BYTES):
-                    yield await self.work(
-                        lambda start=start: check.read(
-                            fd, first + start, min(PIECE_BYTES, size - start)
+                for start in range(0, size, CHUNK_BYTES):
+                    yield await self.run_in_thread(
+                        lambda start=start: verifier.read(
+                            fd, first + start, min(CHUNK_BYTES, size - start)
                         )  # type: ignore[misc]
                     )
-                check.finish()
+                verifier.finish()
             finally:
                 os.close(fd)
 
@@ -424,20 +426,20 @@ class PayloadStore:
         Raises:
             PayloadDiskError: the disk failed.
         """
-        gone = [place.extent for each in ids if (place := self.places.remove(each)) is not None]
+        gone = [entry.extent for each in ids if (entry := self.index.remove(each)) is not None]
         free = [extent for extent in gone if extent not in self._readers]
-        self._doomed.update(extent for extent in gone if extent in self._readers)
-        await self.work(lambda: self._segments.free(free))
-        self.used_bytes -= sum(extent.room_bytes for extent in gone)
-        self._checkpoints.changed(self.places, len(gone))
+        self._pending_free.update(extent for extent in gone if extent in self._readers)
+        await self.run_in_thread(lambda: self._segments.free(free))
+        self.used_bytes -= sum(extent.disk_bytes for extent in gone)
+        self._checkpoints.changed(self.index, len(gone))
 
-    async def spoiled(self, payload_id: PayloadId) -> None:
+    async def remove_corrupt(self, payload_id: PayloadId) -> None:
         """Count and remove a corrupt payload."""
         self.corrupt += 1
         await self.remove([payload_id])
-        self._checkpoints.soon(self.places)  # or a restart would load it as intact
+        self._checkpoints.start(self.index)  # or a restart would load it as intact
 
-    def _let_go(self, extents: Collection[Extent]) -> None:
+    def _free_later(self, extents: Collection[Extent]) -> None:
         self._pool.submit(self._free, extents)
 
     def _free(self, extents: Collection[Extent]) -> None:
@@ -447,9 +449,9 @@ class PayloadStore:
             _LOG.warning("failed to free payload space: %s", error)
 
     def _check_disk(self) -> None:
-        if self.broken is not None:
-            raise PayloadDiskError(self.broken.message, field=self.broken.field)
+        if self.failure is not None:
+            raise PayloadDiskError(self.failure.message, field=self.failure.field)
 
-    def _break(self, error: PayloadDiskError) -> PayloadDiskError:
-        self.broken = self.broken or error
+    def _fail(self, error: PayloadDiskError) -> PayloadDiskError:
+        self.failure = self.failure or error
         return error

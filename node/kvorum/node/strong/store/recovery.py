@@ -34,7 +34,7 @@ from kvorum.node.strong.store.segments import (
     PayloadVerifier,
     Segments,
     disk_errors,
-    punch,
+    punch_hole,
 )
 
 FIRST: Final = Extent(0, 1, 0)
@@ -67,14 +67,14 @@ class _Found(NamedTuple):
     batch: int
 
 
-def recover(segments: Segments, places: PayloadIndex, since: Extent) -> Recovered:
+def recover(segments: Segments, index: PayloadIndex, since: Extent) -> Recovered:
     """Index the records from `since` on. All of them are durable on return.
 
     Raises:
         PayloadDiskError: the disk failed.
     """
     records = batch = durable = 0
-    doubtful: list[_Found] = []
+    unconfirmed: list[_Found] = []
     for number in segments.numbers():
         if number < since.segment:
             continue
@@ -83,17 +83,17 @@ def recover(segments: Segments, places: PayloadIndex, since: Extent) -> Recovere
         for found, synced in _scan(segments, number, first):
             records, batch, durable = records + 1, max(batch, found.batch), max(durable, synced)
             extents.append(found.extent)
-            doubtful.append(found)
-            for sure in [each for each in doubtful if each.batch <= durable]:
-                doubtful.remove(sure)
-                _put(segments, places, sure)
-        _tidy(segments, number, first, extents)
-    for found in doubtful:
-        if _is_whole(segments, found):
-            _put(segments, places, found)
+            unconfirmed.append(found)
+            for confirmed in [each for each in unconfirmed if each.batch <= durable]:
+                unconfirmed.remove(confirmed)
+                _put(segments, index, confirmed)
+        _trim_and_sync(segments, number, first, extents)
+    for found in unconfirmed:
+        if _is_intact(segments, found):
+            _put(segments, index, found)
         else:
             records -= 1
-            _give_back(segments, found.extent)
+            _free(segments, found.extent)
     return Recovered(records, batch)
 
 
@@ -104,7 +104,7 @@ def _scan(segments: Segments, number: int, granule: int) -> Iterator[tuple[_Foun
             size = os.fstat(fd).st_size
         while granule * GRANULE_BYTES < size:
             try:
-                head = segments.head(fd, Extent(number, granule, 0))
+                head = segments.read_header(fd, Extent(number, granule, 0))
             except ChecksumError:
                 granule = _next_data(fd, granule + 1)
                 continue
@@ -126,37 +126,39 @@ def _next_data(fd: int, granule: int) -> int:
             raise
 
 
-def _is_whole(segments: Segments, found: _Found) -> bool:
-    check, end = PayloadVerifier(found.payload), found.extent.offset + found.head_bytes
+def _is_intact(segments: Segments, found: _Found) -> bool:
+    verifier, end = PayloadVerifier(found.payload), found.extent.offset + found.head_bytes
     with segments.opened(found.extent.segment) as fd:
         try:
             for size in found.payload.frame_sizes:
-                check.read(fd, end, size)
+                verifier.read(fd, end, size)
                 end += size
-            check.finish()
+            verifier.finish()
         except ChecksumError:
             return False
     return True
 
 
-def _put(segments: Segments, places: PayloadIndex, found: _Found) -> None:
-    before = places.put(found.payload.id, IndexEntry(found.extent, found.payload.deadline_ms))
+def _put(segments: Segments, index: PayloadIndex, found: _Found) -> None:
+    before = index.put(found.payload.id, IndexEntry(found.extent, found.payload.deadline_ms))
     if before is not None and before.extent != found.extent:
-        _give_back(segments, before.extent)
+        _free(segments, before.extent)
 
 
-def _give_back(segments: Segments, extent: Extent) -> None:
+def _free(segments: Segments, extent: Extent) -> None:
     with segments.opened(extent.segment) as fd, disk_errors("free payload space"):
-        punch(fd, extent.offset, extent.room_bytes)
+        punch_hole(fd, extent.offset, extent.disk_bytes)
 
 
-def _tidy(segments: Segments, number: int, granule: int, extents: Sequence[Extent]) -> None:
+def _trim_and_sync(
+    segments: Segments, number: int, granule: int, extents: Sequence[Extent]
+) -> None:
     """Sync a segment and deallocate the space between and after its records."""
     with segments.opened(number) as fd, disk_errors("free payload space"):
         for extent in extents:
             if extent.granule > granule:
                 size = (extent.granule - granule) * GRANULE_BYTES
-                punch(fd, granule * GRANULE_BYTES, size)
+                punch_hole(fd, granule * GRANULE_BYTES, size)
             granule = extent.granule + extent.granules
         os.ftruncate(fd, granule * GRANULE_BYTES)
         os.fdatasync(fd)
@@ -174,7 +176,7 @@ class ReplayPoint(NamedTuple):
     batch: int
 
 
-def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> None:
+def save_checkpoint(folder: Path, index: PayloadIndex, since: ReplayPoint) -> None:
     """Write the index. `since` must be read before the index. Thread-safe.
 
     Raises:
@@ -184,7 +186,7 @@ def save_checkpoint(folder: Path, places: PayloadIndex, since: ReplayPoint) -> N
     head = _HEAD.pack(_MAGIC, since.extent.segment, since.extent.granule, since.batch, 0)[:-4]
     with disk_errors("write the payload index"), atomic_write(folder / NAME) as file:
         file.write(head + crc32c(head).to_bytes(4, "little"))
-        for number, part in places.encoded():
+        for number, part in index.encoded():
             file.write(_PART.pack(number, len(part), crc32c(part)))
             file.write(part)
         file.write(_PART.pack(PARTS, 0, 0))
@@ -196,7 +198,7 @@ def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
     Raises:
         PayloadDiskError: the disk failed.
     """
-    places = PayloadIndex()
+    index = PayloadIndex()
     with disk_errors("read the payload index"):
         try:
             with (folder / NAME).open("rb", buffering=1 << 20) as file:
@@ -209,11 +211,11 @@ def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
                 while len(start := file.read(_PART.size)) == _PART.size:
                     number, size, checksum = _PART.unpack(start)
                     if number == PARTS:
-                        return (places, ReplayPoint(Extent(segment, granule, 0), batch))
+                        return (index, ReplayPoint(Extent(segment, granule, 0), batch))
                     part = file.read(size)
                     if number > PARTS or crc32c(part) != checksum:
                         return None
-                    places.load(number, part)
+                    index.load(number, part)
         except (FileNotFoundError, ChecksumError):
             pass
     return None
@@ -223,39 +225,39 @@ class Checkpointer:
     """Writes a checkpoint in the background once the index has changed enough."""
 
     def __init__(
-        self, segments: Segments, work: Callable[[Callable[[], None]], Awaitable[None]]
+        self, segments: Segments, run_in_thread: Callable[[Callable[[], None]], Awaitable[None]]
     ) -> None:
         self._segments = segments
-        self._work = work
+        self._run_in_thread = run_in_thread
         self._changes = 0
         self._saving: asyncio.Task[None] | None = None
 
-    def changed(self, places: PayloadIndex, changes: int) -> None:
+    def changed(self, index: PayloadIndex, changes: int) -> None:
         """Count added or removed payloads, and start a checkpoint if it is due."""
         self._changes += changes
-        if self._changes >= max(CHANGES_MIN, len(places) // CHANGES_SHARE):
-            self.soon(places)
+        if self._changes >= max(CHANGES_MIN, len(index) // CHANGES_SHARE):
+            self.start(index)
 
-    def soon(self, places: PayloadIndex) -> None:
+    def start(self, index: PayloadIndex) -> None:
         """Start a checkpoint unless one is running."""
         if self._saving is None:
             self._changes = 0
-            self._saving = asyncio.ensure_future(self._save(places))
+            self._saving = asyncio.ensure_future(self._save(index))
 
-    async def end(self, places: PayloadIndex) -> None:
+    async def close(self, index: PayloadIndex) -> None:
         """Wait for a running checkpoint, and write a final one if needed."""
         if self._saving is not None:
             await asyncio.wait((self._saving,))
         if self._changes:
-            await self._save(places)
+            await self._save(index)
 
-    async def _save(self, places: PayloadIndex) -> None:
+    async def _save(self, index: PayloadIndex) -> None:
         def write() -> None:
             since = ReplayPoint(*self._segments.position())  # must precede reading the index
-            save_checkpoint(self._segments.path, places, since)
+            save_checkpoint(self._segments.path, index, since)
 
         try:
-            await self._work(write)
+            await self._run_in_thread(write)
         except (PayloadDiskError, ArenaFullError) as error:
             _LOG.warning("payload index checkpoint failed: %s", error)
         finally:

@@ -28,9 +28,9 @@ from kvorum.node.strong.payload import (
     GRANULE_BYTES,
     Payload,
     RecordHeader,
-    decode_head,
-    encode_head,
-    head_length,
+    decode_header,
+    encode_header,
+    header_length,
 )
 from kvorum.node.strong.store.index import Extent
 
@@ -93,7 +93,7 @@ def read_at(fd: int, size: int, offset: int) -> bytearray:
     return data
 
 
-def punch(fd: int, offset: int, size: int) -> None:
+def punch_hole(fd: int, offset: int, size: int) -> None:
     """Deallocate a range of a file, which then reads as zeros.
 
     Raises:
@@ -104,7 +104,7 @@ def punch(fd: int, offset: int, size: int) -> None:
         raise OSError(number, os.strerror(number))
 
 
-Refusal = PayloadDiskError | ArenaFullError
+WriteError = PayloadDiskError | ArenaFullError
 
 
 class CompletedPayload(NamedTuple):
@@ -130,7 +130,7 @@ class CommitResult(NamedTuple):
     """A record's extent, if it got one, and its error, or None if it is durable."""
 
     extent: Extent | None
-    error: Refusal | None
+    error: WriteError | None
 
 
 class Segments:
@@ -145,7 +145,7 @@ class Segments:
         self._lock = threading.Lock()
         self._salts: dict[int, int] = {}
         self._live: Counter[int] = Counter()  # records per segment, including reserved ones
-        self._unsettled: set[Extent] = set()
+        self._unindexed: set[Extent] = set()
         self._active = 0
         self._next = 1
         self._end = self._allocated = 0  # of the active file, in granules
@@ -173,7 +173,7 @@ class Segments:
         """Release preallocated space and unlock the directory."""
         try:
             with self._lock:
-                self._retire()
+                self._close_active()
         finally:
             os.close(self._fd)
 
@@ -189,27 +189,27 @@ class Segments:
         granules = -(-size_bytes // GRANULE_BYTES)
         with self._lock, disk_errors("reserve space for a payload"):
             if not self._active or (self._end > 1 and self._end + granules > SEGMENT_GRANULES):
-                self._retire()
-                self._begin()
+                self._close_active()
+                self._create_segment()
             end = self._end + granules
             if end > self._allocated:
                 self._allocate(end)
             extent = Extent(self._active, self._end, granules)
             self._end = end
             self._live[self._active] += 1
-            self._unsettled.add(extent)
+            self._unindexed.add(extent)
         return extent
 
-    def settle(self, extents: Iterable[Extent]) -> None:
+    def mark_indexed(self, extents: Iterable[Extent]) -> None:
         """Record that the index now contains these extents; see `position`."""
         with self._lock:
-            self._unsettled.difference_update(extents)
+            self._unindexed.difference_update(extents)
 
     def position(self) -> tuple[Extent, int]:
         """Return the first record that the index may lack, and the last batch number."""
         with self._lock:
             end = Extent(self._active or self._next, self._end or 1, 0)
-            return min(self._unsettled, default=end), self._batch
+            return min(self._unindexed, default=end), self._batch
 
     def free(self, extents: Collection[Extent]) -> None:
         """Deallocate records. This is not synced, so a crash may restore them.
@@ -220,36 +220,36 @@ class Segments:
         for number, group in groupby(sorted(extents), lambda extent: extent.segment):
             gone = list(group)
             with self._lock, disk_errors("remove payloads"):
-                self._unsettled.difference_update(gone)
+                self._unindexed.difference_update(gone)
                 self._live[number] -= len(gone)
                 if not self._live[number] and number != self._active:
                     self._unlink(number)
                     continue
             with self.opened(number) as fd, disk_errors("remove payloads"):
                 for extent in gone:
-                    punch(fd, extent.offset, extent.room_bytes)
+                    punch_hole(fd, extent.offset, extent.disk_bytes)
 
-    def _retire(self) -> None:
+    def _close_active(self) -> None:
         """Close the active segment, trimming it or deleting it if it is empty."""
         number, self._active = self._active, 0
         if number and self._live[number]:
             with suppress(FileNotFoundError):  # deleted externally; reads will report it
-                os.truncate(self.name(number), self._end * GRANULE_BYTES)
+                os.truncate(self.segment_path(number), self._end * GRANULE_BYTES)
         elif number:
             self._unlink(number)
         self._end = self._allocated = 0
 
-    def _begin(self) -> None:
+    def _create_segment(self) -> None:
         """Create the next segment atomically and durably."""
         number, salt = self._next, int.from_bytes(os.urandom(8), "little")
         head = _HEAD.pack(_MAGIC, number, salt, 0)[:-4]
-        aside = self.path / "next"
-        with aside.open("wb") as file:
+        temporary = self.path / "next"
+        with temporary.open("wb") as file:
             file.write(head + crc32c(head).to_bytes(4, "little"))
             file.truncate(GRANULE_BYTES)
             file.flush()
             os.fsync(file.fileno())
-        aside.rename(self.name(number))
+        temporary.rename(self.segment_path(number))
         os.fsync(self._fd)
         self._salts[number] = salt
         self._active, self._next = number, number + 1
@@ -267,13 +267,13 @@ class Segments:
             self._allocated = wanted
 
     def _unlink(self, number: int) -> None:
-        self.name(number).unlink(missing_ok=True)
+        self.segment_path(number).unlink(missing_ok=True)
         self._salts.pop(number, None)
         del self._live[number]
 
     # Writing and reading
 
-    def name(self, number: int) -> Path:
+    def segment_path(self, number: int) -> Path:
         """Return a segment's path."""
         return self.path / f"{number:08x}{SUFFIX}"
 
@@ -295,7 +295,7 @@ class Segments:
         """Open a segment and return its descriptor. Raises like `opened`."""
         with disk_errors("open a payload segment"):
             try:
-                return os.open(self.name(number), os.O_RDWR | os.O_CLOEXEC)
+                return os.open(self.segment_path(number), os.O_RDWR | os.O_CLOEXEC)
             except FileNotFoundError as error:
                 raise ChecksumError(
                     f"payload segment {number} is missing", field="payload"
@@ -335,14 +335,14 @@ class Segments:
                 if extent.segment not in files:
                     files[extent.segment] = self.open(extent.segment)
                 fd, pieces = files[extent.segment], [record.data or memoryview(b"")]
-            head = encode_head(record.payload, self.seal(fd, extent), batch, durable)
+            head = encode_header(record.payload, self.seal(fd, extent), batch, durable)
             with disk_errors("write a payload"):
                 write_all(fd, [memoryview(head), *pieces], extent.offset)
         except (PayloadDiskError, ArenaFullError) as error:
             return CommitResult(extent, error)
         return CommitResult(extent, None)
 
-    def head(self, fd: int, extent: Extent) -> RecordHeader:
+    def read_header(self, fd: int, extent: Extent) -> RecordHeader:
         """Read a record's header from an open segment.
 
         Raises:
@@ -351,9 +351,9 @@ class Segments:
         """
         with disk_errors("read a payload"):
             data = os.pread(fd, GRANULE_BYTES, extent.offset)
-            if (size := head_length(data)) > GRANULE_BYTES:
+            if (size := header_length(data)) > GRANULE_BYTES:
                 data = os.pread(fd, size, extent.offset)
-        return decode_head(data, self.seal(fd, extent))
+        return decode_header(data, self.seal(fd, extent))
 
     def seal(self, fd: int, extent: Extent) -> int:
         """Return the seed of a record header's CRC. Raises like `read_header`."""
@@ -370,7 +370,7 @@ class Segments:
             names = [Path(entry.name) for entry in os.scandir(self.path)]
         return sorted(int(name.stem, 16) for name in names if name.suffix == SUFFIX)
 
-    def adopt(self, live: Mapping[int, int], batch: int) -> None:
+    def resume(self, live: Mapping[int, int], batch: int) -> None:
         """Resume after recovery with these record counts and last batch; delete empty segments."""
         self._live.update(live)
         self._batch = batch
@@ -392,7 +392,7 @@ def _check_folder(path: Path) -> None:
     probe = path / "probe"
     fd = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        punch(fd, 0, GRANULE_BYTES)
+        punch_hole(fd, 0, GRANULE_BYTES)
     except OSError as error:
         raise PayloadDiskError(
             f"the file system of {path} does not support hole punching; use ext4, XFS, Btrfs or "
@@ -404,7 +404,7 @@ def _check_folder(path: Path) -> None:
         probe.unlink()
 
 
-def _sync(fd: int) -> Refusal | None:
+def _sync(fd: int) -> WriteError | None:
     try:
         with disk_errors("sync payloads"):
             os.fdatasync(fd)

@@ -13,22 +13,22 @@ from kvorum.node.strong.store.index import PARTS, Extent, IndexEntry, PayloadInd
 
 def test_it_is_a_dictionary() -> None:
     chance = random.Random(1)  # names that are alike, all in one part
-    places = PayloadIndex()
+    index = PayloadIndex()
     model: dict[PayloadId, IndexEntry] = {}
     for step in range(4_000):
         payload_id = PayloadId(b"\0" * 12 + chance.randbytes(1) * 4, chance.randrange(3))
         if chance.random() < 0.6:
             place = IndexEntry(Extent(chance.randrange(2**32), step, chance.randrange(2**16)), step)
-            assert places.put(payload_id, place) == model.get(payload_id)
+            assert index.put(payload_id, place) == model.get(payload_id)
             model[payload_id] = place
         else:
-            assert places.remove(payload_id) == model.pop(payload_id, None)
-        assert len(places) == len(model)
-    assert {each: places.find(each) for each in places.ids()} == model
-    rooms = places.rooms()
+            assert index.remove(payload_id) == model.pop(payload_id, None)
+        assert len(index) == len(model)
+    assert {each: index.find(each) for each in index.ids()} == model
+    rooms = index.segment_usage()
     assert sum(count for count, _ in rooms.values()) == len(model)
     again = PayloadIndex()
-    for number, part in places.encoded():
+    for number, part in index.encoded():
         again.load(number, part)
     assert {each: again.find(each) for each in again.ids()} == model
     assert len(again) == len(model)
@@ -40,14 +40,14 @@ def test_it_is_a_dictionary() -> None:
 
 
 def test_only_what_is_neither_named_nor_young_is_unmarked() -> None:
-    places = PayloadIndex()
+    index = PayloadIndex()
     ids = [PayloadId(bytes([0, 0, number]) + bytes(13), 0) for number in range(4)]
     for number, payload_id in enumerate(ids):
-        places.put(payload_id, IndexEntry(Extent(1, number, 1), 10 * number))
-    places.mark(ids[0])
-    places.mark(PayloadId(bytes(16), 9))
-    assert places.unmarked(0, 30) == (4, [ids[1], ids[2]])
-    assert places.unmarked(0, 30) == (4, ids[:3])  # marks hold for one round
+        index.put(payload_id, IndexEntry(Extent(1, number, 1), 10 * number))
+    index.mark(ids[0])
+    index.mark(PayloadId(bytes(16), 9))
+    assert index.unmarked(0, 30) == (4, [ids[1], ids[2]])
+    assert index.unmarked(0, 30) == (4, ids[:3])  # marks hold for one round
 
 
 def test_a_part_that_is_cut_off_is_refused() -> None:

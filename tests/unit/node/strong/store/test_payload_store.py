@@ -15,7 +15,7 @@ import pytest
 from kvorum.core.errors import ArenaFullError, ChecksumError, InvalidArgumentError, TooLargeError
 from kvorum.node.strong.payload import GRANULE_BYTES, PayloadId
 from kvorum.node.strong.store import recovery
-from kvorum.node.strong.store.payload_store import PIECE_BYTES, PayloadStore
+from kvorum.node.strong.store.payload_store import CHUNK_BYTES, PayloadStore
 from kvorum.node.strong.store.segments import PayloadDiskError
 from tests.unit.node.strong.payloads import octets, payload_of, run, staged
 
@@ -36,17 +36,17 @@ def taken_bytes(path: Path) -> int:
 
 
 def test_what_was_staged_is_read_and_survives(tmp_path: Path) -> None:
-    data = octets(3 * PIECE_BYTES + 5)
+    data = octets(3 * CHUNK_BYTES + 5)
 
     async def write() -> None:
         store = await opened(tmp_path)
         payload_id = await staged(store, data)
-        assert b"".join([bytes(piece) async for piece in store.pieces(payload_id)]) == data
+        assert b"".join([bytes(piece) async for piece in store.read_chunks(payload_id)]) == data
         await store.close()
 
     async def read() -> None:
         store = await opened(tmp_path)
-        (payload_id,) = store.places.ids()
+        (payload_id,) = store.index.ids()
         payload, found = await store.load(payload_id)
         assert payload.digest == hashlib.sha256(data).digest()
         assert bytes(found) == data
@@ -84,7 +84,7 @@ async def _reopened(folder: Path, files: dict[str, bytes]) -> dict[int, bytes]:
         (folder / name).write_bytes(data)
     store = await opened(folder)
     found: dict[int, bytes] = {}
-    for payload_id in list(store.places.ids()):
+    for payload_id in list(store.index.ids()):
         number = payload_id.write_id[0]
         with contextlib.suppress(ChecksumError):
             payload, read = await store.load(payload_id)
@@ -181,7 +181,7 @@ def test_no_flipped_bit_is_ever_read(tmp_path: Path) -> None:
             with pytest.raises(ChecksumError):
                 await store.load(payload_id)
             with pytest.raises(ChecksumError):
-                _ = [piece async for piece in store.pieces(payload_id)]
+                _ = [piece async for piece in store.read_chunks(payload_id)]
             with path.open("r+b") as file:
                 file.seek(at)
                 file.write(whole[at : at + 1])
@@ -208,13 +208,13 @@ def test_a_full_store_refuses_and_gives_room_back(tmp_path: Path) -> None:
 
 
 def test_what_is_removed_stays_until_it_is_read(tmp_path: Path) -> None:
-    data = octets(3 * PIECE_BYTES)
+    data = octets(3 * CHUNK_BYTES)
 
     async def scenario() -> None:
         store = await opened(tmp_path)
         payload_id = await staged(store, data)
         await staged(store, octets(100), 2)  # so that the file stays
-        pieces = store.pieces(payload_id)
+        pieces = store.read_chunks(payload_id)
         found = bytes(await anext(pieces))
         await store.remove([payload_id])
         assert found + b"".join([bytes(piece) async for piece in pieces]) == data

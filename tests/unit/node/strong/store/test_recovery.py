@@ -62,7 +62,7 @@ class Watch:
         for name in ("rename", "replace", "unlink"):
             monkeypatch.setattr(Path, name, self._before(getattr(Path, name)))
         for module in (segments, recovery):
-            monkeypatch.setattr(module, "punch", self._before(disk.punch))
+            monkeypatch.setattr(module, "punch_hole", self._before(disk.punch_hole))
 
     def look(self) -> None:
         """Write down what is there; the store's threads go on meanwhile, and look themselves."""
@@ -134,7 +134,7 @@ async def _check(folder: Path, files: Mapping[str, bytes], moment: Moment) -> No
         (folder / name).write_bytes(data)
     store = await PayloadStore.open(folder, CAPACITY)
     found = {}
-    for payload_id in list(store.places.ids()):
+    for payload_id in list(store.index.ids()):
         number = payload_id.write_id[0]
         try:
             found[number] = bytes((await store.load(payload_id))[1])
@@ -159,7 +159,7 @@ def test_what_was_promised_survives_an_end_at_any_step(
     monkeypatch.setattr(segments, "SEGMENT_GRANULES", 12)
     monkeypatch.setattr(segments, "STEP_GRANULES", 2)
     monkeypatch.setattr(checkpoint, "CHANGES_MIN", 4)
-    monkeypatch.setattr(store_module, "PIECE_BYTES", 5_000)  # some are written as they come
+    monkeypatch.setattr(store_module, "CHUNK_BYTES", 5_000)  # some are written as they come
     folder, chance = tmp_path / "payload", random.Random(seed)
 
     async def live(watch: Watch) -> None:
@@ -207,7 +207,7 @@ def test_what_a_start_has_found_is_durable(tmp_path: Path, monkeypatch: pytest.M
 
     async def start(watch: Watch) -> None:
         store = await PayloadStore.open(folder, CAPACITY)
-        watch.kept.update(payload_id.write_id[0] for payload_id in store.places.ids())
+        watch.kept.update(payload_id.write_id[0] for payload_id in store.index.ids())
         watch.look()
         await store.close()
 
@@ -228,10 +228,10 @@ def test_what_a_start_has_found_is_durable(tmp_path: Path, monkeypatch: pytest.M
 def test_the_index_says_what_it_may_not_know(tmp_path: Path) -> None:
     """A payload that is on its way while the index is written is found by the next start."""
     log = segments.Segments(tmp_path)
-    log.settle([log.reserve(100)])
+    log.mark_indexed([log.reserve(100)])
     on_its_way, done = log.reserve(100), log.reserve(100)
-    log.settle([done])
+    log.mark_indexed([done])
     assert log.position()[0] == on_its_way
-    log.settle([on_its_way])
+    log.mark_indexed([on_its_way])
     assert log.position()[0] > done
     log.close()

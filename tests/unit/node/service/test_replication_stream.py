@@ -85,14 +85,14 @@ async def test_blocks_and_deletes_arrive_as_they_were() -> None:
     stream = ReplicaStream(target.near)
     for frame in await history(source):
         assert frame.payload.nbytes <= MIB
-        await stream.take(frame)
+        await stream.receive(frame)
     assert stream.acknowledged == 3
-    assert stream.take_refused() == []
+    assert stream.pop_rejected() == []
     assert stream.behind_since_ms is None
     assert blocks(target, large, small, doomed) == blocks(source, large, small, doomed)
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (doomed.block.key,), (doomed.block.slot,)))
     [frame] = await history(source)
-    await ReplicaStream(target.near).take(frame)
+    await ReplicaStream(target.near).receive(frame)
     assert blocks(target, doomed) == [(Miss.INVALIDATED, 0, 0)]
     assert all(isinstance(one, PersistTombstone) for one in target.effects), "it replicates nothing"
 
@@ -106,7 +106,7 @@ async def test_what_is_gone_or_broken_when_its_turn_comes_is_passed_over() -> No
     target = stand()
     stream = ReplicaStream(target.near)
     for frame in await history(source, passed_over=2, lost=1):
-        await stream.take(frame)
+        await stream.receive(frame)
     assert blocks(target, kept) == blocks(source, kept)
     assert [miss for miss, _, _ in blocks(source, broken)] == [Miss.CHECKSUM]
 
@@ -117,8 +117,8 @@ async def test_a_stream_that_breaks_off_leaves_nothing_and_can_be_sent_again() -
     messages = await history(source)
     assert len(messages) == 3
     broken = ReplicaStream(target.near)
-    await broken.take(messages[0])
-    await broken.take(messages[1])
+    await broken.receive(messages[0])
+    await broken.receive(messages[1])
     assert broken.acknowledged == 0
     assert broken.behind_since_ms is not None
     broken.abort()
@@ -126,7 +126,7 @@ async def test_a_stream_that_breaks_off_leaves_nothing_and_can_be_sent_again() -
     assert target.driver.engine.status().used_bytes == 0
     again = ReplicaStream(target.near)
     for message in messages:
-        await again.take(message)
+        await again.receive(message)
     assert again.acknowledged == 1
     assert blocks(target, one) == blocks(source, one)
 
@@ -138,9 +138,9 @@ async def test_a_flipped_bit_refuses_the_entry_and_the_next_one_arrives() -> Non
     wrong = bytearray(message.payload)
     wrong[999] ^= 1
     stream = ReplicaStream(target.near)
-    await stream.take(Frame(message.head, memoryview(wrong)))
-    assert stream.take_refused() == [1]
-    assert stream.take_refused() == []
+    await stream.receive(Frame(message.head, memoryview(wrong)))
+    assert stream.pop_rejected() == [1]
+    assert stream.pop_rejected() == []
     assert stream.acknowledged == 2
     assert [miss for miss, _, _ in blocks(target, first, second)] == [Miss.NEVER_STORED, None]
     assert target.open_grants == 0
@@ -152,8 +152,8 @@ async def test_what_finds_no_room_is_refused_and_its_bytes_are_passed_over() -> 
     small = await stored(source, DATA[:100])
     stream = ReplicaStream(target.near)
     for frame in await history(source):
-        await stream.take(frame)
-    assert stream.take_refused() == [1]
+        await stream.receive(frame)
+    assert stream.pop_rejected() == [1]
     assert stream.acknowledged == 2
     assert blocks(target, small) == blocks(source, small)
 
@@ -174,8 +174,8 @@ async def test_a_refusal_is_told_along_with_the_acknowledgement() -> None:
     messages = await history(source)
     assert len(messages) == 3
     for frame in messages:
-        await stream.take(frame)
-        pipe.acknowledge(stream.acknowledged, stream.take_refused())
+        await stream.receive(frame)
+        pipe.acknowledge(stream.acknowledged, stream.pop_rejected())
     assert (len(pipe), list(pipe.refusals)) == (0, [effect])
 
 
@@ -185,8 +185,8 @@ async def test_a_namespace_that_is_not_known_refuses_the_entry() -> None:
     [message] = await history(source)
     message.head.entries[0].namespace = "another"
     stream = ReplicaStream(target.near)
-    await stream.take(message)
-    assert stream.take_refused() == [1]
+    await stream.receive(message)
+    assert stream.pop_rejected() == [1]
     assert stream.acknowledged == 1
 
 
@@ -237,9 +237,9 @@ async def test_a_message_that_does_not_fit_the_stream_ends_it(
 ) -> None:
     made = stand()
     stream = ReplicaStream(made.near)
-    await stream.take(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
+    await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
     with pytest.raises(InvalidArgumentError) as caught:
-        await stream.take(frame)
+        await stream.receive(frame)
     assert caught.value.field == field
     stream.abort()
     assert made.open_grants == 0
@@ -272,10 +272,10 @@ async def test_a_malformed_entry_is_refused_and_the_stream_goes_on(
     else:
         setattr(wrong, field, value)
     stream = ReplicaStream(made.near)
-    await stream.take(message(wrong, runs=[(1, 0, 0, 1)], payload=b"x"))
-    assert stream.take_refused() == [1]
-    await stream.take(message(entry(2), runs=[(2, 0, 0, 1)], payload=b"x"))
-    assert stream.take_refused() == []
+    await stream.receive(message(wrong, runs=[(1, 0, 0, 1)], payload=b"x"))
+    assert stream.pop_rejected() == [1]
+    await stream.receive(message(entry(2), runs=[(2, 0, 0, 1)], payload=b"x"))
+    assert stream.pop_rejected() == []
     assert stream.acknowledged == 2
     assert made.driver.engine.status().blocks == 1
 
@@ -284,8 +284,8 @@ async def test_bytes_that_come_twice_are_refused() -> None:
     made = stand()
     stream = ReplicaStream(made.near)
     runs = [(1, 0, 0, 1), (1, 0, 0, 1)]
-    await stream.take(message(entry(1, b"xy"), runs=runs, payload=b"xx"))
-    assert stream.take_refused() == [1]
+    await stream.receive(message(entry(1, b"xy"), runs=runs, payload=b"xx"))
+    assert stream.pop_rejected() == [1]
     assert made.open_grants == 0
 
 
@@ -316,8 +316,8 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
     )
     stream = ReplicaStream(target.near)
     runs = [(1, 0, 0, 1), (3, 0, 0, 1)]
-    await stream.take(message(first, tombstone, last, runs=runs, payload=b"xx"))
-    assert (stream.acknowledged, stream.take_refused()) == (3, [])
+    await stream.receive(message(first, tombstone, last, runs=runs, payload=b"xx"))
+    assert (stream.acknowledged, stream.pop_rejected()) == (3, [])
     [info] = target.driver.tell(Stat(SPACE, OPAQUE.digest(), (first.block.key,)))
     assert (info.miss, info.group) == (None, 8)
     assert target.open_grants == 0
@@ -328,7 +328,7 @@ async def test_what_was_asked_for_ahead_is_given_back_when_the_stream_breaks() -
     target = stand()
     stream = ReplicaStream(target.near)
     with pytest.raises(InvalidArgumentError):
-        await stream.take(
+        await stream.receive(
             message(entry(1), entry(2), entry(3), runs=[(1, 0, 0, 1), (9, 0, 0, 1)], payload=b"xx")
         )
     assert target.open_grants > 0
@@ -351,7 +351,7 @@ async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
     monkeypatch.setattr(target.near, "tell_all", busy)
     stream = ReplicaStream(target.near)
     with pytest.raises(OverloadedError):
-        await stream.take(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
+        await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
     stream.abort()
     assert target.open_grants == 0
 
@@ -360,9 +360,9 @@ async def test_a_block_goes_on_in_the_next_message_beside_new_ones() -> None:
     target = stand()
     stream = ReplicaStream(target.near)
     one, other = entry(1, b"xy"), entry(2)
-    await stream.take(message(one, runs=[(1, 0, 0, 1)], payload=b"x"))
+    await stream.receive(message(one, runs=[(1, 0, 0, 1)], payload=b"x"))
     assert stream.acknowledged == 0
-    await stream.take(message(other, runs=[(1, 0, 1, 1), (2, 0, 0, 1)], payload=b"yx"))
-    assert (stream.acknowledged, stream.take_refused()) == (2, [])
+    await stream.receive(message(other, runs=[(1, 0, 1, 1), (2, 0, 0, 1)], payload=b"yx"))
+    assert (stream.acknowledged, stream.pop_rejected()) == (2, [])
     assert target.driver.engine.status().blocks == 2
     assert target.open_grants == 0

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
 from kvorum.node.service.replication import ReplicaStream
-from tests.unit.node.service.test_replication_replica_stream import DATA, blocks, history, stored
+from tests.unit.node.service.test_replication_stream import DATA, blocks, history, stored
 from tests.unit.node.stand import OPAQUE, SPACE, stand
 
 
@@ -24,7 +24,7 @@ async def test_a_block_of_a_namespace_that_was_deleted_since_stays_away() -> Non
     assert known is not None
     target.driver.tell(ApplyNamespace(replace(known, created=2)))
     for frame in frames:
-        await ReplicaStream(target.near).take(frame)
+        await ReplicaStream(target.near).receive(frame)
     assert [miss for miss, _, _ in blocks(target, one)] == [Miss.NEVER_STORED]
 
 
@@ -35,11 +35,11 @@ async def test_a_delete_is_acknowledged_once_nothing_undoes_it() -> None:
     seen: list[int] = []
     target.near.on_settle = lambda: seen.append(target.driver.engine.status().blocks)
     for frame in await history(source):
-        await ReplicaStream(target.near).take(frame)
+        await ReplicaStream(target.near).receive(frame)
     assert seen == [], "nothing was deleted"
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.block.key,), (one.block.slot,)))
     for frame in await history(source):
-        await ReplicaStream(target.near).take(frame)
+        await ReplicaStream(target.near).receive(frame)
     assert seen == [0]
 
 
@@ -67,8 +67,8 @@ async def test_a_delete_among_many_blocks_does_not_have_each_asked_for_alone(
     monkeypatch.setattr(target.near, "tell_all", counted)
     [message] = await history(source, passed_over=2)
     stream = ReplicaStream(target.near)
-    await stream.take(message)
-    assert (stream.acknowledged, stream.take_refused()) == (62, [])
+    await stream.receive(message)
+    assert (stream.acknowledged, stream.pop_rejected()) == (62, [])
     assert blocks(target, *items) == blocks(source, *items)
     assert target.driver.engine.status().blocks == 58
     assert sum(turns) > 100, "all of it"
