@@ -1,19 +1,18 @@
-"""Reading: jobs that answer GET and REPORT, a bounded piece of work at a time.
+"""Serves GET and REPORT requests.
 
-A job is a generator. It yields a frame to be sent, a future to be waited for, or None to let others
-go on; closed early, it gives back what it holds.
+A *job* is a generator that does bounded work per step. It yields a frame to send, a future to wait
+for, or None to give up its turn. Closing it early releases what it holds.
 """
 
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections.abc import Generator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
 from kvorum.node.bulk.context import Plane, Space
 from kvorum.node.bulk.outbox import STEP_BYTES, Outgoing, Run
@@ -32,22 +31,21 @@ from kvorum.v1.bulk import fast_requests
 Step: TypeAlias = "Outgoing | asyncio.Future[Any] | None"
 Job: TypeAlias = "Generator[Step, None, None]"
 
-_CRC: Final = struct.Struct("<I")
 _ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX
 _BYTES: Final = limits.BULK_REPLY_BYTES
 _GET: Final = int(bulk.Opcode.GET)
-# Half the time of calling the classes.
+# Twice as fast as calling the class.
 _NEW_PART: Final = partial(tuple.__new__, bulk.Part)
 _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
 class Batch(NamedTuple):
-    """Consecutive items of a read that are granted.
+    """Consecutive items under one read grant.
 
     Attributes:
-        grant_id: ends the read; 0 if all are misses.
-        granted: bytes held, of whole parts.
-        parts: the items as they are answered, each with its place in the arena.
+        grant_id: 0 if all items missed.
+        granted: bytes held, counting whole parts.
+        parts: the response items, with their arena offsets.
     """
 
     grant_id: int
@@ -59,13 +57,7 @@ _NEW_BATCH: Final = partial(tuple.__new__, Batch)
 
 
 class Read:
-    """The items of one GET, VIEW or REPORT.
-
-    Args:
-        plane: what connections share.
-        space: where to read.
-        reading: what was asked for.
-    """
+    """Obtains read grants for the items of one GET, VIEW or REPORT."""
 
     def __init__(self, plane: Plane, space: Space, reading: bulk.Reading) -> None:
         self.items = reading.items
@@ -74,15 +66,15 @@ class Read:
         self._lease_broken = reading.lease_incarnation not in (0, plane.role.incarnation)
 
     def guess(self, items_max: int) -> int:
-        """Return how many items make about one frame, going by the part that was read last."""
+        """Estimate how many items fill one response frame, from the last part's size."""
         return max(1, min(items_max, _BYTES // self._space.part_bytes))
 
     def begin(self, start: int, count: int, bytes_max: int) -> Generator[Step, None, Batch]:
-        """Grant up to `count` items of together about `bytes_max`, promoting what is cold.
+        """Grant up to `count` items of about `bytes_max` in total, promoting cold blocks.
 
         Raises:
-            KvorumError: as `BeginReadBatch`; or too many bytes are held; or a range goes beyond
-                its part.
+            KvorumError: the engine or the grant limit rejects the read, or a frame range is
+                invalid.
         """
         plane = self._plane
         asked = self.items[start : start + count]
@@ -93,7 +85,7 @@ class Read:
             yield from _promoted(plane, self._space, cold)
             grant_id, answers = self._ask(asked)
         kept = _kept(answers, bytes_max)
-        if kept < len(asked):  # they are larger than was guessed
+        if kept < len(asked):  # larger than estimated
             self._give_up(grant_id)
             asked = asked[:kept]
             grant_id, answers = self._ask(asked)
@@ -123,7 +115,7 @@ class Read:
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
-            return 0, [Miss.STALE_EPOCH] * len(asked)  # a new life has not heard of it yet
+            return 0, [Miss.STALE_EPOCH] * len(asked)  # restarted and not synced yet
         if len(ours) == len(asked):
             return grant_id, answers
         mine = iter(answers)
@@ -143,7 +135,7 @@ class Read:
 
 
 def _kept(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
-    """Return how many of the first answers have together at most `bytes_max`; at least 1."""
+    """Return how many leading answers fit in `bytes_max`; at least 1."""
     size = 0
     for index, answer in enumerate(answers):
         if type(answer) is PartSpan:
@@ -154,7 +146,7 @@ def _kept(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
 
 
 def _promoted(plane: Plane, space: Space, keys: Sequence[bytes]) -> Job:
-    """Wait until cold blocks are back, or cannot be: then they are misses, not errors."""
+    """Wait for the promotion of cold blocks; those that fail become misses."""
     if plane.promote is None:
         return
     work = plane.promote(space.namespace, list(dict.fromkeys(keys)))
@@ -167,19 +159,15 @@ def _promoted(plane: Plane, space: Space, keys: Sequence[bytes]) -> Job:
 
 
 def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
-    """Return the frames that were asked for.
-
-    Raises:
-        InvalidArgumentError: the range goes beyond the part.
-    """
+    """Return the requested frames of a part; raise `InvalidArgumentError` if out of range."""
     frames = len(span.frame_sizes)
     begin, end = item.frame_begin, item.frame_end or frames
     for name, value, last in (("frame_begin", begin, frames - 1), ("frame_end", end, frames)):
         if value > last:
             raise InvalidArgumentError(
-                f"{name} is {value}",
+                f"{name} {value} is out of range for a part of {frames} frames",
                 field=f"items[{index}].{name}",
-                limit=f"the part has {frames} frames",
+                limit=f"at most {last}",
             )
     sizes = span.frame_sizes[begin:end]
     offset = span.offset + sum(span.frame_sizes[:begin])
@@ -188,7 +176,7 @@ def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
 
 
 def get(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Job:
-    """Answer GET: frames of up to 64 items and about 8 MiB, each with a read of its own."""
+    """Serve GET in frames of up to 64 items and about 8 MiB, each with its own grant."""
     read = Read(plane, space, reading)
     start, total = 0, len(read.items)
     while start < total:
@@ -210,13 +198,10 @@ def get(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> J
 
 
 def begin_one(plane: Plane, space: Space, reading: bulk.Reading) -> Batch | None:
-    """Grant the usual read: a whole part of one block that is here, or is a plain miss.
+    """Fast path of `BatchRead.begin` for one whole part; raises as it does.
 
-    None for any other, and then nothing has happened. The same as `Read.begin`, without what only
-    many items need: a small GET takes the node 30 us less of 70.
-
-    Raises:
-        KvorumError: see `Read.begin`.
+    Returns None, without side effects, for a frame range, a cold block, a foreign slot or a stale
+    lease.
     """
     key, part, group, slot, begin, end = reading.items[0]
     role = plane.role
@@ -244,7 +229,7 @@ def begin_one(plane: Plane, space: Space, reading: bulk.Reading) -> Batch | None
 
 
 def get_one(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Outgoing | None:
-    """Answer the usual GET at once; None for one that `begin_one` does not grant."""
+    """Return the response to a single-part GET, or None if `begin_one` does not apply."""
     batch = begin_one(plane, space, reading)
     if batch is None:
         return None
@@ -257,7 +242,7 @@ def get_one(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) 
 
 
 def report(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Job:
-    """Answer REPORT: look at each part again, as a whole, and drop those that are wrong."""
+    """Serve REPORT: verify each whole part and drop those that are corrupt."""
     whole = [item._replace(frame_begin=0, frame_end=0) for item in reading.items]
     read = Read(plane, space, reading._replace(items=whole))
     dropped = []
@@ -280,23 +265,17 @@ def report(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -
 
 
 def _intact(plane: Plane, part: bulk.Part) -> Generator[Step, None, bool]:
-    """Return whether all frames of a part in the arena have their checksums."""
-    at = part.offset
-    for size, (wanted,) in zip(part.frame_sizes, _CRC.iter_unpack(part.frame_crc32c), strict=True):
-        crc, end = 0, at + size
-        while at < end:
-            step = min(STEP_BYTES, end - at)
-            crc = crc32c(plane.arena.view(at, step), crc)
-            at += step
-            if step == STEP_BYTES:
-                yield None
-        if crc != wanted:
-            return False
-    return True
+    """Return whether a part in the arena matches its checksums."""
+    sums, end = FrameSums(part.frame_sizes), part.offset + part.size
+    for at in range(part.offset, end, STEP_BYTES):
+        sums.update(plane.arena.view(at, min(STEP_BYTES, end - at)))
+        if end - at >= STEP_BYTES:
+            yield None
+    return sums.packed == part.frame_crc32c
 
 
 def _runs(parts: Sequence[bulk.Part]) -> list[Run]:
-    """Return where the bytes of the parts lie, neighbours joined: each run is one system call."""
+    """Return the parts' arena ranges, merging adjacent ones to save system calls."""
     runs: list[Run] = []
     start = end = 0
     for part in parts:

@@ -1,20 +1,8 @@
-"""Writing: the items of one store, a window of them at a time, on their way into the arena.
+"""Serves PUT: receives payload directly into the arena, verifies it and commits it.
 
-Memory is asked for when the first bytes of a window are due, not when they are announced: an empty
-promise costs nothing, and a writer that stalls holds one window.
-
-Single: takes the payload of a PUT of one item, the usual store.
-
-What `Put` and `Writing` do for windows of many items, in a straight line: a store of 64 KiB is
-answered after 104 us of the node's Python, before after 169. Memory is asked for when the first
-bytes are due, the bytes go straight into the arena, every frame is checked while it is in the
-processor's cache, and whatever goes wrong, the rest of the payload is let go and the memory comes
-back at once.
-
-Incoming: where the payload that follows a frame goes, as it arrives.
-
-Payload goes straight to its place in the arena, and every frame is checked there as soon as its
-last byte came, while it is in the processor's cache.
+Items are processed in *windows* of about 4 MiB. Memory is reserved only when a window's first bytes
+are due, so a stalled writer holds at most one window. Checksums are computed as bytes arrive, while
+they are in the CPU cache. Payload of rejected items is discarded.
 """
 
 from __future__ import annotations
@@ -23,9 +11,10 @@ import struct
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from typing import Final, Protocol
 
-from kvorum.core.checksum import FrameSums, crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.bulk.context import Plane, Space
 from kvorum.node.engine.events import (
@@ -44,43 +33,35 @@ from kvorum.v1 import bulk
 WINDOW_BYTES: Final = 4 << 20
 WINDOW_ITEMS: Final = 64
 PREPARED_BYTES_MIN: Final = 256 << 10
-"""Smaller windows evict too few blocks to be worth a look ahead."""
+"""Smaller windows evict too few blocks to need `EvictAhead`."""
 
 CONDITIONS: Final = {
     bulk.IF_ABSENT: Condition.IF_ABSENT,
     bulk.OVERWRITE: Condition.OVERWRITE,
     bulk.IF_GROUP: Condition.IF_GROUP,
 }
-_STAGED: Final = Outcome.STAGED  # an enumeration looks its members up, and their `value`, in Python
+_STAGED: Final = Outcome.STAGED  # enum member and `value` lookups are slow
 _WRITE_FIELDS: Final = len(WriteItem._fields)
-# Half the time of calling the class.
+# Twice as fast as calling the class.
 _NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
 _NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
 _TIER_EVENTUAL: Final = 1
 _FIRST: Final = (0,)
 VIEWS_MAX: Final = 1_024
-"""Places that one system call can fill: `IOV_MAX` of Linux."""
+"""Buffers per system call: Linux's `IOV_MAX`."""
 _CRC: Final = struct.Struct("<I")
 
 
 class Writing:
-    """One store.
-
-    Args:
-        plane: what connections share.
-        space: where to store.
-        storing: what was announced.
+    """Reserves and commits the items of one PUT or COMMIT, one window at a time.
 
     Attributes:
-        items: what is stored.
-        views: by item of the window that is open, where its bytes belong; no entry if refused.
-        ready: items of the window all of whose bytes are in their place, and right.
+        views: the arena buffer of each accepted item in the open window, by item index.
     """
 
     def __init__(self, plane: Plane, space: Space, storing: bulk.Storing) -> None:
         self.items = storing.items
         self.views: dict[int, memoryview] = {}
-        self.ready: list[int] = []
         self._plane = plane
         self._space = space
         self._storing = storing
@@ -92,11 +73,11 @@ class Writing:
         self._offsets: dict[int, int] = {}
 
     def open(self, start: int) -> tuple[int, list[memoryview | int]]:
-        """Open the window that begins with an item.
+        """Open the window that starts at item `start`.
 
         Returns:
-            Where it ends, and where its bytes go: stretches of the arena, neighbours joined so
-            that few calls fill them, and numbers of bytes that nobody wants.
+            The index after its last item, and the destinations of its payload in order: arena
+                buffers, with adjacent ones merged, or byte counts to discard.
         """
         items = self.items
         size, end = self._window(start)
@@ -112,11 +93,7 @@ class Writing:
         return end, self._stretches(start, end)
 
     def is_prepared(self, start: int) -> bool:
-        """Let a bounded number of blocks go for the window that begins with an item.
-
-        Returns:
-            Whether the window may be opened now; else others must have their turn first.
-        """
+        """Evict one step for the window at `start`; return False if the caller must yield first."""
         size, end = self._window(start)
         if size < PREPARED_BYTES_MIN or self._plane.role.draining:
             return True
@@ -126,49 +103,59 @@ class Writing:
         self._freed = freed or 0
         return freed is None
 
-    def corrupt(self, index: int, frame: int) -> None:
-        """Note that a frame of an item is not what was announced; its memory comes back at once."""
-        self._plane.counters.crc_failures += 1
-        self._plane.driver.tell(AbortWriteBatch(self._grant_id, [self._positions[index]], True))
-        del self.views[index]
-        self._release(self.items[index].size)
-        self.refuse(index, damaged(index, frame, self.items[index]))
+    def new_sums(self) -> FrameSums:
+        """Return a checksummer for the payload of the window's accepted items."""
+        return FrameSums(
+            chain.from_iterable([self.items[index].frame_sizes for index in self.views])
+        )
 
-    def commit(self) -> None:
-        """Keep what is ready, and close the window."""
-        ready = self.ready
-        if ready:
-            event = CommitWriteBatch(self._grant_id, [self._positions[index] for index in ready])
-            replies = self._plane.driver.tell(event)
-            if len(ready) == len(self.views):
-                self.views.clear()  # nothing is left to be given back
-            else:
-                for index in ready:
-                    del self.views[index]
-            plane, results = self._plane, self._results
-            for index, reply in zip(ready, replies, strict=True):
+    def commit(self, checksums: bytes) -> None:
+        """Close the window, committing the items that match the packed `checksums`.
+
+        Call only when nothing writes to the window any more: corrupt items are freed here.
+        """
+        if checksums != b"".join([self.items[index].frame_crc32c for index in self.views]):
+            self._abort_corrupt(checksums)
+        if self.views:
+            plane, results, indexes = self._plane, self._results, list(self.views)
+            event = CommitWriteBatch(self._grant_id, [self._positions[index] for index in indexes])
+            replies = plane.driver.tell(event)
+            self.views = {}
+            for index, reply in zip(indexes, replies, strict=True):
                 results[index] = result_of(plane, reply)
         self.abort()
 
+    def _abort_corrupt(self, checksums: bytes) -> None:
+        end = 0
+        for index in list(self.views):
+            expected = self.items[index].frame_crc32c
+            start, end = end, end + len(expected)
+            if checksums[start:end] != expected:
+                self._plane.counters.crc_failures += 1
+                self._plane.driver.tell(
+                    AbortWriteBatch(self._grant_id, [self._positions[index]], True)
+                )
+                del self.views[index]
+                self.refuse(index, _checksum_error(index, expected, checksums[start:end]))
+
     def abort(self) -> None:
-        """Close the window; what is not committed goes, and its memory comes back at once."""
+        """Close the window and release its uncommitted items."""
         if self.views:
             self._plane.driver.tell(AbortWriteBatch(self._grant_id))
             self.views = {}
-        self._release(self._granted)
-        self._grant_id = 0
-        self.ready = []
+        self._plane.granted.give(self._space.namespace.tenant, self._granted)
+        self._grant_id = self._granted = 0
 
     def results(self) -> list[bulk.PutResult]:
         """Return one result for each item."""
         return [LOST if result is None else result for result in self._results]
 
     def refuse(self, index: int, error: KvorumError) -> None:
-        """Note why an item is not stored."""
+        """Record an item's error."""
         self._results[index] = result_of(self._plane, error)
 
     def _window(self, start: int) -> tuple[int, int]:
-        """Return the bytes of the window that begins with an item, and where it ends."""
+        """Return the size of the window at `start` and the index after its last item."""
         items = self.items
         size, end, last = 0, start, min(start + WINDOW_ITEMS, len(items))
         while end < last and size < WINDOW_BYTES:
@@ -177,7 +164,7 @@ class Writing:
         return size, end
 
     def _admitted(self, start: int, end: int) -> Sequence[int]:
-        """Return which items of a window the engine is asked for."""
+        """Return the items of a window that pass `check_admission`."""
         role, limit = self._plane.role, self._plane.settings.part_bytes_max
         shards, shard, items = role.shards, role.shard, self.items
         if not role.draining:
@@ -224,7 +211,7 @@ class Writing:
         self._plane.granted.take(self._space.namespace.tenant, granted)
 
     def _stretches(self, start: int, end: int) -> list[memoryview | int]:
-        """Return where the bytes of a window go; the bytes that items refuse are but counted."""
+        """Return the destinations of a window's payload; see `open`."""
         stretches: list[memoryview | int] = []
         views, items = self.views, self.items
         if end - start == 1:
@@ -252,26 +239,22 @@ class Writing:
             stretches.append(unwanted)
         return stretches
 
-    def _release(self, size: int) -> None:
-        self._granted -= size
-        self._plane.granted.give(self._space.namespace.tenant, size)
 
-
-LOST: Final = bulk.PutResult(bulk.REFUSED, KvorumError("the item was not dealt with"))
+LOST: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
 
 
 def write_item(item: bulk.PutItem) -> WriteItem:
-    """Return an item as the engine is told of it."""
+    """Convert a wire item to the engine's type."""
     return _NEW_ITEM(item[:_WRITE_FIELDS])
 
 
 def unwelcome(plane: Plane, index: int, item: bulk.PutItem) -> None:
-    """Check that the engine may be asked for an item.
+    """Check that this node accepts writes of an item.
 
     Raises:
-        DrainingError: the node drains.
-        NotOwnerError: the block is another shard's.
-        TooLargeError: the part is larger than a store may bring.
+        DrainingError: the node is draining.
+        NotOwnerError: another shard owns the slot.
+        TooLargeError: the part exceeds `part_bytes_max`.
     """
     role, limit = plane.role, plane.settings.part_bytes_max
     if role.draining:
@@ -280,22 +263,25 @@ def unwelcome(plane: Plane, index: int, item: bulk.PutItem) -> None:
         raise role.not_owned(f"items[{index}].block.slot")
     if item.size > limit:
         raise TooLargeError(
-            f"the part has {item.size} bytes",
+            f"part is too large: {item.size} bytes",
             field=f"items[{index}].frame_sizes",
             limit=f"{limit} bytes",
         )
 
 
-def damaged(index: int, frame: int, item: bulk.PutItem) -> ChecksumError:
-    """Return the error of an item one of whose frames is not what was announced."""
+def _checksum_error(index: int, expected: bytes | bytearray, actual: bytes) -> ChecksumError:
+    """Return the error for an item's first mismatch; both checksum lists are packed."""
+    frame = next(at for at, octet in enumerate(actual) if octet != expected[at]) // 4
+    (wanted,), (got,) = _CRC.unpack_from(expected, 4 * frame), _CRC.unpack_from(actual, 4 * frame)
     return ChecksumError(
-        f"frame {frame} of {len(item.frame_sizes)} has another CRC-32C than announced",
+        f"CRC-32C mismatch in frame {frame} of {len(expected) // 4}: "
+        f"expected {wanted:#010x}, got {got:#010x}",
         field=f"items[{index}].payload",
     )
 
 
 def result_of(plane: Plane, answer: WriteReply | KvorumError) -> bulk.PutResult:
-    """Count what became of an item, and return it as it is answered."""
+    """Count an item's outcome and convert it to its wire form."""
     if isinstance(answer, KvorumError):
         plane.counters.failed(answer)
         return bulk.PutResult(bulk.REFUSED, answer)
@@ -306,17 +292,12 @@ def result_of(plane: Plane, answer: WriteReply | KvorumError) -> bulk.PutResult:
 
 
 class Single:
-    """Takes the payload of a PUT of one item; see `Incoming`.
+    """The `PayloadReceiver` for a PUT of one item, which skips the windowing.
 
-    Args:
-        plane: what connections share.
-        space: where to store.
-        storing: what was announced.
-        is_trailed: whether the checksums follow the bytes, in place of those announced.
+    With `has_trailer`, the checksums follow the payload and replace those in the header.
 
     Attributes:
-        left: see `Incoming`.
-        failure: why the store was given up; the rest of its payload is let go.
+        failure: why the request was abandoned; its remaining payload is discarded.
     """
 
     __slots__ = (
@@ -376,7 +357,7 @@ class Single:
         self._sums.update(view[self._at : self._at + count])
         self._at += count
         if self._trailer and self.left:
-            return  # there is nothing to compare with yet
+            return  # the expected checksums have not arrived yet
         wanted = self._trailer or self._item.frame_crc32c
         if not wanted.startswith(self._sums.packed):
             self._damaged(wanted)
@@ -385,7 +366,7 @@ class Single:
 
     @property
     def is_over(self) -> bool:
-        """Whether it is known what becomes of the item: it is stored, or refused."""
+        """Whether the item has been stored or rejected."""
         return self._result is not None
 
     def abort(self) -> None:
@@ -393,16 +374,16 @@ class Single:
         self._give_back(is_corrupt=False)
 
     def give_up(self, error: KvorumError) -> None:
-        """Let the rest of the payload go; the memory is given back at once."""
+        """Release the memory and discard the remaining payload."""
         self.failure = error
         self._give_back(is_corrupt=False)
 
     def results(self) -> list[bulk.PutResult]:
-        """Return what became of the item, once all bytes came."""
+        """Return the item's result once the payload is complete."""
         return [LOST if self._result is None else self._result]
 
     def _is_prepared(self) -> bool:
-        """Let a bounded number of blocks go; return whether it may be opened now: `Writing`."""
+        """See `BatchWrite.evict_ahead`."""
         plane, item = self._plane, self._item
         if item.size < PREPARED_BYTES_MIN or plane.role.draining:
             return True
@@ -412,7 +393,7 @@ class Single:
         return freed is None
 
     def _open(self) -> memoryview | None:
-        """Ask for memory; return where the bytes go, None if nobody wants them."""
+        """Reserve memory and return its buffer; None if the payload is to be discarded."""
         plane, space, item, storing = self._plane, self._space, self._item, self._storing
         grant_id = 0
         answer: WriteSpan | WriteReply | KvorumError
@@ -447,10 +428,9 @@ class Single:
         self._end(answer)
 
     def _damaged(self, wanted: bytes | bytearray) -> None:
-        wrong = next(at for at, octet in enumerate(self._sums.packed) if octet != wanted[at])
         self._plane.counters.crc_failures += 1
         self._give_back(is_corrupt=True)
-        self._end(damaged(0, wrong // 4, self._item))
+        self._end(_checksum_error(0, wanted, self._sums.packed))
 
     def _give_back(self, *, is_corrupt: bool) -> None:
         if self._view is not None:
@@ -463,33 +443,25 @@ class Single:
 
 
 class Incoming(Protocol):
-    """Takes the payload of one frame.
-
-    Attributes:
-        left: bytes that have not arrived.
-    """
+    """Consumes the payload of one frame; `left` is the number of bytes outstanding."""
 
     left: int
 
     def targets(self, size: int) -> list[memoryview]:
-        """Return where the next bytes go, up to `size`; nowhere before others had their turn."""
+        """Return buffers for up to `size` bytes; none if the caller must yield first."""
         ...
 
     def arrived(self, count: int) -> None:
-        """Note that so many bytes lie in the targets."""
+        """Account for `count` bytes written to the buffers."""
         ...
 
     def abort(self) -> None:
-        """Give back what is not committed: no more bytes come, or they are not wanted."""
+        """Release all uncommitted memory."""
         ...
 
 
 class Drain:
-    """Takes payload that nobody wants.
-
-    Attributes:
-        left: see `Incoming`.
-    """
+    """The `PayloadReceiver` for a rejected request."""
 
     def __init__(self, size: int, scratch: memoryview) -> None:
         self.left = size
@@ -508,27 +480,18 @@ class Drain:
 
 
 class Put:
-    """Takes the payload of a PUT: one item after the other, each where it belongs.
-
-    Args:
-        writing: the store.
-        size: bytes of all items.
-        scratch: takes the bytes of items that are refused.
+    """The `PayloadReceiver` for a PUT of several items.
 
     Attributes:
-        left: see `Incoming`.
-        failure: why the store as a whole was given up; the rest of its payload is let go.
+        failure: why the request was abandoned; its remaining payload is discarded.
     """
 
     __slots__ = (
-        "_at",
-        "_crc",
-        "_frame",
-        "_frame_left",
         "_item",
         "_rested",
         "_scratch",
         "_stretches",
+        "_sums",
         "_window_end",
         "_writing",
         "failure",
@@ -541,10 +504,7 @@ class Put:
         self._writing = writing
         self._scratch = scratch
         self._item = 0
-        self._at = 0  # bytes of the item that arrived
-        self._frame = 0
-        self._frame_left = writing.items[0].frame_sizes[0]
-        self._crc = 0
+        self._sums = FrameSums(())
         self._window_end = 0
         self._rested = False
         self._stretches: deque[memoryview | int] = deque()
@@ -558,11 +518,12 @@ class Put:
                 return []
             self._window_end, stretches = self._writing.open(self._item)
             self._stretches.extend(stretches)
+            self._sums = self._writing.new_sums()
         views: list[memoryview] = []
         for stretch in self._stretches:
             if isinstance(stretch, int):
                 views.append(self._scratch[: min(stretch, size)])
-                break  # the scratch may be shorter than what is to be let go
+                break  # the scratch buffer may be shorter than the gap
             length = len(stretch)
             views.append(stretch if length <= size else stretch[:size])
             size -= length
@@ -575,43 +536,37 @@ class Put:
         self.left -= count
         if self.failure is not None:
             return
-        self._pass(count)
-        views = self._writing.views
+        stretches = self._stretches
         while count:
-            left = self._frame_left
-            size = left if left < count else count  # noqa: FURB136  # `min` takes ten times as long
-            view = views.get(self._item)
-            crc = 0
-            if view is not None:
-                whole = size == len(view)
-                piece = view if whole else view[self._at : self._at + size]
-                crc = crc32c(piece, self._crc)
-            self._at += size
-            count -= size
-            if size == left:
-                self._end_frame(crc, is_wanted=view is not None)
-            else:
-                self._crc = crc
-                self._frame_left = left - size
+            first = stretches.popleft()
+            length = first if isinstance(first, int) else len(first)
+            if not isinstance(first, int):
+                self._sums.update(first[:count])
+            if length > count:
+                stretches.appendleft(first - count if isinstance(first, int) else first[count:])
+                return
+            count -= length
+        if not stretches:
+            self._writing.commit(self._sums.packed)
+            self._item = self._window_end
 
     def abort(self) -> None:
         """See `Incoming`."""
         self._writing.abort()
 
     def results(self) -> list[bulk.PutResult]:
-        """Return what became of every item, once all bytes came."""
+        """Return each item's result once the payload is complete."""
         return self._writing.results()
 
     def give_up(self, error: KvorumError) -> None:
-        """Let the rest of the payload go; what was not committed is given back at once."""
+        """Release uncommitted memory and discard the remaining payload."""
         self.failure = error
         self._writing.abort()
 
     def _may_open(self) -> bool:
         """Return whether the next window may be opened in this turn.
 
-        What a window ends with takes about as long as what the next begins with: after the one
-        others have their turn before the other.
+        Committing one window and opening the next are both slow, so a turn is yielded in between.
         """
         if self._item and not self._rested:
             self._rested = True
@@ -621,47 +576,9 @@ class Put:
         self._rested = False
         return True
 
-    def _pass(self, count: int) -> None:
-        """Let go of the places of bytes that came."""
-        stretches = self._stretches
-        while count:
-            first = stretches[0]
-            length = first if isinstance(first, int) else len(first)
-            if length <= count:
-                stretches.popleft()
-                count -= length
-            else:
-                stretches[0] = first - count if isinstance(first, int) else first[count:]
-                return
-
-    def _end_frame(self, crc: int, *, is_wanted: bool) -> None:
-        self._crc = 0
-        writing = self._writing
-        index, frame = self._item, self._frame
-        item = writing.items[index]
-        sizes = item.frame_sizes
-        if is_wanted and crc != _CRC.unpack_from(item.frame_crc32c, 4 * frame)[0]:
-            writing.corrupt(index, frame)
-            is_wanted = False
-        frame += 1
-        if frame < len(sizes):
-            self._frame, self._frame_left = frame, sizes[frame]
-            return
-        if is_wanted:
-            writing.ready.append(index)
-        self._item = index = index + 1
-        self._at = self._frame = 0
-        if index == self._window_end:
-            writing.commit()
-        if index < len(writing.items):
-            self._frame_left = writing.items[index].frame_sizes[0]
-
 
 def fill(incoming: Incoming, data: memoryview) -> int:
-    """Give payload that was received already to where it belongs; return the bytes taken.
-
-    It takes fewer than there are if others must have their turn before there is a place for them.
-    """
+    """Copy buffered payload to a receiver; return the bytes consumed, fewer if it must yield."""
     done = 0
     wanted = min(len(data), incoming.left)
     while done < wanted:

@@ -1,25 +1,23 @@
-"""Staging: memory that one client fills itself, and the job that stores what it filled.
+"""Serves STAGE and COMMIT: writes from a local client's shared-memory buffer.
 
-The node copies from staging into the arena and checks the copy. What a client writes into its
-staging area afterwards, or meanwhile, reaches nobody: either the copy matches what was announced or
-the item is refused.
+The node copies from the buffer into the arena and verifies the copy, so a client that modifies the
+buffer concurrently can only get its own item rejected.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import struct
-from collections.abc import Callable, Generator
-from typing import Final, NamedTuple, TypeAlias
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.context import Plane, Space
-from kvorum.node.bulk.get import Job, Step
+from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import Outgoing
 from kvorum.node.bulk.put import Single, Writing
@@ -29,48 +27,44 @@ from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
 INLINE_BYTES: Final = 1 << 20
-"""What is copied at once: a MiB takes 0.2 ms, and handing it to a thread 0.1 ms more."""
+"""Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
 
 _PIECE_BYTES: Final = 256 << 10
-"""What is checked as soon as it is copied: it is in the processor's cache still."""
+"""Bytes checksummed right after copying, while they are still in the CPU cache."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
-_CRC: Final = struct.Struct("<I")
+_Copies: TypeAlias = "list[tuple[memoryview, memoryview]]"
 
 
 class Staging:
-    """One connection's staging area.
-
-    Args:
-        plane: what connections share.
-        size: bytes.
+    """One connection's shared-memory write buffer.
 
     Attributes:
-        size: bytes.
-        number: under which the control process knows the area; 0 if it doesn't.
-        on_close: told when the area goes.
-        last_commit: done when the latest COMMIT has ended; None before the first.
+        number: the buffer's id in the control process; 0 if it was not sent there.
+        last_commit: resolves when the latest COMMIT ends; None before the first.
 
     Raises:
-        OverloadedError: all connections together would have too much.
-        InvalidArgumentError: more than all together may have, or there is no memory.
+        OverloadedError: the buffers of all connections would exceed their limit.
+        InvalidArgumentError: `size` alone exceeds the limit, or cannot be allocated.
     """
 
     def __init__(self, plane: Plane, size: int) -> None:
         staged = plane.staged
         if size > staged.limit:
             raise InvalidArgumentError(
-                f"{size} bytes are to be staged", field="stage", limit=f"{staged.limit} bytes"
+                f"staging buffer is too large: {size} bytes",
+                field="stage",
+                limit=f"{staged.limit} bytes",
             )
         if staged.held + size > staged.limit:
             raise OverloadedError(
-                f"{staged.held} bytes are staged",
+                f"staging memory is full: {staged.held} bytes in use, {size} more requested",
                 field=f"bulk.{staged.name}",
                 limit=f"{staged.limit} bytes",
                 retry_after_s=RETRY_AFTER_S,
             )
         self.size = size
         self.number = 0
-        self.on_close: Callable[[], None] = _nobody
+        self.on_close: Callable[[], None] = lambda: None
         self.last_commit: asyncio.Future[object] | None = None
         self._copies = 0
         self._is_closed = False
@@ -80,41 +74,34 @@ class Staging:
         staged.held += size
 
     def descriptor(self) -> int:
-        """Return a new descriptor of the area; the caller's to close."""
+        """Return a new descriptor of the buffer, which the caller closes."""
         return os.dup(self._fd)
 
     def view(self, index: int, item: bulk.PutItem) -> memoryview:
-        """Return an item's bytes.
-
-        Raises:
-            InvalidArgumentError: they are not inside the area.
-        """
+        """Return an item's bytes; raise `InvalidArgumentError` if they exceed the buffer."""
         end = item.offset + item.size
         if end > self.size:
             raise InvalidArgumentError(
-                f"the item ends at {end}",
+                f"item ends at offset {end}, beyond the staging buffer",
                 field=f"items[{index}].offset",
-                limit=f"{self.size} bytes of staging",
+                limit=f"{self.size} bytes",
             )
         return self._octets[item.offset : end]
 
     def keep(self) -> None:
-        """Keep the memory, and count it, until `release`: a copy is under way.
-
-        It may begin when the area is closed already: the client asked for another one meanwhile.
-        """
+        """Count the buffer's memory until `release`, even if it is closed or replaced."""
         self._copies += 1
         if not self._is_counted:
             self._is_counted = True
             self._plane.staged.held += self.size
 
     def release(self) -> None:
-        """End one `keep`."""
+        """Undo one `retain`."""
         self._copies -= 1
         self._uncount()
 
     def close(self) -> None:
-        """Let the area go; copies under way keep its memory until they are done."""
+        """Close the buffer; copies in progress keep its memory until they finish."""
         os.close(self._fd)
         self._is_closed = True
         self.on_close()
@@ -126,28 +113,10 @@ class Staging:
             self._plane.staged.held -= self.size
 
 
-def _nobody() -> None:
-    """Be told of the end of an area that nobody else knows."""
-
-
-_Wrong: TypeAlias = "Generator[Step, None, dict[int, int]]"
-
-
-class _Copy(NamedTuple):
-    number: int
-    source: memoryview
-    target: memoryview
-    item: bulk.PutItem
-
-
 def commit_one(
     plane: Plane, staging: Staging, space: Space, storing: bulk.Storing, request_id: int
 ) -> bytes | None:
-    """Answer a COMMIT of one item at once; None if it is too large, or room must be made first.
-
-    Raises:
-        InvalidArgumentError: see `Staging.view`.
-    """
+    """Serve a single-item COMMIT inline; None if it is too large or needs `EvictAhead`."""
     (item,) = storing.items
     source = staging.view(0, item)
     if item.size > INLINE_BYTES:
@@ -169,7 +138,7 @@ def commit_one(
 
 
 def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) -> Job:
-    """Answer COMMIT: copy, check the copies, store them.
+    """Serve COMMIT: copy, verify and store each window.
 
     Pipelined commits run in order: a block that overtook its predecessor would be an orphan, which
     a full arena evicts first.
@@ -186,19 +155,17 @@ def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) ->
             while not writing.is_prepared(start):
                 yield None
             end, _ = writing.open(start)
-            yield from _take(
-                plane,
-                staging,
-                writing,
-                [
-                    _Copy(index, sources[index], writing.views[index], writing.items[index])
-                    for index in range(start, end)
-                    if index in writing.views
-                ],
-            )
+            copies = [(sources[index], target) for index, target in writing.views.items()]
+            sums = writing.new_sums()
+            if sum([len(target) for _, target in copies]) <= INLINE_BYTES:
+                _copy(copies, sums)
+            else:
+                yield from _copy_aside(plane, staging, writing, copies, sums)
+            writing.commit(sums.packed)
+            yield None
             start = end
     except GeneratorExit:
-        raise  # whoever waited for the copies has seen to them
+        raise  # `_copy_in_thread` aborts once its copy has finished
     except BaseException:
         writing.abort()
         raise
@@ -210,26 +177,12 @@ def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) ->
     yield Outgoing(reply(plane.role, _COMMIT, request_id, body, count=len(results)))
 
 
-def _take(plane: Plane, staging: Staging, writing: Writing, copies: list[_Copy]) -> Job:
-    """Copy one window, and store what arrived whole."""
-    if sum([copy.item.size for copy in copies]) <= INLINE_BYTES:
-        wrong = _copy(copies)
-    else:
-        wrong = yield from _copy_aside(plane, staging, writing, copies)
-    for copy in copies:
-        frame = wrong.get(copy.number)
-        if frame is None:
-            writing.ready.append(copy.number)
-        else:
-            writing.corrupt(copy.number, frame)
-    writing.commit()
-    yield None
-
-
-def _copy_aside(plane: Plane, staging: Staging, writing: Writing, copies: list[_Copy]) -> _Wrong:
-    """Copy in a thread. While it works, no memory of it must go, even if the connection does."""
+def _copy_aside(
+    plane: Plane, staging: Staging, writing: Writing, copies: _Copies, sums: FrameSums
+) -> Job:
+    """Copy in a thread, keeping both buffers alive even if the connection closes."""
     staging.keep()
-    task = plane.loop.run_in_executor(plane.movers, _copy, copies)
+    task = plane.loop.run_in_executor(plane.movers, _copy, copies, sums)
     plane.keep(task)
     task.add_done_callback(lambda _: staging.release())
     try:
@@ -237,26 +190,16 @@ def _copy_aside(plane: Plane, staging: Staging, writing: Writing, copies: list[_
     except GeneratorExit:
         task.add_done_callback(lambda _: writing.abort())
         raise
-    return task.result()
+    task.result()
 
 
-def _copy(copies: list[_Copy]) -> dict[int, int]:
-    """Copy and check; return the first wrong frame of each item that is not what was announced."""
-    wrong = {}
-    for number, source, target, item in copies:
-        at = 0
-        checksums = _CRC.iter_unpack(item.frame_crc32c)
-        for frame, (size, (wanted,)) in enumerate(zip(item.frame_sizes, checksums, strict=True)):
-            end, crc = at + size, 0
-            while at < end:
-                piece = slice(at, min(at + _PIECE_BYTES, end))
-                np.copyto(_array(target[piece]), _array(source[piece]))  # releases the GIL
-                crc = crc32c(target[piece], crc)
-                at = piece.stop
-            if crc != wanted:
-                wrong[number] = frame
-                break
-    return wrong
+def _copy(copies: _Copies, sums: FrameSums) -> None:
+    """Copy each source to its target and checksum the target."""
+    for source, target in copies:
+        for at in range(0, len(target), _PIECE_BYTES):
+            piece = target[at : at + _PIECE_BYTES]
+            np.copyto(_array(piece), _array(source[at : at + _PIECE_BYTES]))  # releases the GIL
+            sums.update(piece)
 
 
 def _array(view: memoryview) -> npt.NDArray[np.uint8]:

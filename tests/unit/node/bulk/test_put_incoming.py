@@ -37,8 +37,8 @@ async def test_an_item_with_a_wrong_byte_is_refused_alone() -> None:
         sent[99 * 10_000 + 9_999] ^= 1
         results = await rig.call(client.put, *items, payload=bytes(sent))
         assert [i for i, kind in enumerate(refused(results)) if kind is ChecksumError] == [3, 99]
-        assert str(results[3].error).startswith("frame 0 of 2")
-        assert str(results[99].error).startswith("frame 1 of 2")
+        assert str(results[3].error).startswith("CRC-32C mismatch in frame 0 of 2")
+        assert str(results[99].error).startswith("CRC-32C mismatch in frame 1 of 2")
         got = await rig.call(client.get, *map(wanted, items))
         assert [data for _, data in got] == [
             b"" if i in (3, 99) else piece for i, piece in enumerate(pieces)
@@ -129,3 +129,23 @@ async def test_a_payload_of_another_length_is_refused_and_the_connection_lives()
             assert caught.value.field == "header.payload_bytes"
         reply = await rig.call(client.ask, bulk.Opcode.PING, b"alive")
         assert reply.body == b"alive"
+
+
+async def test_the_rest_of_a_corrupt_item_does_not_overwrite_another_block() -> None:
+    """Method: pause a PUT after its corrupt first frame; store on another connection."""
+    async with running() as rig:
+        slow, other = await rig.client(), await rig.client()
+        first, second, third = cut(3, 10_000)
+        items = [item(first, 4_000, 6_000), item(second)]
+        payload = bytes([first[0] ^ 1]) + first[1:] + second
+        before = rig.server.status()["bytes_in"]
+        body = bulk.pack_put(items, "rig", bulk.IF_ABSENT)
+        slow.send(
+            bulk.Opcode.PUT, body, payload[:4_000], count=len(items), payload_bytes=len(payload)
+        )
+        await rig.until(lambda: rig.server.status()["bytes_in"] >= before + len(body) + 4_000)
+        victim = item(third)
+        assert refused(await rig.call(other.put, victim, payload=third)) == [None]
+        slow.socket.sendall(payload[4_000:])
+        await rig.call(slow.receive)
+        assert (await rig.call(other.get, wanted(victim)))[0][1] == third

@@ -83,7 +83,7 @@ async def test_scribbling_during_the_copy_never_stores_a_wrong_byte(
             area[:] = bytes(4 * MIB)
             return crc32c(data, initial)
 
-        monkeypatch.setattr(staging, "crc32c", scribble)
+        monkeypatch.setattr("kvorum.core.checksum.crc32c", scribble)
         results = await rig.call(committed, client, one)
         assert refused(results) == [ChecksumError]  # the first MiB was right, the others were not
         client.close()
@@ -132,9 +132,9 @@ async def test_a_client_that_dies_during_the_copy_leaves_nothing(
         area[:] = DATA[: 2 * MIB]
         go_on, copies = threading.Event(), staging._copy
 
-        def slow(work: list[staging._Copy]) -> dict[int, int]:
+        def slow(*work: object) -> None:
             go_on.wait(20)
-            return copies(work)
+            copies(*work)
 
         monkeypatch.setattr(staging, "_copy", slow)
         body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
@@ -155,9 +155,9 @@ async def test_a_copy_that_takes_too_long_ends_at_its_deadline(
         await rig.call(staged, client, 2 * MIB)
         go_on, copies = threading.Event(), staging._copy
 
-        def slow(work: list[staging._Copy]) -> dict[int, int]:
+        def slow(*work: object) -> None:
             go_on.wait(20)
-            return copies(work)
+            copies(*work)
 
         monkeypatch.setattr(staging, "_copy", slow)
         with pytest.raises(DeadlineError):
@@ -176,9 +176,9 @@ async def test_memory_counts_as_staged_until_nobody_copies_from_it_any_more(
         await rig.call(staged, client, 3 * MIB)
         go_on, copies = threading.Event(), staging._copy
 
-        def slow(work: list[staging._Copy]) -> dict[int, int]:
+        def slow(*work: object) -> None:
             go_on.wait(20)
-            return copies(work)
+            copies(*work)
 
         monkeypatch.setattr(staging, "_copy", slow)
         client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
