@@ -111,7 +111,7 @@ async def test_a_data_process_that_cannot_start_says_why() -> None:
     node = Node(config(unix_dir="/does/not/exist"), local_file(), Clock(), 1)
     with pytest.raises(InvalidArgumentError) as caught:
         await node.serve()
-    assert "the bulk plane cannot listen" in str(caught.value)
+    assert "bulk server cannot listen" in str(caught.value)
 
 
 async def test_calls_fail_with_a_typed_error_while_the_engine_does_not_answer() -> None:

@@ -1,7 +1,8 @@
-"""The bulk plane: where payload travels, beside gRPC; `docs/wire.md` specifies it.
+"""The bulk plane: the binary protocol that carries payload; see `docs/reference/wire.md`.
 
-The data process composes a `BulkServer` of the engine's driver, the arena, and what the control
-process tells it: `Sessions` that were opened, and this node's `Role`.
+A request passes `server` (accept), `connection` (I/O and scheduling), `fast_path` or `handler`
+(dispatch), then `get`, `put`, `view` or `staging`, and its response leaves through `outbox`. The
+control process supplies the `Sessions` and this node's `Role`.
 """
 
 from kvorum.node.bulk.context import Promote

@@ -1,11 +1,6 @@
-"""Channels: one connection's bytes, in and out, without waiting; plain or in TLS.
+"""Non-blocking socket I/O for one connection: plain or TLS, readiness callbacks and framing.
 
-Every call moves what it can at once. `BlockingIOError` means that the kernel has nothing, or takes
-nothing, for now.
-
-Watch: whether the event loop calls when a socket can be read or written.
-
-Inbox: bytes as they come in, cut into frames.
+Channel calls transfer what they can immediately and raise `BlockingIOError` if that is nothing.
 """
 
 from __future__ import annotations
@@ -28,20 +23,20 @@ from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from kvorum.v1.bulk.tls_records import burst
 
 _NONE_IN_FLIGHT: Final = 0
-_HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # Linux alone has the first
+_HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
 _LOOK_S: Final = 0.02
-"""Seconds between two looks for a peer's end; far less than any client waits for a store."""
+"""Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
 _HEADER_BYTES: Final = bulk.HEADER_BYTES
-_NEW: Final = tuple.__new__  # half the time of calling the class
+_NEW: Final = tuple.__new__  # twice as fast as calling the class
 
 
 class Channel(Protocol):
-    """One connection.
+    """The byte stream of one connection.
 
     Attributes:
-        shares: whether the peer may be given descriptors of shared memory.
-        lends: whether bytes may still lie in the arena when they have arrived; see `loans`.
+        shares: whether shared-memory descriptors may be passed to the peer.
+        zero_copy: whether acknowledged bytes may still refer to the arena; see `SendfilePins`.
     """
 
     shares: bool
@@ -52,54 +47,49 @@ class Channel(Protocol):
         ...
 
     def handshake(self) -> bool:
-        """Go on with opening the connection; return whether it is open.
+        """Continue the handshake; return whether it is complete.
 
         Raises:
-            BlockingIOError: it waits to send.
+            BlockingIOError: the handshake needs to send.
             OSError: it failed.
         """
         ...
 
     def receive(self, views: Sequence[memoryview]) -> int:
-        """Fill the views in turn; return the bytes that came, 0 at the end of the stream."""
+        """Fill the views in order; return the bytes received, 0 at end of stream."""
         ...
 
     def pending(self) -> bool:
-        """Return whether bytes wait here that the kernel does not know of."""
+        """Return whether received bytes are buffered in user space."""
         ...
 
     def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
-        """Send; return the bytes taken. `more` says that others follow at once."""
+        """Send data and descriptors; return the bytes sent. `more` sets `MSG_MORE`."""
         ...
 
     def send_arena(self, offset: int, size: int) -> int:
-        """Send a run of the arena; return the bytes taken."""
+        """Send a range of the arena; return the bytes sent."""
         ...
 
     def in_flight(self) -> int:
-        """Return an upper bound of the bytes that were taken and still lie in the arena alone."""
+        """Return an upper bound on the sent bytes that the kernel still reads from the arena."""
         ...
 
     def finish(self) -> None:
-        """Say that nothing more will be sent."""
+        """Shut down the sending side."""
         ...
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the socket."""
         ...
 
 
 class PlainChannel:
-    """A TCP or Unix socket. Arena bytes leave by `sendfile`, which copies nothing here.
+    """A TCP or Unix socket that sends arena bytes with `sendfile`.
 
-    Measured beside `send`, in seconds of the node's processor a GB, 16 MiB at a time: 0.15 against
-    0.20 over TCP, 0.07 against 0.20 over a Unix socket.
-
-    Args:
-        connection: the socket.
-        arena: where bytes to be sent lie.
-        copies: whether the peer gets only copies of its own bytes: no shared memory, and no
-            `sendfile`, by which a slow reader can see what the arena holds later.
+    CPU seconds per GB for 16 MiB sends: 0.15 over TCP and 0.07 over a Unix socket, against 0.20
+    with `send`. `copies` disables shared memory and `sendfile`, through which a slow reader could
+    see later contents of the arena.
     """
 
     def __init__(self, connection: socket.socket, arena: Arena, *, copies: bool = False) -> None:
@@ -147,9 +137,8 @@ class PlainChannel:
     def in_flight(self) -> int:
         """See `Channel`.
 
-        What the kernel was given by `sendfile` it refers to, until the peer has read it (Unix), or
-        acknowledged it (TCP). On one machine TCP refers to it until the peer has read it, and
-        nothing tells when that is: the reader may find what the memory holds by then.
+        The kernel refers to `sendfile` pages until the peer reads (Unix) or acknowledges (TCP)
+        them. Over loopback TCP it does so until they are read, which the sender cannot observe.
         """
         if self._copies:
             return _NONE_IN_FLIGHT
@@ -166,7 +155,7 @@ class PlainChannel:
 
 
 class TlsChannel:
-    """A TCP socket in TLS. Bytes are encrypted from the arena into records, and to it from them."""
+    """A TLS socket that encrypts from and decrypts into the arena."""
 
     def __init__(self, connection: socket.socket, arena: Arena, context: ssl.SSLContext) -> None:
         self.shares = self.lends = False
@@ -202,7 +191,7 @@ class TlsChannel:
 
     def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
         """See `Channel`."""
-        del files, more  # TLS passes no descriptors and makes records of its own
+        del files, more  # TLS passes no descriptors and does its own batching
         return burst(self._socket.send, (data,))
 
     def send_arena(self, offset: int, size: int) -> int:
@@ -211,7 +200,7 @@ class TlsChannel:
 
     def in_flight(self) -> int:
         """See `Channel`."""
-        return _NONE_IN_FLIGHT  # records are copies
+        return _NONE_IN_FLIGHT  # TLS records are copies
 
     def finish(self) -> None:
         """See `Channel`."""
@@ -223,10 +212,10 @@ class TlsChannel:
 
 
 def server_context(cert: str, key: str, authority: str) -> ssl.SSLContext:
-    """Return how TCP is wrapped: TLS 1.2 or later, and clients must show a certificate.
+    """Return a server context for TLS 1.2 or later that requires client certificates.
 
     Raises:
-        OSError: a file cannot be read, or holds something else.
+        OSError: a file is unreadable or invalid.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -238,18 +227,7 @@ def server_context(cert: str, key: str, authority: str) -> ssl.SSLContext:
 
 
 class Watch:
-    """Watches one descriptor, and asks the loop only when something changes.
-
-    Args:
-        loop: calls.
-        fd: the descriptor.
-        on_readable: called while `reads`, and bytes wait.
-        on_writable: called while `writes`, and the kernel takes bytes.
-
-    Attributes:
-        reads: whether it waits for bytes.
-        writes: whether it waits for room.
-    """
+    """Registers a descriptor with the event loop, calling the loop only when interest changes."""
 
     def __init__(
         self,
@@ -268,25 +246,22 @@ class Watch:
         self._look_at_s = 0.0
 
     def check_peer(self) -> None:
-        """Check that the peer has not hung up behind what it sent.
+        """Raise `ConnectionResetError` if the peer has closed, even with unread data pending.
 
-        A node that stood still finds stores whose clients have long gone to another replica. Taken
-        now, they would count as new, and undo a delete or an overwrite that came after them.
-
-        Raises:
-            ConnectionResetError: it has.
+        After a pause, a node may find writes whose clients have long failed over to another
+        replica. Applying them now would undo later deletes or overwrites.
         """
-        now_s = time.monotonic()  # the loop's time may be that from before the standstill
+        now_s = time.monotonic()  # the loop's cached time may predate the pause
         if now_s < self._look_at_s:
             return
         self._look_at_s = now_s + _LOOK_S
         poll = select.poll()
         poll.register(self._fd, _HUNG_UP)
         if poll.poll(0):
-            raise ConnectionResetError("the peer has hung up")
+            raise ConnectionResetError("peer closed the connection")
 
     def read(self, *, on: bool) -> None:
-        """Wait for bytes, or do not any more."""
+        """Enable or disable the readable callback."""
         if on is not self.reads and not self._ended:
             self.reads = on
             if on:
@@ -295,7 +270,7 @@ class Watch:
                 self._loop.remove_reader(self._fd)
 
     def write(self, *, on: bool) -> None:
-        """Wait for room, or do not any more."""
+        """Enable or disable the writable callback."""
         if on is not self.writes and not self._ended:
             self.writes = on
             if on:
@@ -304,25 +279,21 @@ class Watch:
                 self._loop.remove_writer(self._fd)
 
     def end(self) -> None:
-        """Wait for nothing any more, whatever comes: the descriptor may be another's soon."""
+        """Unregister permanently, because the descriptor may be reused."""
         self.read(on=False)
         self.write(on=False)
         self._ended = True
 
 
 class Arrived(NamedTuple):
-    """One frame without its payload; `body` is valid until the inbox is used again."""
+    """A frame without its payload; `body` is valid until the inbox is used again."""
 
     header: bulk.Header
     body: memoryview
 
 
 class Inbox:
-    """The bytes of one connection that are not yet dealt with: never more than one frame's body.
-
-    Attributes:
-        begun: whether a frame has begun to arrive and is not whole.
-    """
+    """Receive buffer that splits a connection's bytes into frames; grows to fit one body."""
 
     def __init__(self) -> None:
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
@@ -332,30 +303,26 @@ class Inbox:
 
     @property
     def begun(self) -> bool:
-        """Whether a frame has begun to arrive and is not whole."""
+        """Whether a frame is partly received."""
         return self._header is not None or self._end > self._start
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is left to be dealt with."""
+        """Whether all received bytes are consumed."""
         return self._end == self._start and self._header is None
 
     def room(self) -> memoryview:
-        """Return where the next bytes go; never empty."""
+        """Return the buffer's free space, which is never empty."""
         if self._end == len(self._buffer):
             self._make_room()
         return self._buffer[self._end :]
 
     def arrived(self, count: int) -> None:
-        """Note that so many bytes lie in the room."""
+        """Account for `count` bytes received into `free_space`."""
         self._end += count
 
     def next(self) -> Arrived | None:
-        """Return the next whole frame; None if more bytes are needed.
-
-        Raises:
-            KvorumError: what came is no frame: see `parse_header` and `check_body`.
-        """
+        """Return the next complete frame, or None; raise `KvorumError` if it is malformed."""
         start, header = self._start, self._header
         if header is None:
             if self._end - start < _HEADER_BYTES:
@@ -373,15 +340,15 @@ class Inbox:
         return _NEW(Arrived, (header, body))
 
     def whole(self) -> memoryview:
-        """Return what lies here if it begins with a header, else nothing."""
+        """Return the buffered bytes if they start with a header, else an empty view."""
         return self._buffer[self._start : self._end if self._header is None else self._start]
 
     def take(self) -> memoryview:
-        """Return the bytes behind the last frame; `skip` those that are dealt with."""
+        """Return the bytes after the last frame; `skip` consumes them."""
         return self._buffer[self._start : self._end]
 
     def skip(self, count: int) -> None:
-        """Let go of so many bytes; an empty inbox starts anew."""
+        """Consume `count` bytes, and reset the buffer if it is then empty."""
         self._start += count
         if self._start == self._end:
             self._start = self._end = 0
@@ -389,7 +356,7 @@ class Inbox:
                 self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
     def _make_room(self) -> None:
-        """Move what is left to the front, into a larger buffer if a body needs one."""
+        """Move the unconsumed bytes to a new buffer that fits the current body."""
         left = self._buffer[self._start : self._end]
         wanted = self._header.body_bytes if self._header is not None else bulk.HEADER_BYTES
         size = max(BUFFER_BYTES, wanted + bulk.HEADER_BYTES, len(left) + bulk.HEADER_BYTES)

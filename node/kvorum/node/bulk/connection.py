@@ -1,15 +1,9 @@
-"""Connection: one client's bytes in and out, a bounded amount a turn, so that others have theirs.
+"""One client connection: receives frames, schedules its requests and sends responses.
 
-It watches a socket that does not block, rather than being a protocol of the loop's: so bytes can be
-scattered into many places by one call, and leave by `sendfile`. Receiving costs the same either
-way (0.15 to 0.2 s of processor a GB); sending costs 0.17 to 0.29 through a protocol's transport and
-0.07 to 0.16 by `sendfile`.
-
-Whatever ends it, at whatever byte, what its client held is given back at once.
-
-Settling: looks again and again, ever more seldom, whether what was sent has arrived.
-
-Tasks: the requests of one connection that are under way, served in turns.
+Work per event-loop turn is bounded, so that connections share the loop fairly. The socket is used
+directly, not through an asyncio transport, to allow scatter reads and `sendfile`; the latter costs
+0.07 to 0.16 CPU seconds per GB instead of 0.17 to 0.29.
+Closing at any point immediately releases everything that the client held.
 """
 
 from __future__ import annotations
@@ -22,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -49,7 +44,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _AUTH: Final = int(bulk.Opcode.AUTH)
 _PUT: Final = int(bulk.Opcode.PUT)
-_CANCEL: Final = int(bulk.Opcode.CANCEL)  # looking an enumeration's member up costs 0.3 us
+_CANCEL: Final = int(bulk.Opcode.CANCEL)  # an enum member lookup costs 0.3 µs
 FRAMES_A_TURN: Final = 64
 WAITING_BYTES_MAX: Final = 1 << 20
 GOODBYE_S: Final = 1.0
@@ -57,15 +52,12 @@ STORES: Final = (Put, Single)
 
 
 class Settling:
-    """One connection's looks; without anything on its way there are none.
+    """Polls, with backoff, whether sent bytes have reached the peer.
 
-    Args:
-        loop: calls.
-        look: looks, and returns whether something arrived since last time.
-        then: called afterwards; what arrived may make room for more.
+    `poll` returns whether there was progress; `then` runs after each poll.
     """
 
-    __slots__ = ("_look", "_loop", "_pause_s", "_then", "_waits")
+    __slots__ = ("_backoff", "_look", "_loop", "_then", "_waits")
 
     def __init__(
         self,
@@ -76,31 +68,31 @@ class Settling:
         self._loop = loop
         self._look = look
         self._then = then
-        self._pause_s = _FIRST_S
+        self._backoff = Backoff(_FIRST_S, _LAST_S)
         self._waits = False
 
     def soon(self) -> None:
-        """Look after a while."""
+        """Schedule a poll unless one is pending."""
         if not self._waits:
             self._waits = True
-            self._loop.call_later(self._pause_s, self._on_time)
+            self._loop.call_later(self._backoff.next_s(), self._on_time)
 
     def _on_time(self) -> None:
         self._waits = False
-        self._pause_s = _FIRST_S if self._look() else min(2 * self._pause_s, _LAST_S)
+        if self._look():
+            self._backoff.reset()
         self._then()
 
 
 @dataclass(slots=True)
 class Task:
-    """One request.
+    """A request in progress.
 
     Attributes:
-        request_id: the caller's number.
-        deadline_s: when it must be done, by the loop's clock.
-        job: what does it; None while its payload arrives.
-        waits_for: what must be done before it goes on.
-        error: why it is to end early.
+        deadline_s: deadline on the loop's clock.
+        job: the generator that serves it; None while its payload is being received.
+        waits_for: the future on which it is blocked.
+        error: set when it is cancelled.
     """
 
     request_id: int
@@ -110,24 +102,18 @@ class Task:
     error: KvorumError | None = None
 
     def check(self, now_s: float) -> None:
-        """Check that the request may go on.
-
-        Raises:
-            KvorumError: it was cancelled, or its deadline passed.
-        """
+        """Raise `DeadlineError` if the request was cancelled or timed out."""
         if self.error is not None:
             raise self.error
         if now_s >= self.deadline_s:
-            raise DeadlineError("the deadline passed", field="header.deadline_ms")
+            raise DeadlineError("request deadline exceeded", field="header.deadline_ms")
 
 
 @dataclass(slots=True)
 class Tasks:
-    """The requests of one connection, by number.
+    """Runs up to `limit` requests of one connection round-robin.
 
-    Attributes:
-        limit: requests at one time.
-        wake: called when one that waited may go on.
+    `wake` is called when a blocked request becomes runnable.
     """
 
     limit: int
@@ -140,27 +126,27 @@ class Tasks:
 
     @property
     def ready(self) -> bool:
-        """Whether one can go on."""
+        """Whether a request is runnable."""
         return bool(self._turns)
 
     def add(self, task: Task) -> None:
-        """Take a request.
+        """Add a request.
 
         Raises:
-            OverloadedError: too many are under way.
-            InvalidArgumentError: one has the same number.
+            OverloadedError: too many are in progress.
+            InvalidArgumentError: its id is in use.
         """
         if task.request_id in self._tasks:
             raise InvalidArgumentError(
-                f"request {task.request_id} is under way",
+                f"request id {task.request_id} is already in use",
                 field="header.request_id",
-                limit="a number of no request that is under way",
+                limit="unique among the requests in progress",
             )
         if len(self._tasks) >= self.limit:
             raise OverloadedError(
-                f"{len(self._tasks)} requests are under way",
+                f"too many requests in progress: {len(self._tasks)}",
                 field="bulk.requests_max",
-                limit=f"{self.limit} on one connection",
+                limit=f"{self.limit} per connection",
                 retry_after_s=RETRY_AFTER_S,
             )
         self._tasks[task.request_id] = task
@@ -168,28 +154,24 @@ class Tasks:
             self._turns.append(task)
 
     def remove(self, task: Task) -> None:
-        """Forget a request whose payload has arrived."""
+        """Remove a request whose payload is complete."""
         self._tasks.pop(task.request_id, None)
 
     def cancel(self, request_id: int) -> None:
-        """Let a request end at its next step; one that is not under way is let be."""
+        """Fail a request at its next step; unknown ids are ignored."""
         task = self._tasks.get(request_id)
         if task is not None and task.error is None:
-            task.error = DeadlineError("the caller cancelled the request", field="cancel")
+            task.error = DeadlineError("request cancelled by the client", field="cancel")
             self._awake(task)
 
     def expire(self, now_s: float) -> None:
-        """Let requests that wait, and whose deadline passed, go on to their end."""
+        """Wake blocked requests whose deadline has passed, so that they fail."""
         for task in self._tasks.values():
             if task.waits_for is not None and now_s >= task.deadline_s:
                 self._awake(task)
 
     def step(self, now_s: float) -> tuple[int, Outgoing | KvorumError | None]:
-        """Let the next request go one step on.
-
-        Returns:
-            Its number, and a frame to be sent, the error that it ends with, or None.
-        """
+        """Run one step of the next request; return its id and a frame, an error or None."""
         task = self._turns.popleft()
         try:
             task.check(now_s)
@@ -206,11 +188,7 @@ class Tasks:
         return task.request_id, self._after(task, made)
 
     def resume(self, task: Task, made: Step) -> Outgoing | None:
-        """Take a request whose job made its first step already; return what is to be sent.
-
-        Raises:
-            KvorumError: see `add`.
-        """
+        """Add a request whose first step already ran; return the frame to send, if any."""
         self.add(task)
         self._turns.pop()
         return self._after(task, made)
@@ -226,7 +204,7 @@ class Tasks:
         return made
 
     def close(self) -> None:
-        """End all requests; what they hold is given back."""
+        """Close all jobs, which releases their resources."""
         for task in self._tasks.values():
             if task.job is not None:
                 task.job.close()
@@ -251,13 +229,7 @@ class Tasks:
 
 
 class Connection:
-    """One connection, from its first byte to its last.
-
-    Args:
-        plane: what connections share.
-        channel: the socket.
-        on_close: told once, when it has ended.
-    """
+    """The state machine of one connection; `on_close` is called once when it ends."""
 
     def __init__(
         self,
@@ -281,27 +253,27 @@ class Connection:
         self._incoming: Incoming | None = None
         self._putting: Task | None = None
         self._begun_s = self._moved_s = self._time()
-        self._ends_s: float | None = None  # set when an error ended it: when to close at the latest
+        self._ends_s: float | None = None  # close deadline, set after a fatal error
         self._settling = Settling(plane.loop, self._settle, self._writable)
         self._closed = self._is_open = False
         self._watch = Watch(self._loop, channel.fileno(), self._readable, self._writable)
         self._watch.read(on=True)
 
-    # ------------------------------------------------------------------ in
+    # Receiving
 
     def _readable(self) -> None:
         self._guarded(self._receive)
         self._plane.end_turn()
 
     def _go_on(self) -> None:
-        """Deal with what was received already."""
+        """Process frames that are already buffered."""
         self._guarded(self._take)
 
     def _guarded(self, work: Callable[[], object]) -> None:
         if self._closed:
             return
         try:
-            if self._desk.spaces:  # nobody else can store
+            if self._desk.spaces:  # only a client with an open namespace can write
                 self._watch.check_peer()
             work()
             if not self._is_quiet():
@@ -309,26 +281,26 @@ class Connection:
             if self._outbox.hears:
                 self._outbox.settle()
         except BlockingIOError:
-            self._watch.write(on=True)  # a handshake that waits to send
+            self._watch.write(on=True)  # the handshake needs to send
         except OSError as error:
-            _LOG.debug("connection broke: %s", error)
+            _LOG.debug("connection lost: %s", error)
             self.close()
         except KvorumError as error:
             self._fail(error)
-        except Exception:  # noqa: BLE001  # a defect ends its connection, not the node
+        except Exception:  # noqa: BLE001  # a bug must not stop the node
             _LOG.exception("connection failed")
-            self._fail(InternalError("the node failed; its log says how"))
+            self._fail(InternalError("internal error; see the node's log"))
 
     def _receive(self) -> None:
         channel = self._channel
         self._is_open = self._is_open or channel.handshake()
         if not self._is_open:
             return
-        budget = STEP_BYTES + BUFFER_BYTES  # a MiB of payload, and what announces it
+        budget = STEP_BYTES + BUFFER_BYTES  # 1 MiB of payload plus its frame
         while budget > 0 and self._watch.reads:
             views = self._places(budget)
             if not views:
-                break  # the loop calls again: there are bytes, or there will be
+                break  # yield; the loop calls again while the socket is readable
             try:
                 count = channel.receive(views)
             except BlockingIOError:
@@ -346,7 +318,7 @@ class Connection:
             else:
                 self._arrived(count)
             if self._incoming is None and not channel.pending():
-                return  # most likely there is no more; the loop knows
+                return  # probably drained; saves a system call
         if channel.pending():
             self._loop.call_soon(self._readable)
 
@@ -356,7 +328,7 @@ class Connection:
             self._take()
 
     def _places(self, budget: int) -> list[memoryview]:
-        """Return where the next bytes go; nowhere before what came is dealt with."""
+        """Return the buffers to receive into; none while buffered bytes remain unprocessed."""
         if self._ends_s is not None:
             return [self._plane.scratch]
         if self._incoming is None:
@@ -364,13 +336,13 @@ class Connection:
         return self._incoming.targets(budget) if self._inbox.is_empty else []
 
     def _take(self) -> None:
-        """Deal with the frames that are whole, not too many a turn."""
+        """Process at most `FRAMES_PER_TURN` complete frames."""
         inbox = self._inbox
         for _ in range(FRAMES_A_TURN):
             if self._closed or self._ends_s is not None:
                 return
             if self._outbox.waiting_bytes > WAITING_BYTES_MAX:
-                self._watch.read(on=False)  # `_send` goes on when there is room
+                self._watch.read(on=False)  # backpressure; `_send` resumes reading
                 return
             if self._incoming is None:
                 arrived = inbox.next()
@@ -416,7 +388,8 @@ class Connection:
             session.check(self._plane.driver.clock.now_ms())
         elif header.opcode != _AUTH:
             raise UnauthenticatedError(
-                "the first frame is not AUTH", field="header.opcode", limit="AUTH"
+                f"expected AUTH as the first frame, got opcode {header.opcode}",
+                field="header.opcode",
             )
 
     def _start(self, header: bulk.Header, answer: Answer) -> None:
@@ -436,13 +409,13 @@ class Connection:
             self._tasks.add(self._task(header, answer))
 
     def _may_begin(self) -> bool:
-        """Whether a request may be served at once: nothing is before it, nor must arrive first."""
+        """Whether a request can run immediately, with no earlier request or response pending."""
         return not (
             self._tasks or self._outbox.frames or self._outbox.holds_enough(self._desk.is_tight)
         )
 
     def _begin(self, header: bulk.Header, job: Job) -> None:
-        """Let a job make its first step at once: often that is all of it."""
+        """Run a job's first step inline, which often completes it."""
         made = next(job)
         if isinstance(made, Outgoing) and made.is_last:
             self._outbox.push(made)
@@ -482,7 +455,7 @@ class Connection:
         )
         self._outbox.say(reply(self._plane.role, _PUT, task.request_id, body, count=len(results)))
 
-    # ------------------------------------------------------------------ out
+    # Sending
 
     def _writable(self) -> None:
         self._guarded(self._channel.handshake)
@@ -512,7 +485,7 @@ class Connection:
             self._loop.call_soon(self._go_on)
 
     def _is_quiet(self) -> bool:
-        """Whether nothing waits to be sent, and nothing is watched or ending: the usual case."""
+        """Whether `_send` has nothing to do, which is the common case."""
         outbox = self._outbox
         if outbox.frames or outbox.lingers or self._tasks.ready or self._ends_s is not None:
             return self._closed
@@ -548,37 +521,37 @@ class Connection:
         self._plane.counters.overloaded += isinstance(error, OverloadedError)
         self._outbox.push(Outgoing(refusal(self._plane.role, request_id, error)))
 
-    # ------------------------------------------------------------------ end
+    # Timeouts and closing
 
     def check(self, now_s: float, now_ms: int) -> None:
-        """Look whether something is overdue; called a few times a second."""
+        """Enforce timeouts; called a few times per second."""
         if self._ends_s is not None:
             if now_s >= self._ends_s:
                 self.close()
             return
         if self._desk.session is None:
             if now_s - self._begun_s > self._plane.settings.auth_s:
-                self._cut_off("no session was shown")
+                self._cut_off("authentication timeout")
             return
         if self._desk.views is not None:
             self._desk.views.expire(now_ms)
         if now_ms >= self._desk.session.expires_ms:
-            self._fail(UnauthenticatedError("the session ended", field="session"))
+            self._fail(UnauthenticatedError("session expired", field="session"))
             return
         self._tasks.expire(now_s)
         self._outbox.expire()
         stall_s = self._plane.settings.stall_s
         waits = self._incoming is not None or self._inbox.begun
         if self._outbox.is_stuck(now_s, stall_s) or (waits and now_s - self._moved_s > stall_s):
-            self._cut_off("nothing moved")
+            self._cut_off("stalled")
 
     def _cut_off(self, why: str) -> None:
-        _LOG.debug("connection cut off: %s", why)
+        _LOG.debug("connection dropped: %s", why)
         self._plane.counters.cut_off += 1
         self.close()
 
     def _fail(self, error: KvorumError) -> None:
-        """End the connection with an error, as soon as that has left."""
+        """Send a fatal error, then close the connection."""
         if self._closed or self._ends_s is not None:
             self.close()
             return
@@ -590,7 +563,7 @@ class Connection:
         self._guarded(lambda: None)
 
     def _say_goodbye(self) -> None:
-        """Let the peer read the error: closing with unread input would discard it."""
+        """Half-close so that the peer reads the error; closing with unread input would drop it."""
         self._watch.write(on=False)
         self._channel.finish()
 
@@ -602,7 +575,7 @@ class Connection:
         self._desk.close()
 
     def close(self) -> None:
-        """End the connection now; what its client held is given back at once."""
+        """Close the connection and release everything that its client held."""
         if self._closed:
             return
         self._watch.end()

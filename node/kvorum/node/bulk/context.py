@@ -1,12 +1,4 @@
-"""Plane: what all connections of a bulk server share.
-
-Space: a namespace that a connection has opened.
-
-Vigil: keeps the event loop from sleeping for a moment after a request, because another follows.
-
-While something is to be called soon, the loop asks the kernel for news without waiting for them.
-What `Polling` says of a client's wait is true here, too; see there for what it may cost.
-"""
+"""State shared by all connections of a bulk server."""
 
 from __future__ import annotations
 
@@ -30,17 +22,16 @@ from kvorum.node.engine.events import EndRead, NamespaceId
 
 _now: Final = time.monotonic
 Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
-"""Brings cold blocks back into the arena, as far as there is room and they are intact."""
+"""Reads cold blocks back into the arena, skipping any that are corrupt or do not fit."""
 
 SCRATCH_BYTES = 256 << 10
 
 
 class Vigil:
-    """One loop's.
+    """Busy-polls the event loop for up to `poll_s` after a request, to avoid wake-up latency.
 
-    Args:
-        call_soon: has the loop call something, after it has looked for news.
-        poll_s: seconds after the last news that it stays awake, if that pays; 0 to sleep at once.
+    A pending `call_soon` callback makes the loop poll without blocking. `kvorum.core.busy_poll`
+    decides when this is worth the CPU.
     """
 
     __slots__ = ("_call_soon", "_lasts", "_polling")
@@ -51,7 +42,7 @@ class Vigil:
         self._lasts = False
 
     def news(self) -> None:
-        """Something came, and has been dealt with."""
+        """Record a handled request and start or extend polling."""
         polling = self._polling
         if self._lasts:
             polling.came()
@@ -69,26 +60,16 @@ class Vigil:
 
 @dataclass(slots=True)
 class Plane:
-    """What all connections of a bulk server share.
+    """Dependencies, limits and counters shared by all connections.
 
     Attributes:
-        loop: the event loop that all of it runs on.
-        driver: the engine and the clock.
-        arena: the bytes.
-        sessions: who may speak.
-        role: who this node is.
-        settings: bounds.
-        board: generations of views; None without a Unix socket.
-        movers: threads that copy from staging.
-        promote: brings cold blocks back; None if there is no cold tier.
-        granted: arena bytes that readers, writers and views hold.
-        staged: bytes of staging memory.
-        counters: what happened.
-        scratch: where payload goes that nobody wants.
-        loans: arena bytes that arrived, and that their readers may not have read.
-        tenants: connections by tenant.
-        vigil: keeps the loop awake while requests come one after the other.
-        late: work that outlives its connection and must end before the server does.
+        board: generation counters in shared memory; None without a Unix socket.
+        copy_pool: threads that copy from staging buffers.
+        promote: None if there is no cold tier.
+        granted: arena bytes held by reads, writes and views.
+        staged: bytes of staging buffers.
+        scratch: receives discarded payload.
+        background: work that may outlive its connection; awaited at shutdown.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -117,18 +98,18 @@ class Plane:
         self.vigil = Vigil(self.loop.call_soon, self.settings.poll_s)
 
     def end_turn(self) -> None:
-        """Do what can wait until a request is answered, and be ready for the next."""
+        """Run deferred engine work and start busy-polling."""
         self.driver.catch_up()
         self.vigil.news()
 
     def begin_read(self, tenant: str, grant_id: int, size: int) -> None:
-        """Count the bytes of a read, until `end_read`."""
+        """Charge a read grant to a tenant until `end_read`."""
         if grant_id:
             self._readers[grant_id] = tenant
             self.granted.take(tenant, size)
 
     def end_read(self, grant_id: int, size: int) -> None:
-        """End a read of so many bytes."""
+        """Release a read grant of `size` bytes."""
         self._let_go(grant_id, size)
         self.driver.tell(EndRead(grant_id))
 
@@ -139,20 +120,19 @@ class Plane:
         self.driver.tell(EndRead(grant_id))
 
     def keep(self, work: asyncio.Future[Any]) -> None:
-        """Keep work that may outlive its connection until it is done."""
+        """Track work that may outlive its connection until it is done."""
         self.late.add(work)
         work.add_done_callback(self.late.discard)
 
 
 @dataclass(slots=True)
 class Space:
-    """A namespace as one caller sees it.
+    """A namespace opened on one connection.
 
     Attributes:
-        namespace: which.
-        fingerprint_digest: the fingerprint under which the caller reads and writes, 64 bytes.
-        part_bytes: size of the part that was read last, to guess that of the next.
-        segment_blocks: blocks of one segment under that fingerprint; 0 until it was looked up.
+        fingerprint_digest: the client's 64-byte fingerprint digest.
+        part_bytes: size of the last part read, used to size the next batch.
+        segment_blocks: blocks per segment; 0 until the first lookup.
     """
 
     namespace: NamespaceId

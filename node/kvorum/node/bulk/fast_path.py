@@ -1,9 +1,8 @@
-"""Prompt: answers a lookup or GET of one block that came whole and alone, in one go.
+"""Fast path for a LOOKUP or single-part GET that arrives complete and alone.
 
-A client that asks for one block waits for the node's Python longer than for the kernel. So nothing
-is done here before the answer leaves that can be done afterwards, and nothing is made that only
-many blocks need. At anything unusual nothing has happened, and the frame goes the way of all
-others.
+For such requests Python overhead exceeds kernel time, so this path skips the general frame parser
+and scheduler and defers all it can until the response is sent. Anything unusual falls back to
+`RequestHandler` without side effects.
 """
 
 from __future__ import annotations
@@ -29,14 +28,7 @@ _LOCATED: Final = _DESCRIBED | bulk.LOCATE
 
 
 class Prompt:
-    """Looks at what one connection received.
-
-    Args:
-        inbox: what was received.
-        desk: who is served.
-        outbox: where answers go.
-        plane: what connections share.
-    """
+    """Serves common requests directly from one connection's receive buffer."""
 
     __slots__ = ("_clock", "_counters", "_desk", "_engine", "_inbox", "_outbox", "_plane")
 
@@ -50,13 +42,10 @@ class Prompt:
         self._engine = plane.driver.engine
 
     def answer(self) -> bool:
-        """Answer what was received, if it is one usual request and nothing is before it.
-
-        Returns:
-            Whether it was that. If not, nothing has happened.
+        """Serve the buffered request if it qualifies; return whether it did.
 
         Raises:
-            OSError: the connection broke.
+            OSError: the connection failed.
         """
         outbox, data = self._outbox, self._inbox.whole()
         size = len(data)
@@ -71,7 +60,7 @@ class Prompt:
             else:
                 return False
         except KvorumError:
-            return False  # again, to be refused
+            return False  # the general path reports the error
         if answer is None:
             return False
         if outbox.lingers or outbox.lends:
@@ -85,7 +74,7 @@ class Prompt:
         return True
 
     def _space(self, epoch: int, incarnation: int, handle: int, now_ms: int) -> Space | None:
-        """Return what a handle stands for; None if the caller's session or view of it is over."""
+        """Resolve a handle; None if it is unknown or the session, epoch or incarnation is stale."""
         role, session = self._plane.role, self._desk.session
         if (
             session is None
@@ -97,7 +86,7 @@ class Prompt:
         return self._desk.spaces.get(handle)
 
     def _read(self, frame: memoryview) -> Outgoing | None:
-        """Return the answer to a GET of one part; None if it is another frame, or not as usual."""
+        """Return the response to a single-part GET, or None to fall back."""
         asked = fast_requests.usual_get(frame)
         if asked is None:
             return None
@@ -106,7 +95,7 @@ class Prompt:
         return None if space is None else get_one(self._plane, space, reading, request_id)
 
     def _look(self, frame: memoryview) -> bytes | None:
-        """Return the answer to a LOOKUP; None if it is another frame, or not as usual."""
+        """Return the response to a LOOKUP, or None to fall back."""
         asked = fast_requests.usual_lookup(frame)
         if asked is None:
             return None
@@ -127,7 +116,7 @@ class Prompt:
     def _find(
         self, space: Space, key: bytes, lease_ms: int, flags: int, now_ms: int
     ) -> tuple[int, bytes] | None:
-        """Return flags and body of the answer for one block that is here; None if it is not."""
+        """Return the response flags and body for one resident block, or None."""
         role = self._plane.role
         slot = slot_of(key)
         if role.shards[slot] != role.shard or role.behind_since_ms:

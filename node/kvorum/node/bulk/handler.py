@@ -1,4 +1,4 @@
-"""Desk: serves one connection request by request; knows who calls, what it opened and holds."""
+"""Dispatches a connection's requests by opcode, and holds its session and open handles."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
 Answer: TypeAlias = "bytes | Outgoing | Job | Put | Single | None"
-"""A whole answer, one with descriptors, a job that makes it, where payload goes, or nothing."""
+"""A response, a job that produces one, a receiver for the payload, or None for no response."""
 
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Answer]"
 
 _ELSEWHERE: Final = int(Miss.STALE_EPOCH)
 _PING_BYTES_MAX: Final = 64
-_NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # half the time of calling it
+_NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # twice as fast as calling the class
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
 _MODES: Final = tuple(LookupMode)
 _PUT: Final = int(bulk.Opcode.PUT)
@@ -50,16 +50,11 @@ _PUT: Final = int(bulk.Opcode.PUT)
 class Desk:
     """Serves the requests of one connection.
 
-    Args:
-        plane: what connections share.
-        may_begin: whether a request may be served at once; else it has to be made a job.
-        shares: whether the client may be given descriptors of shared memory.
-
     Attributes:
-        session: who calls; None until AUTH.
-        views: parts that the client reads where they lie; None without shared memory.
-        may_begin: says whether a request may be served at once.
-        spaces: the namespaces that the client opened, by handle.
+        session: None until AUTH.
+        views: the client's shared-memory reads; None without shared memory.
+        may_begin: returns whether a request may run inline instead of as a job.
+        handles: the open namespaces by handle.
     """
 
     def __init__(
@@ -90,15 +85,11 @@ class Desk:
         self._serve = {int(opcode): one for opcode, one in serve.items()}
 
     def handle(self, header: bulk.Header, body: memoryview) -> Answer:
-        """Serve one request; AUTH must have been the first.
-
-        Raises:
-            KvorumError: it is refused.
-        """
+        """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
         serve = self._serve.get(header.opcode)
         if serve is None or header.flags & bulk.REPLY:
             raise ProtocolVersionError(
-                f"opcode {header.opcode} is no request of this version",
+                f"unsupported request opcode {header.opcode}",
                 field="header.opcode",
                 limit=f"version {bulk.VERSION}",
             )
@@ -108,12 +99,12 @@ class Desk:
         return serve(header, body)
 
     def is_tight(self) -> bool:
-        """Whether little is left of what the caller's readers and writers may hold."""
+        """Whether the tenant or the node is within one response frame of its grant limit."""
         tenant = "" if self.session is None else self.session.tenant
         return self._plane.granted.is_tight(tenant, limits.BULK_REPLY_BYTES)
 
     def close(self) -> None:
-        """Give back what the client held: it is gone."""
+        """Release everything that the client held."""
         if self.views is not None:
             self.views.close()
         if self._staging is not None:
@@ -129,16 +120,19 @@ class Desk:
         session = plane.sessions.find(auth.token)
         if session is None:
             raise UnauthenticatedError(
-                "there is no such session", field="session", limit="open one by BulkService.Hello"
+                "unknown or expired session",
+                field="session",
+                hint="open a session with BulkService.Hello",
             )
         if auth.map_digest and auth.map_digest != role.map_digest:
             raise MapMismatchError(
-                "the caller holds another cluster map",
+                f"cluster map mismatch: expected {role.map_digest.hex()}, got "
+                f"{auth.map_digest.hex()}",
                 field="map_digest",
                 limit=role.map_digest.hex(),
             )
         if self.session is not None and self.session.tenant != session.tenant:
-            raise UnauthenticatedError("the session is another tenant's", field="session")
+            raise UnauthenticatedError("session belongs to another tenant", field="session")
         if self.session is None:
             plane.tenants.enter(session.tenant)
         self.session = session
@@ -162,10 +156,12 @@ class Desk:
         limit = self._plane.settings.handles_max
         if len(self.spaces) >= limit:
             raise OverloadedError(
-                f"{limit} namespaces are open", field="bulk.handles_max", limit=f"{limit}"
+                f"too many open namespaces: {limit}", field="bulk.handles_max", limit=f"{limit}"
             )
         if self.session is None:
-            raise UnauthenticatedError("no session was shown", field="session", limit="AUTH first")
+            raise UnauthenticatedError(
+                "connection is not authenticated", field="session", hint="send AUTH first"
+            )
         handle = len(self.spaces) + 1
         namespace = NamespaceId(self.session.tenant, opening.name)
         self.spaces[handle] = Space(namespace, opening.fingerprint_digest)
@@ -193,18 +189,14 @@ class Desk:
         request_id: int,
         successors: tuple[bytes, ...] = (),
     ) -> bytes:
-        """Return the answer to a LOOKUP.
-
-        Raises:
-            KvorumError: it is refused.
-        """
+        """Return the response to a LOOKUP; raise `KvorumError` to reject it."""
         driver, role = self._plane.driver, self._plane.role
         mode = _MODES[(flags & bulk.MODE) >> bulk.MODE_SHIFT]
         describe = flags & bulk.DESCRIBE if mode <= LookupMode.PEEK else 0
         locate = bool(describe and flags & bulk.LOCATE and self.views is not None)
         segment = space.segment_blocks or self._segment_blocks(space)
         count, mine = len(keys), role.shard
-        if count <= segment:  # one shard has them all
+        if count <= segment:  # a single segment has a single shard
             shards = [role.shards[slot_of(keys[0])]] * count
             owned = (shards[0] == mine,) * count
         else:
@@ -242,12 +234,12 @@ class Desk:
         )
 
     def _segment_blocks(self, space: Space) -> int:
-        """Return the blocks of a segment; the fingerprint says it, and that of a space is fixed."""
+        """Return the blocks per segment, caching it in the handle if the fingerprint matches."""
         record = self._plane.driver.namespace(space.namespace)
         segment = blocks_per_segment(record.fingerprint.block_tokens)
         if record.fingerprint.digest() == space.fingerprint_digest:
             space.segment_blocks = segment
-            space.namespace = record.id  # equal, and the engine finds it by identity
+            space.namespace = record.id  # the engine's dict lookup then matches by identity
         return segment
 
     def _get(self, header: bulk.Header, body: memoryview) -> Answer:
@@ -308,7 +300,7 @@ class Desk:
         storing = _storing(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
-                "nothing is staged", field="stage", limit="STAGE before COMMIT"
+                "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
             )
         plane, number = self._plane, header.request_id
         if self._handing is not None and self._is_strong(space):
@@ -331,7 +323,9 @@ class Desk:
         space = self.spaces.get(header.handle)
         if space is None:
             raise InvalidArgumentError(
-                f"handle is {header.handle}", field="header.handle", limit="what OPEN answered"
+                f"unknown namespace handle {header.handle}",
+                field="header.handle",
+                hint="use a handle returned by OPEN",
             )
         return space
 
@@ -362,25 +356,25 @@ def _storing(header: bulk.Header, body: memoryview) -> bulk.Storing:
 
 
 def _trailer_bytes(storing: bulk.Storing) -> int:
-    """Return the bytes of the checksums that follow a store.
+    """Return the size of the checksum trailer of a PUT.
 
     Raises:
-        InvalidArgumentError: it is more or less than one block. A part that is sent again is known
-            by its checksums, before its bytes come.
+        InvalidArgumentError: the PUT is not one single-part block. Parts of larger blocks are
+            deduplicated by checksum before their payload arrives.
     """
     first = storing.items[0]
     if len(storing.items) > 1 or first.parts > 1:
         raise InvalidArgumentError(
-            f"TRAILER came with {len(storing.items)} items, of blocks of {first.parts} parts",
+            f"TRAILER is not allowed for {len(storing.items)} items of {first.parts}-part blocks",
             field="header.flags",
-            limit="one item, of a block of one part",
+            limit="one item of a single-part block",
         )
     return len(first.frame_crc32c)
 
 
 def _no_sharing(verb: str) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"{verb} came over a connection without shared memory",
+        f"{verb} requires shared memory, which this connection does not have",
         field="header.opcode",
-        limit="a Unix socket of a node that shares its arena",
+        hint="connect to the Unix socket of a node that shares its arena",
     )

@@ -1,15 +1,4 @@
-"""Outbox: frames on their way out of a connection, and the reads that last until they arrived.
-
-Loans: arena bytes that arrived at a peer and that it may not have read yet.
-
-`sendfile` copies nothing. Between two processes of one machine TCP acknowledges bytes when they are
-queued at the receiver, and the queue still refers to the arena. If their memory were used again
-before the peer reads them, it would read other bytes, find a wrong checksum and have to ask again.
-So what arrived stays for a while: until the peer's next frame, or half a second, and not more of it
-than a bound, all connections together. They no longer count as granted: nobody is refused for them.
-
-Counters of the bulk plane since its start.
-"""
+"""Sends a connection's response frames and holds each read grant until its bytes are delivered."""
 
 from __future__ import annotations
 
@@ -26,22 +15,18 @@ LENT_BYTES_MAX: Final = 64 << 20
 STEP_BYTES: Final = 1 << 20
 LINGERING_BYTES_MAX: Final = 32 << 20
 TAKEN_BYTES_S_MIN: Final = 256 << 10
-"""What a reader must take in a second: one that takes a byte now and then would hold memory."""
+"""Minimum read rate; a client that trickles would otherwise hold memory indefinitely."""
 
 Run = tuple[int, int]
 """Offset and size of bytes in the arena."""
 
 
 class Loans:
-    """Bytes on loan, all connections together.
+    """Keeps acknowledged `sendfile` bytes valid until the peer has probably read them.
 
-    Args:
-        let_go: counts bytes of a read no more where they counted before.
-        limit: bytes that are lent at one time.
-        end_read: ends a read in the engine.
-
-    Attributes:
-        held: bytes that are lent now.
+    Loopback TCP acknowledges bytes while the receive queue still refers to the arena. Reusing that
+    memory would cause a checksum failure and a retry. So grants stay open until the peer's next
+    frame or for half a second, up to `limit` bytes in total, without counting against `GrantLimit`.
     """
 
     def __init__(
@@ -53,7 +38,7 @@ class Loans:
         self._end_read = end_read
 
     def take(self, grant_id: int, size: int) -> bool:
-        """Count granted bytes as lent; return whether there is room for that."""
+        """Move a grant from the grant limit to the pins; return False if they are full."""
         if self.held + size > self._limit:
             return False
         self._let_go(grant_id, size)
@@ -61,32 +46,28 @@ class Loans:
         return True
 
     def end(self, grant_id: int, size: int) -> None:
-        """End a loan, and its read."""
+        """Unpin a grant and end its read."""
         self.held -= size
         self._end_read(grant_id)
 
 
 @dataclass(slots=True)
 class Counters:
-    """What happened; all but `connections` only grow.
+    """Bulk-plane counters; all but `connections` only increase.
 
     Attributes:
-        connections: open now.
-        accepted: connections taken.
-        refused: connections turned away because there were too many.
-        cut_off: connections ended because nothing moved for too long.
-        frames_in: frames received whole.
-        frames_out: frames sent whole.
-        bytes_in: bytes received.
-        bytes_out: bytes sent.
-        items_read: parts sent or shown.
-        items_stored: parts taken.
-        crc_failures: parts whose bytes were not as announced, when they came.
-        reports: parts that readers found wrong.
-        reports_confirmed: of these, parts that were wrong in the arena, and went.
-        lease_expiries: views whose time ran out.
-        overloaded: requests refused because a bound was reached.
-        errors: errors answered, by the name of their code.
+        connections: connections currently open.
+        accepted: connections accepted.
+        refused: connections rejected at the connection limit.
+        cut_off: connections dropped for a stall or an authentication timeout.
+        items_read: parts returned by GET or VIEW.
+        items_stored: parts accepted.
+        crc_failures: received parts that failed their checksum.
+        reports: parts that clients reported as corrupt.
+        reports_confirmed: reported parts that were corrupt in the arena.
+        lease_expiries: views that expired.
+        overloaded: requests rejected by a limit.
+        errors: error responses by code name.
     """
 
     connections: int = 0
@@ -112,14 +93,14 @@ class Counters:
         return values | {"errors": dict(self.errors)}
 
     def failed(self, error: KvorumError) -> None:
-        """Count an error that is answered."""
+        """Count an error response."""
         self.errors[error.code.name] += 1
 
 
 class Outgoing:
-    """One frame to be sent: header and body, runs of the arena, descriptors, and the read.
+    """A frame to send: header and body, arena ranges, descriptors and its read grant.
 
-    `is_last` says that its request ends with it.
+    `is_last` marks the final frame of a request.
     """
 
     __slots__ = ("files", "grant_id", "granted", "head", "is_last", "runs")
@@ -143,19 +124,13 @@ class Outgoing:
 
 
 class Outbox:
-    """Frames on their way out.
-
-    Args:
-        channel: takes the bytes.
-        end_read: ends a read: its grant, and its bytes.
-        counters: what happened.
-        loans: keeps what arrived until the peer has read it, too; None if it need not be kept.
+    """The send queue of one connection.
 
     Attributes:
-        frames: frames that have not left whole.
-        waiting_bytes: bytes of headers and bodies that wait.
-        lingering_bytes: arena bytes of frames that left, but may not have arrived.
-        hears: whether the peer sent something since `settle` looked what has arrived.
+        frames: frames not completely sent.
+        waiting_bytes: their header and body bytes.
+        unacked_bytes: granted bytes that were sent but may not be delivered.
+        needs_reap: whether the peer sent a frame since the last `reap`.
     """
 
     def __init__(
@@ -186,20 +161,16 @@ class Outbox:
 
     @property
     def lingers(self) -> bool:
-        """Whether frames left that may not have arrived."""
+        """Whether any sent frame may be undelivered."""
         return bool(self._lingering)
 
     def push(self, frame: Outgoing) -> None:
-        """Let a frame be sent after those before."""
+        """Queue a frame."""
         self.frames.append(frame)
         self.waiting_bytes += len(frame.head)
 
     def say(self, head: bytes) -> None:
-        """Send a short answer at once if nothing is before it, else after what is.
-
-        Raises:
-            OSError: the connection broke.
-        """
+        """Send a frame without payload, immediately if the queue is empty; may raise `OSError`."""
         if not self.frames:
             try:
                 count = self._channel.send(head, (), more=False)
@@ -214,13 +185,13 @@ class Outbox:
         self.push(Outgoing(head))
 
     def send(self, budget: int) -> int:
-        """Send up to about `budget` bytes; return how many are left of it.
+        """Send about `budget` bytes and return the unused budget.
 
-        What announces arena bytes does not count: else a MiB would take two turns.
+        Headers of payload frames are not charged, so that 1 MiB takes one turn.
 
         Raises:
-            BlockingIOError: the kernel takes no more for now.
-            OSError: the connection broke.
+            BlockingIOError: the socket buffer is full.
+            OSError: the connection failed.
         """
         while self.frames and budget > 0:
             frame = self.frames[0]
@@ -249,30 +220,26 @@ class Outbox:
         return budget
 
     def holds_enough(self, is_tight: Callable[[], bool]) -> bool:
-        """Return whether what was sent must arrive first: it is much, or the node has little left.
-
-        Args:
-            is_tight: whether little is left of what readers and writers may hold.
-        """
+        """Return whether new reads must wait: too much is undelivered, or grants are scarce."""
         if not self.lingering_bytes:
             return False
         return self.lingering_bytes > LINGERING_BYTES_MAX or is_tight()
 
     @property
     def lends(self) -> bool:
-        """Whether bytes arrived that the peer may not have read."""
+        """Whether any delivered bytes are still pinned."""
         return bool(self._lent)
 
     def hear(self) -> None:
-        """Note that the peer sent a frame: then it most likely has read what it was sent.
+        """Record a frame from the peer, which implies that it has read earlier responses.
 
-        What follows from it is the business of `settle`, which can wait until the answer has left.
+        The grants are released by `reap`, after the response is sent.
         """
         self._heard, self._lent_heard = self._sent, len(self._lent)
         self.hears = True
 
     def settle(self) -> bool:
-        """End, or lend, what has arrived; return whether bytes arrived since last time."""
+        """End or pin the grants of delivered frames; return whether there was progress."""
         self.hears = False
         if self._lent_heard:
             self._end_loans(self._lent_heard)
@@ -289,15 +256,14 @@ class Outbox:
         return self._arrived > before
 
     def expire(self) -> None:
-        """End what is lent since the last time; called a few times a second."""
+        """Release the pins that existed at the previous call; called a few times per second."""
         self._end_loans(self._lent_long)
         self._lent_long = len(self._lent)
 
     def is_stuck(self, now_s: float, stall_s: float) -> bool:
-        """Return whether the peer takes nothing of what waits for it; to be asked now and then.
+        """Return whether the peer has stopped reading or reads too slowly; call periodically.
 
-        What the peer sends meanwhile does not count: by that it could hold memory for ever. Nor
-        does it help to take little: the first frame has a time in proportion to its bytes.
+        Incoming frames do not count as progress, or a client could hold memory indefinitely.
         """
         seen = (bool(self.frames), self._sent if self.frames else self._arrived)
         if seen != self._seen or not (self.frames or self._lingering):
@@ -319,7 +285,7 @@ class Outbox:
         return is_held and now_s - self._front_s > stall_s + granted / TAKEN_BYTES_S_MIN
 
     def close(self) -> None:
-        """End all reads, whatever has arrived: the connection is gone."""
+        """End all reads, delivered or not."""
         for frame in self.frames:
             self._close_files(frame)
             if frame.grant_id:

@@ -1,7 +1,4 @@
-"""Role: who this node is in its cluster, as far as the bulk plane has to know.
-
-Replies: frames that answer, with what all of them say about this node.
-"""
+"""This node's identity and slot ownership, and the response headers that carry them."""
 
 from __future__ import annotations
 
@@ -29,20 +26,16 @@ _STALENESS_MAX = 2**32 - 1
 
 @dataclass(slots=True)
 class Role:
-    """Who this node is; whoever learns of a change sets the attribute.
+    """This node's place in the cluster; updated in place when it changes.
 
     Attributes:
-        name: name of the node.
-        zone: its zone.
-        shard: its shard.
-        incarnation: its birth number.
-        map_digest: digest of the cluster map, 32 bytes; empty without one. It never changes.
-        shards: the shard that owns each of the 16,384 slots.
-        informed: whether this node has heard which namespaces there are.
-        draining: whether new blocks are refused.
-        behind_since_ms: since when this replica lags behind others, Unix milliseconds; 0 if not.
-        epoch: what stands for the map in every frame's header: the digest's first 8 bytes; 0 for
-            none.
+        incarnation: identifies this start of the node.
+        map_digest: the constant 32-byte digest of the cluster map; empty without one.
+        shards: the owning shard of each of the 16,384 slots.
+        informed: whether the namespaces have been synchronised since startup.
+        draining: whether writes are rejected.
+        behind_since_ms: Unix time since which this replica lags; 0 if it does not.
+        epoch: the first 8 bytes of `map_digest`, sent in every header; 0 for none.
     """
 
     name: str
@@ -59,14 +52,14 @@ class Role:
     def __post_init__(self) -> None:
         if len(self.shards) != limits.SLOTS:
             raise InvalidArgumentError(
-                f"{len(self.shards)} slots have a shard",
+                f"slot map has {len(self.shards)} entries",
                 field="role.shards",
                 limit=f"{limits.SLOTS} slots",
             )
         self.epoch = epoch_of(self.map_digest)
 
     def staleness_ms(self, now_ms: int) -> int:
-        """Return the milliseconds by which this replica may lag behind others."""
+        """Return how far this replica may lag, in milliseconds."""
         since_ms = self.behind_since_ms
         return min(max(now_ms - since_ms, 0), _STALENESS_MAX) if since_ms else 0
 
@@ -75,52 +68,52 @@ class Role:
         return self.shards[slot] == self.shard
 
     def check(self, epoch: int, incarnation: int) -> None:
-        """Check that a caller means this cluster map and this life of the node; 0 means any.
+        """Check a request's epoch and incarnation; 0 matches any.
 
         Raises:
-            MapMismatchError: another map.
-            IncarnationError: an earlier or later life.
+            MapMismatchError: the epoch differs.
+            IncarnationError: the incarnation differs.
         """
         if epoch and epoch != self.epoch:
             raise MapMismatchError(
-                "the caller holds another cluster map",
+                f"cluster map mismatch: expected epoch {self.epoch:#x}, got {epoch:#x}",
                 field="header.epoch",
                 limit=self.map_digest.hex(),
             )
         if incarnation and incarnation != self.incarnation:
             raise IncarnationError(
-                f"this node has the incarnation {self.incarnation}",
+                f"incarnation mismatch: expected {self.incarnation}, got {incarnation}",
                 field="header.incarnation",
                 limit=str(self.incarnation),
             )
 
     def told(self, error: KvorumError) -> KvorumError:
-        """Return what a caller is told: a node just born does not know what there is."""
+        """Return the error to send; "namespace not found" is not final before the first sync."""
         if self.informed or not isinstance(error, NamespaceNotFoundError):
             return error
         return not_synced(error)
 
     def drained(self) -> DrainingError:
-        """Return the error of a store that comes while the node drains."""
+        """Return the error for a write while the node is draining."""
         return DrainingError(
-            f"{self.name} is draining", field="node", limit="another replica takes stores"
+            f"{self.name} is draining", field="node", hint="write to another replica"
         )
 
     def not_owned(self, field: str) -> NotOwnerError:
-        """Return the error of a block whose slot is another shard's."""
+        """Return the error for a slot owned by another shard."""
         return NotOwnerError(
-            "another shard owns the slot", field=field, limit=f"a slot of shard {self.shard}"
+            "slot is owned by another shard", field=field, limit=f"a slot of shard {self.shard}"
         )
 
 
 @lru_cache(maxsize=64)
 def epoch_of(map_digest: bytes) -> int:
-    """Return the 8 bytes of a map's digest that travel in every header, as a number."""
+    """Return the first 8 bytes of a map digest as the header's epoch."""
     return int.from_bytes(map_digest[:_EPOCH_BYTES], "little")
 
 
 def shards_of(owners: Iterable[int]) -> array[int]:
-    """Return the shards of all slots, in the order of the slots, as `Role` keeps them."""
+    """Pack the owning shard of each slot for `Role.shards`."""
     return array("H", owners)
 
 
@@ -137,7 +130,7 @@ def reply(  # noqa: PLR0913  # the header's fields
     payload_bytes: int = 0,
     staleness_ms: int = 0,
 ) -> bytes:
-    """Return header and body of an answer."""
+    """Return the header and body of a response."""
     return bulk.pack_frame(
         opcode,
         request_id,
@@ -148,12 +141,12 @@ def reply(  # noqa: PLR0913  # the header's fields
         handle=handle,
         count=count,
         payload_bytes=payload_bytes,
-        deadline_ms=staleness_ms,  # answers have no deadline, and lookups say this in its place
+        deadline_ms=staleness_ms,  # responses reuse the deadline field for staleness
     )
 
 
 def refusal(role: Role, request_id: int, error: KvorumError, *, is_fatal: bool = False) -> bytes:
-    """Return the frame that ends a request, or with `is_fatal` the connection, with an error."""
+    """Return an error frame; `is_fatal` ends the connection instead of one request."""
     flags = bulk.FATAL if is_fatal else 0
     return reply(
         role, bulk.Opcode.ERROR, request_id, bulk.pack_error(role.told(error)), flags=flags

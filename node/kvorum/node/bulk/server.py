@@ -1,9 +1,4 @@
-"""BulkServer: listens on TCP and on a Unix socket, and looks after the connections.
-
-Folders of Unix sockets: made private, and those of nodes that were killed are removed.
-
-A node that ends removes its folder. One that is killed cannot; the next of the same name does it.
-"""
+"""Accepts bulk connections over TCP and a Unix socket, and enforces their timeouts."""
 
 from __future__ import annotations
 
@@ -35,7 +30,7 @@ from kvorum.node.driver import Driver
 
 _PREFIX: Final = "kvorum-"
 _FOLDERS_MAX: Final = 1_024
-"""How many are looked at, at most, in one start."""
+"""Socket directories examined for cleanup per start."""
 _CONNECT_S: Final = 1.0
 _LOG: Final = logging.getLogger(__name__)
 
@@ -50,11 +45,7 @@ _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, e
 
 
 def private_folder(node: str) -> str:
-    """Make a folder that only this user can enter, and remove those that a node of the name left.
-
-    Args:
-        node: the node's name, as its sockets' names begin.
-    """
+    """Create a private socket directory, and remove those left by killed nodes named `node`."""
     root = Path(tempfile.gettempdir())
     for folder in sorted(root.glob(f"{_PREFIX}*"))[:_FOLDERS_MAX]:
         if _is_left(folder, node):
@@ -63,14 +54,14 @@ def private_folder(node: str) -> str:
 
 
 def _is_left(folder: Path, node: str) -> bool:
-    """Whether a folder has nothing but sockets of this node, and nobody listens on any of them."""
+    """Whether a directory holds only sockets of this node, none of which has a listener."""
     try:
         found = list(folder.iterdir())
         is_ours = bool(found) and all(
             one.is_socket() and one.name.rpartition("-")[0] == node for one in found
         )
     except OSError:
-        return False  # it is another user's, or going away
+        return False  # owned by another user, or being removed
     return is_ours and not any(map(_is_served, found))
 
 
@@ -82,17 +73,17 @@ def _is_served(path: Path) -> bool:
         except ConnectionRefusedError:
             return False
         except OSError:
-            return True  # not sure: let it be
+            return True  # unknown: keep it
     return True
 
 
 class Endpoints(NamedTuple):
-    """Where the bulk plane can be reached.
+    """Addresses of the bulk plane.
 
     Attributes:
         tcp_address: `host:port`; empty without TCP.
         unix_path: path of the Unix socket; empty without one.
-        tls: whether TCP is wrapped in TLS.
+        tls: whether TCP uses TLS.
     """
 
     tcp_address: str
@@ -103,16 +94,10 @@ class Endpoints(NamedTuple):
 class BulkServer:
     """The bulk plane of one node.
 
-    Args:
-        driver: the engine and the clock.
-        arena: the bytes; must be a memory file.
-        sessions: who may speak.
-        role: who this node is; its attributes may change while the server runs.
-        settings: bounds, and where to listen.
-        promote: brings cold blocks back into the arena; None: what is cold is a miss, EVICTED.
+    `arena` must be a memory file. Without `promote`, cold blocks are reported as EVICTED.
 
     Attributes:
-        handing: takes stores of the strong tier; None where nobody does. To be set before `start`.
+        forwarder: forwards strong-tier writes, if set before `start`.
     """
 
     def __init__(
@@ -140,10 +125,10 @@ class BulkServer:
         self._sweep: asyncio.TimerHandle | None = None
 
     async def start(self) -> Endpoints:
-        """Listen, and return where.
+        """Start listening and return the addresses.
 
         Raises:
-            InvalidArgumentError: an address or a certificate cannot be used.
+            InvalidArgumentError: an address or certificate is unusable.
         """
         settings = self._settings
         loop = asyncio.get_running_loop()
@@ -176,20 +161,20 @@ class BulkServer:
         except OSError as error:
             await self.close()
             raise InvalidArgumentError(
-                f"the bulk plane cannot listen: {error}", field=field
+                f"bulk server cannot listen: {error}", field=field
             ) from error
         for listener in self._listeners:
             loop.add_reader(listener.fileno(), self._accept, listener)
         return Endpoints(address, path, settings.tls)
 
     def _board(self) -> LeaseBoard:
-        """Return a board on which the engine keeps its ledger from now on."""
+        """Create the lease board and move the engine's generation counters into it."""
         board = LeaseBoard(self._settings.board_slots, LEDGER_ENTRIES)
         self._driver.engine.publish(board.ledger)
         return board
 
     async def close(self) -> None:
-        """Stop listening and end all connections; returns when nothing touches the arena."""
+        """Stop listening and close all connections; return when nothing uses the arena."""
         plane = self._plane
         for listener in self._listeners:
             if plane is not None:
@@ -205,7 +190,7 @@ class BulkServer:
             if plane.late:
                 await asyncio.wait(plane.late, timeout=self._settings.stall_s)
             plane.movers.shutdown(wait=True)
-            await asyncio.sleep(0)  # what the late work ends with
+            await asyncio.sleep(0)  # run the done callbacks of background work
             if plane.board is not None:
                 self._driver.engine.publish([1])
                 plane.board.close()
@@ -219,10 +204,7 @@ class BulkServer:
             shutil.rmtree(self._folder, ignore_errors=True)
 
     def status(self) -> dict[str, int | dict[str, int]]:
-        """Return the counters, and what is held now, by name.
-
-        Errors are there twice: in a dictionary, and each as `errors_` with the name of its code.
-        """
+        """Return counters and gauges by name; each error count also appears as `errors_<code>`."""
         plane = self._plane
         if plane is None:
             return {}
@@ -256,7 +238,7 @@ class BulkServer:
         path = str(Path(folder) / f"{name}-{os.getpid()}.sock")
         if len(path.encode()) > _PATH_BYTES_MAX:
             raise InvalidArgumentError(
-                f"the path {path} is too long for a Unix socket",
+                f"Unix socket path is too long: {path}",
                 field="bulk.unix_dir",
                 limit=f"{_PATH_BYTES_MAX} bytes",
             )
@@ -277,18 +259,18 @@ class BulkServer:
             connection, _ = listener.accept()
         except OSError as error:
             if error.errno in _NO_DESCRIPTORS:
-                _LOG.warning("a connection was not taken: %s", error)
+                _LOG.warning("cannot accept a connection: %s", error)
                 self._pause(plane, listener)
-            return  # else: whoever came is gone again
+            return  # other errors mean that the client already left
         connection.setblocking(False)
         try:
             self._take(plane, connection)
         except OSError as error:
-            _LOG.debug("connection broke at once: %s", error)
+            _LOG.debug("connection lost during setup: %s", error)
             connection.close()
 
     def _pause(self, plane: Plane, listener: socket.socket) -> None:
-        """Let the machine recover: the listener would be ready again at once, and for ever."""
+        """Stop accepting briefly, because the listener would stay readable and spin the loop."""
         plane.loop.remove_reader(listener.fileno())
 
         def go_on() -> None:
@@ -305,8 +287,8 @@ class BulkServer:
             return
         is_unix = connection.family == socket.AF_UNIX
         if is_unix:
-            # TCP tunes itself. By default a Unix socket takes 208 KiB, so that both sides wake each
-            # other five times a MiB; the kernel allows what net.core.wmem_max says.
+            # Unix sockets do not auto-tune, and the default 208 KiB causes five wake-ups per MiB.
+            # The kernel caps this at net.core.wmem_max.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BYTES)
             _log_peer(connection)
         else:
@@ -337,7 +319,7 @@ class BulkServer:
 
     def _turn_away(self, plane: Plane, connection: socket.socket, limit: int) -> None:
         error = OverloadedError(
-            f"{limit} connections are open",
+            f"too many connections: {limit}",
             field="bulk.connections_max",
             limit=f"{limit} connections",
             retry_after_s=RETRY_AFTER_S,
@@ -353,7 +335,7 @@ class BulkServer:
             self._plane.counters.connections -= 1
 
     def _look(self) -> None:
-        """Look after every connection; without connections nothing wakes up."""
+        """Check every connection's timeouts; the timer runs only while there are connections."""
         self._sweep = None
         plane = self._plane
         if plane is None or not self._connections:
@@ -362,16 +344,19 @@ class BulkServer:
         before = plane.counters.cut_off
         for connection in list(self._connections):
             connection.check(now_s, now_ms)
-        if plane.counters.cut_off > before:  # one line, however many there are
-            _LOG.info("connections cut off: count=%d", plane.counters.cut_off - before)
+        if plane.counters.cut_off > before:  # one log line per sweep
+            _LOG.info(
+                "dropped stalled or unauthenticated connections: count=%d",
+                plane.counters.cut_off - before,
+            )
         self._sweep = plane.loop.call_later(SWEEP_S, self._look)
 
 
 def _is_near(connection: socket.socket) -> bool:
-    """Whether the peer of a TCP connection is on this machine, by its address.
+    """Whether a TCP peer is on this machine.
 
-    Then copying what is sent is quicker than `sendfile`, by a fifth for a MiB: the reader copies at
-    the same time, and finds in the processor's cache what he copies.
+    `send` is then a fifth faster than `sendfile` for 1 MiB, because the reader copies concurrently
+    from the CPU cache.
     """
     return bool(connection.getpeername()[0] == connection.getsockname()[0])
 
@@ -379,4 +364,4 @@ def _is_near(connection: socket.socket) -> bool:
 def _log_peer(connection: socket.socket) -> None:
     if _LOG.isEnabledFor(logging.DEBUG) and hasattr(socket, "SO_PEERCRED"):
         data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        _LOG.debug("peer of the Unix socket: pid=%d uid=%d gid=%d", *_CREDENTIALS.unpack(data))
+        _LOG.debug("Unix socket peer: pid=%d uid=%d gid=%d", *_CREDENTIALS.unpack(data))

@@ -1,4 +1,4 @@
-"""Sessions: who may speak on the bulk plane, because the control plane has let them in."""
+"""Bulk-plane sessions, which the control process opens after authenticating a client."""
 
 from __future__ import annotations
 
@@ -15,34 +15,23 @@ SESSIONS_MAX: Final = 16_384
 
 @dataclass(slots=True)
 class Session:
-    """One session. Connections keep it and look at `expires_ms` with every request.
-
-    Attributes:
-        tenant: on whose behalf it acts.
-        expires_ms: Unix milliseconds of its end; renewing moves it, closing makes it 0.
-    """
+    """A tenant's session, checked on every request; closing it sets `expires_ms` to 0."""
 
     tenant: str
     expires_ms: int
 
     def check(self, now_ms: int) -> None:
-        """Check that the session lasts.
-
-        Raises:
-            UnauthenticatedError: it ended.
-        """
+        """Raise `UnauthenticatedError` if the session has expired."""
         if now_ms >= self.expires_ms:
             raise UnauthenticatedError(
-                "the session ended", field="session", limit="renew it by BulkService.Hello"
+                "session expired", field="session", hint="renew it with BulkService.Hello"
             )
 
 
 class Sessions:
-    """All sessions of a node, by the SHA-256 of their tokens: tokens themselves are not kept.
+    """A node's sessions, keyed by the SHA-256 of their tokens; tokens are not stored.
 
-    Args:
-        now_ms: tells the time, in Unix milliseconds.
-        sessions_max: sessions at one time, half of them of one tenant.
+    One tenant may hold at most half of `sessions_max`.
     """
 
     def __init__(self, now_ms: Callable[[], int], sessions_max: int = SESSIONS_MAX) -> None:
@@ -56,16 +45,11 @@ class Sessions:
         return len(self._sessions)
 
     def open(self, digest: bytes, tenant: str, expires_ms: int) -> None:
-        """Open a session, or let an open one last until `expires_ms`.
-
-        Args:
-            digest: SHA-256 of the token, 32 bytes.
-            tenant: on whose behalf the session acts.
-            expires_ms: Unix milliseconds of its end.
+        """Open or renew the session with token hash `digest` until Unix time `expires_ms`.
 
         Raises:
-            OverloadedError: there are too many sessions, or this tenant has half of all.
-            UnauthenticatedError: the session is another tenant's.
+            OverloadedError: the node or the tenant has too many sessions.
+            UnauthenticatedError: the session belongs to another tenant.
         """
         session = self._sessions.get(digest)
         if session is None:
@@ -73,26 +57,23 @@ class Sessions:
             self._sessions[digest] = Session(tenant, expires_ms)
             self._of_tenant[tenant] += 1
         elif session.tenant != tenant:
-            raise UnauthenticatedError("the session is another tenant's", field="session")
+            raise UnauthenticatedError("session belongs to another tenant", field="session")
         else:
             session.expires_ms = expires_ms
 
     def close(self, digest: bytes) -> None:
-        """End a session; its connections end with their next request."""
+        """Close a session; its connections fail on their next request."""
         session = self._forget(digest)
         if session is not None:
             session.expires_ms = 0
 
     def find(self, token: bytes) -> Session | None:
-        """Return the session of a token; None if there is none or it ended.
-
-        The token is hashed before it is compared, so the time that takes tells nothing about it.
-        """
+        """Return a token's live session, or None. Hashing first prevents timing attacks."""
         session = self._sessions.get(hashlib.sha256(token).digest())
         return None if session is None or self._now_ms() >= session.expires_ms else session
 
     def _make_room(self, tenant: str) -> None:
-        """Make room for a session; no tenant gets more than half, so that none keeps others out."""
+        """Drop expired sessions if at a limit, and raise if that is not enough."""
         if self._of_tenant[tenant] >= self._tenant_max or len(self._sessions) >= self._max:
             now_ms = self._now_ms()
             ended = [d for d, s in self._sessions.items() if now_ms >= s.expires_ms]
@@ -104,9 +85,9 @@ class Sessions:
         ):
             if held >= limit:
                 raise OverloadedError(
-                    f"{held} sessions are open",
+                    f"too many sessions: {held}",
                     field="bulk.sessions_max",
-                    limit=f"{self._max} sessions, of one tenant {self._tenant_max}",
+                    limit=f"{self._max} sessions, {self._tenant_max} per tenant",
                 )
 
     def _forget(self, digest: bytes) -> Session | None:

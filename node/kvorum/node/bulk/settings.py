@@ -1,4 +1,4 @@
-"""BulkSettings: every bound of the bulk plane, and where it listens."""
+"""Listen addresses and limits of the bulk plane."""
 
 from __future__ import annotations
 
@@ -14,33 +14,31 @@ _MIB: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkSettings:
-    """Settings of one node's bulk plane. Sizes are in bytes; a name that ends in `_s` in seconds.
+    """Settings of one node's bulk plane.
 
     Attributes:
-        host: address to listen on with TCP; empty for no TCP.
-        port: port; 0 for one that the system chooses.
-        unix: whether to listen on a Unix socket, which also gives shared memory.
-        unix_dir: folder of the Unix socket; empty for a private temporary one.
-        tls_cert: path of the certificate chain, PEM; with `tls_key` and `tls_ca` or not at all.
-        tls_key: path of its private key.
-        tls_ca: path of the authority whose certificates clients must show.
+        host: TCP listen address; empty disables TCP.
+        port: TCP port; 0 lets the system choose.
+        unix: whether to listen on a Unix socket, which also enables shared memory.
+        unix_dir: directory of the Unix socket; empty for a private temporary one.
+        tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
+        tls_key: path of the private key.
+        tls_ca: path of the CA that must have signed client certificates.
         tcp_copies: whether to disable sendfile over TCP even with a single tenant.
         tenants: names of the cluster's tenants.
         share_arena_across_tenants: whether local clients may map an arena of several tenants.
-        connections_max: connections at one time.
-        requests_max: requests under way at one time on one connection.
-        handles_max: namespaces that one connection may open.
-        granted_bytes_max: arena bytes that readers, writers and views hold at one time; at most
-            half of the arena, whatever is set. One tenant holds at most seven eighths of that, and
-            the views of one connection half.
-        staging_bytes_max: memory for staging, all connections together.
-        board_slots: views at one time, each of up to 256 parts.
-        part_bytes_max: bytes of the largest part that a store may bring.
-        call_s_max: what a request may take when its caller sets no earlier deadline.
-        stall_s: without progress, in the middle of a frame, after which a connection is cut off.
-        auth_s: what a connection may take to show its session.
-        poll_s: after a request, for which the next one is looked for before the loop sleeps; 0 to
-            sleep at once.
+        connections_max: concurrent connections.
+        requests_max: concurrent requests per connection.
+        handles_max: open namespaces per connection.
+        granted_bytes_max: arena bytes held by reads, writes and views, capped at half of the arena.
+            One tenant may hold 7/8 of it, and one connection's views half.
+        staging_bytes_max: total size of the staging buffers of all connections.
+        board_slots: concurrent views, each of up to 256 parts.
+        part_bytes_max: size of the largest part that may be written.
+        call_s_max: upper bound in seconds on a request's deadline.
+        stall_s: seconds without progress within a frame before the connection is dropped.
+        auth_s: seconds that a new connection has to authenticate.
+        poll_s: seconds to busy-poll after a request; 0 disables polling.
     """
 
     host: str = "127.0.0.1"
@@ -70,21 +68,16 @@ class BulkSettings:
 
     @property
     def tls(self) -> bool:
-        """Whether TCP is wrapped in TLS."""
+        """Whether TCP uses TLS."""
         return bool(self.tls_cert)
 
     def validate(self) -> None:
-        """Check every setting.
-
-        Raises:
-            InvalidArgumentError: a setting is out of range or contradicts another; `field` is its
-                name.
-        """
+        """Raise `InvalidArgumentError` naming the first invalid setting."""
         for field in fields(self):
             value = getattr(self, field.name)
             low = 0 if field.name in ("port", "staging_bytes_max") else 1
             if field.type == "int" and (type(value) is not int or value < low):
-                raise _invalid(field.name, value, f"a whole number from {low}")
+                raise _invalid(field.name, value, f"an integer of at least {low}")
             if field.name == "poll_s":
                 if not 0 <= value <= SPAN_S_MAX:
                     raise _invalid(field.name, value, f"0 to {SPAN_S_MAX:g} s")
@@ -101,4 +94,4 @@ class BulkSettings:
 
 
 def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{name} is {value!r}", field=f"bulk.{name}", limit=limit)
+    return InvalidArgumentError(f"invalid {name}: {value!r}", field=f"bulk.{name}", limit=limit)

@@ -1,15 +1,9 @@
-"""Memory files that clients on the same machine may map: sealed, so that nobody can resize them.
+"""Shared memory for local clients: sealed memory files, the lease board and block locations.
 
-LeaseBoard: numbers, shared with clients, that change before the memory that they stand for goes.
-
-A view is valid while its slot holds the generation that came with it. The node changes the slot
-first and gives the memory back afterwards, so a reader that finds the generation unchanged after
-it has copied has copied the right bytes.
-
-Behind the slots of views lies the engine's ledger. Its entries change when any memory is given up:
-by them a client knows whether a block still lies where a lookup found it.
-
-Places: tells a client on this machine where the blocks lie that its lookup found.
+A client reads the arena directly and then checks a generation counter on the *lease board*. The
+node increments the counter before it reuses the memory, so an unchanged counter proves that the
+copy is valid. The board holds one counter per view, followed by the engine's generation table,
+which validates the locations returned by lookups.
 """
 
 from __future__ import annotations
@@ -31,18 +25,13 @@ _END: Final = 1 << 32
 
 
 def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryview]:
-    """Make a memory file of `size` bytes and map it.
+    """Create and map a memory file that cannot be resized.
 
-    Args:
-        name: shown in `/proc`.
-        size: bytes.
-        writable: whether whoever gets the descriptor may write, too.
-
-    Returns:
-        The descriptor, the caller's to close, and the mapping, which lives as long as its views.
+    Returns the descriptor, which the caller closes, and the mapping. Unless `writable`, only this
+    mapping can write.
 
     Raises:
-        InvalidArgumentError: there is no memory for it.
+        InvalidArgumentError: the memory cannot be allocated.
     """
     try:
         fd = memfd.create(name)
@@ -60,27 +49,23 @@ def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryvie
 
 
 def read_only(fd: int) -> int:
-    """Return a new descriptor of the same file that cannot write."""
+    """Return a new read-only descriptor of the same file."""
     return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def _no_memory(name: str, size: int, error: OSError) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"{size} bytes of memory for {name} cannot be had: {error}", field=name
+        f"cannot allocate {size} bytes of shared memory for {name}: {error}", field=name
     )
 
 
 class LeaseBoard:
-    """A shared file of generations, u32 little-endian, that the node alone writes.
-
-    Args:
-        slots: views at one time.
-        entries: entries of the ledger.
+    """A shared file of little-endian u32 generation counters that only the node writes.
 
     Attributes:
-        slots: views at one time.
-        size: all numbers: slots of views, and behind them the entries.
-        ledger: the entries.
+        slots: number of view counters.
+        size: total number of counters.
+        ledger: the engine's generation table, which follows the view counters.
     """
 
     def __init__(self, slots: int, entries: int = 0) -> None:
@@ -94,39 +79,39 @@ class LeaseBoard:
 
     @property
     def in_use(self) -> int:
-        """Slots that stand for a view."""
+        """Number of slots assigned to views."""
         return self.slots - len(self._free)
 
     def take(self) -> tuple[int, int] | None:
-        """Return a slot and its generation; None if all are in use."""
+        """Allocate a slot; return it with its generation, or None if all are in use."""
         if not self._free:
             return None
         slot = self._free.pop()
         return slot, self._words[slot]
 
     def end(self, slot: int) -> None:
-        """Make the views of a slot invalid, for whoever looks from now on."""
+        """Invalidate a slot's view and free the slot."""
         self._words[slot] = self._words[slot] % (_END - 1) + 1  # never 0: that means no view
         self._free.append(slot)
 
     def entry(self, offset: int) -> tuple[int, int, int]:
-        """Return slot and generation of the ledger's entry for a block at an offset, and that."""
+        """Return (counter index, generation, offset) for the block at an arena offset."""
         slot = self.slots + generation_index(offset, len(self.ledger))
         return slot, self._words[slot], offset
 
     def descriptor(self) -> int:
-        """Return a new descriptor of the file that cannot write; the caller's to close."""
+        """Return a new read-only descriptor, which the caller closes."""
         return read_only(self._fd)
 
     def close(self) -> None:
-        """Give the file back, once clients have let go of theirs; no place is good any more."""
+        """Invalidate all block locations and close the file."""
         if self.ledger:
             self.ledger[:] = memoryview(bytes(self.ledger.nbytes)).cast("I")
         os.close(self._fd)
 
 
 def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
-    """Return what `places_of` does for one block; its frames never take too much room."""
+    """`pack_locations` for one block, whose location always fits."""
     offset, _, sizes, checksums, _, codec = span
     frame_bytes, frames = equal_size(sizes), len(sizes)
     if not frame_bytes:
@@ -135,9 +120,10 @@ def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
 
 
 def places_of(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes:
-    """Return what stands behind the states of LOOKUP's answer; nothing without a board.
+    """Return the locations section of a LOOKUP response.
 
-    Nor for blocks that are not alike, or whose places would take much room: a read of them asks.
+    It is empty without a board, if the blocks differ in shape or codec, or if it would be too
+    large.
     """
     _, _, sizes, _, _, codec = spans[0]
     frame_bytes, frames = equal_size(sizes), len(sizes)

@@ -1,7 +1,7 @@
-"""Handing: stores of the strong tier, from the client that staged them to the control process.
+"""Forwards strong-tier COMMITs to the control process, which reads the staging buffer.
 
-The descriptor of an area goes over a socket of its own, ahead of the first store that lies in it:
-the port carries none. Whatever becomes of the client, a store that was handed over is carried out.
+The IPC channel cannot carry descriptors, so a buffer's descriptor is sent over a separate socket
+before its first write. A forwarded write completes even if the client disconnects.
 """
 
 from __future__ import annotations
@@ -23,25 +23,23 @@ from kvorum.node.handover import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 
 HANDED_MAX: Final = 256
-"""Stores that the control process has and has not answered."""
+"""Forwarded writes that may await a response."""
 
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Results: TypeAlias = "asyncio.Future[Sequence[bulk.PutResult]]"
 
 
 class _Store(NamedTuple):
-    """A store that is not answered yet, and how many bytes of it the control process copied."""
+    """A forwarded write and the number of bytes that the control process copies for it."""
 
     done: _Results
     size: int
 
 
 class Handing:
-    """See the module.
+    """Tracks writes forwarded to the control process.
 
-    Args:
-        aside: carries descriptors to the control process.
-        tell: tells it of a store, or that the area of a number is gone.
+    `fd_socket` carries descriptors. `send` transmits a write, or the id of a closed buffer.
     """
 
     def __init__(self, aside: socket.socket, tell: Callable[[ForwardedPut | int], None]) -> None:
@@ -54,28 +52,23 @@ class Handing:
     def hand(
         self, staging: Staging, space: Space, storing: bulk.Storing, left_s: float, bytes_max: int
     ) -> _Results:
-        """Hand a store over; return what will have become of each item.
-
-        Args:
-            staging: where its bytes lie.
-            space: where to store.
-            storing: what is stored.
-            left_s: seconds that it may take.
-            bytes_max: what all stores under way may have together.
+        """Forward a write with timeout `left_s`; return a future of its item results.
 
         Raises:
-            TooLargeError: items name the same bytes, and so more than there are.
-            OverloadedError: too many are under way.
+            TooLargeError: the items overlap and exceed the buffer size.
+            OverloadedError: too many writes, or more than `bytes_max` bytes, are in progress.
         """
         size = sum([item.size for item in storing.items])
         if size > staging.size:
             raise TooLargeError(
-                f"the items have {size} bytes", field="items", limit=f"{staging.size} bytes staged"
+                f"items total {size} bytes, more than the staging buffer",
+                field="items",
+                limit=f"{staging.size} bytes",
             )
         if len(self._waiting) >= HANDED_MAX:
-            raise _too_many(f"{HANDED_MAX} at once")
+            raise _too_many(f"{HANDED_MAX} writes")
         if self._bytes + size > bytes_max:
-            raise _too_many(f"{bytes_max} bytes at once")
+            raise _too_many(f"{bytes_max} bytes")
         if not staging.number:
             self._show(staging)
         self._stores += 1
@@ -98,21 +91,21 @@ class Handing:
         return done
 
     def _show(self, staging: Staging) -> None:
-        """Give the control process an area, and see to it that it hears of its end."""
+        """Send a buffer's descriptor to the control process, and report its close later."""
         number = self._areas + 1
         descriptor = staging.descriptor()
         try:
             socket.send_fds(self._aside, [AREA.pack(number)], [descriptor])
         except BlockingIOError as error:
-            raise _too_many(f"{HANDED_MAX} at once") from error
+            raise _too_many(f"{HANDED_MAX} writes") from error
         finally:
-            # Sent, it has one of its own.
+            # The receiver gets its own duplicate.
             os.close(descriptor)
         self._areas = staging.number = number
         staging.on_close = lambda: self._tell(number)
 
     def answered(self, told: ForwardedPutResult) -> None:
-        """Take what became of a store."""
+        """Resolve a forwarded write with the control process's response."""
         store = self._waiting.pop(told.number, None)
         if store is None:
             return
@@ -121,7 +114,7 @@ class Handing:
             store.done.set_result(told.results)
 
 
-def hand_over(  # a store, and who serves it
+def hand_over(
     plane: Plane,
     handing: Handing,
     staging: Staging,
@@ -129,9 +122,9 @@ def hand_over(  # a store, and who serves it
     storing: bulk.Storing,
     header: bulk.Header,
 ) -> Job:
-    """Answer a COMMIT on the strong tier: the control process carries it out."""
+    """Serve a strong-tier COMMIT by forwarding it."""
     for index, item in enumerate(storing.items):
-        staging.view(index, item)  # raises if it is not inside
+        staging.view(index, item)  # bounds check
     limit_s = plane.settings.call_s_max
     left_s = min(header.deadline_ms / 1000, limit_s) if header.deadline_ms else limit_s
     done = handing.hand(staging, space, storing, left_s, plane.staged.limit)
@@ -143,7 +136,7 @@ def hand_over(  # a store, and who serves it
 
 def _too_many(limit: str) -> OverloadedError:
     return OverloadedError(
-        "too many stores of the strong tier are under way",
+        "too many strong-tier writes in progress",
         field="bulk.handed",
         limit=limit,
         retry_after_s=RETRY_AFTER_S,

@@ -1,7 +1,7 @@
-"""Viewing: parts that a client on the same machine reads where they lie, and when that ends.
+"""Serves VIEW and RELEASE: zero-copy reads of the arena by local clients.
 
-A view ends when its client releases it, when its client is gone, or when its time is over. In each
-case the lease board says so first, and only then may the memory be used for something else.
+A view ends on release, disconnect or lease expiry. Its lease-board counter always changes before
+its memory can be reused.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvorum.v1.bulk import fast_requests
 VIEW_ITEMS: Final = 256
 VIEW_BYTES: Final = 64 << 20
 SHARES: Final = 2
-"""One connection's views may hold one of so many parts of what all readers and writers may."""
+"""One connection's views may hold 1/SHARES of the grant limit."""
 
 _VIEW: Final = int(bulk.Opcode.VIEW)
 _LEASE_MS_DEFAULT: Final = round(limits.LEASE_S_DEFAULT * 1000)
@@ -36,29 +36,23 @@ class _View(NamedTuple):
 
 
 class Views:
-    """The views of one connection.
-
-    Args:
-        plane: what connections share.
-        board: says which views are valid.
-    """
+    """The open views of one connection."""
 
     def __init__(self, plane: Plane, board: LeaseBoard) -> None:
         self._plane = plane
         self._board = board
         self._views: dict[int, _View] = {}
-        # A part of what all may hold: else one client that keeps its views locks all others out.
+        # Prevents a client that never releases its views from starving the others.
         self._share = Bound("granted_bytes_max", plane.granted.limit // SHARES)
 
     def __len__(self) -> int:
         return len(self._views)
 
     def open(self, batch: Batch, lease_ms: int) -> tuple[int, int, int, int]:
-        """Turn a granted batch into a view: slot, generation, milliseconds, Unix milliseconds.
+        """Turn a grant into a view; return (slot, generation, lease_ms, Unix expiry in ms).
 
         Raises:
-            OverloadedError: there are too many views, or the connection's hold too many bytes; the
-                batch has been given back.
+            OverloadedError: a view limit is reached; the grant has been released.
         """
         if not batch.grant_id:
             return 0, 0, 0, 0
@@ -71,7 +65,7 @@ class Views:
         if taken is None:
             self._plane.end_read(batch.grant_id, batch.granted)
             raise OverloadedError(
-                f"{self._board.slots} views are open",
+                f"too many open views: {self._board.slots}",
                 field="bulk.board_slots",
                 limit=f"{self._board.slots} views",
                 retry_after_s=RETRY_AFTER_S,
@@ -83,38 +77,34 @@ class Views:
         return slot, generation, lease_ms, ends_ms
 
     def release(self, lease: bulk.ViewLease) -> None:
-        """End a view; one that ended already, or is another connection's, is let be."""
+        """End a view; stale leases and those of other connections are ignored."""
         view = self._views.get(lease.slot)
         if view is not None and view.generation == lease.generation:
             self._end(lease.slot)
 
     def expire(self, now_ms: int) -> None:
-        """End the views whose time is over."""
+        """End expired views."""
         over = [slot for slot, view in self._views.items() if now_ms >= view.ends_ms]
         for slot in over:
             self._end(slot)
         self._plane.counters.lease_expiries += len(over)
 
     def close(self) -> None:
-        """End all views: the client is gone."""
+        """End all views."""
         for slot in list(self._views):
             self._end(slot)
 
     def _end(self, slot: int) -> None:
         view = self._views.pop(slot)
         self._share.held -= view.granted
-        self._board.end(slot)  # first this, then the memory
+        self._board.end(slot)  # invalidate before releasing the memory
         self._plane.end_read(view.grant_id, view.granted)
 
 
 def view_one(
     plane: Plane, views: Views, space: Space, reading: bulk.Reading, request_id: int
 ) -> bytes | None:
-    """Answer the usual VIEW at once; None for one that `begin_one` does not grant.
-
-    Raises:
-        KvorumError: see `begin_one` and `Views.open`.
-    """
+    """Return the response to a single-part VIEW, or None if `begin_one` does not apply."""
     batch = begin_one(plane, space, reading)
     if batch is None:
         return None
@@ -126,7 +116,7 @@ def view_one(
 
 
 def view(plane: Plane, views: Views, space: Space, reading: bulk.Reading, request_id: int) -> Job:
-    """Answer VIEW: where parts lie, in frames of up to 256 items with a lease slot each."""
+    """Serve VIEW in frames of up to 256 locations, each frame with its own lease."""
     read = Read(plane, space, reading)
     start, total = 0, len(read.items)
     while start < total:

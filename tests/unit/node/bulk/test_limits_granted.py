@@ -25,7 +25,7 @@ def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None
     with pytest.raises(OverloadedError) as caught:
         granted.check_for("a", 101)
     assert caught.value.field == "bulk.granted_bytes_max"
-    assert caught.value.limit == "700 bytes of one tenant"
+    assert caught.value.limit == "700 bytes per tenant"
     assert (granted.is_tight("a", 100), granted.is_tight("a", 101)) == (False, True)
     assert (granted.is_tight("b", 200), granted.is_tight("b", 201)) == (False, True)
     granted.check_for("b", 200)
@@ -59,7 +59,7 @@ async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
         for ask in (clients[4].view, clients[4].get):
             with pytest.raises(OverloadedError) as caught:
                 await rig.call(ask, wanted(items[4]))
-            assert "of one tenant" in caught.value.limit
+            assert "per tenant" in caught.value.limit
         late = await rig.call(clients[4].put, item(b"l" * KIB), payload=b"l" * KIB)
         assert refused(late) == [OverloadedError]
         stored = await rig.call(other.put, item(b"o" * (100 * KIB)), payload=b"o" * (100 * KIB))

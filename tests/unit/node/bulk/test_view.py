@@ -165,7 +165,7 @@ async def test_tcp_shares_no_memory(opcode: str) -> None:
         }
         with pytest.raises(InvalidArgumentError) as caught:
             await rig.call(client.ask, bulk.Opcode[opcode], bodies[opcode], count=1)
-        assert caught.value.limit == "a Unix socket of a node that shares its arena"
+        assert caught.value.hint == "connect to the Unix socket of a node that shares its arena"
 
 
 async def test_the_views_of_one_connection_hold_no_more_than_its_share() -> None:
