@@ -99,6 +99,11 @@ class NodeHealth:
         """Record the response time of a lookup, a probe or a handshake."""
         self.round_trip_s = max(round_trip_s, self.round_trip_s * _ROUND_TRIP_DECAY)
 
+    def record_lookup(self, seconds: float) -> None:
+        """Record the response time of a lookup, which also sets its hedge delay."""
+        self.lookups.add(seconds)
+        self.observe(seconds)
+
 
 class HealthTracker:
     """Health of all nodes. `on_suspect` is called, in any thread, when a probe may be due."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import random
 import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
@@ -27,8 +28,8 @@ from kvorum.client.history.recording import BlockRecorder
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
-from kvorum.client.ops.lookup import LookupRunner, TimeoutWarning, default_budget_s
-from kvorum.client.ops.planner import open_budgets
+from kvorum.client.ops.lookup import LookupRunner, TimeoutWarning
+from kvorum.client.ops.planner import RequestPlanner, default_budget_s
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.policy import Consistency
 from kvorum.client.results import (
@@ -77,15 +78,11 @@ class AsyncDriver:
         self.transports = Transports(self.rpc, self.bulk)
         self._refresher = MetadataRefresher(target, self.transports, settings, self.stats)
         self.filters = self._refresher.filters
-        self.with_redirects, self._refresh_for_retry = (
-            self._refresher.with_redirects,
-            self._refresher.refresh_for_retry,
-        )
-        self.lookup_budgets, self.fetch_budgets = open_budgets(settings)
-        self.lookups = LookupRunner(
-            self.transports, self.lookup_budgets, settings.hedge_max_s, self.stats
-        )
-        self._store = StoreRunner(self.transports, self.fetch_budgets.retries, settings, self.stats)
+        self.with_redirects = self._refresher.with_redirects
+        self._refresh_for_retry = self._refresher.refresh_for_retry
+        self.planner = RequestPlanner(settings, self.health, self.stats, random.uniform)
+        self._lookups = LookupRunner(self.transports, self.planner)
+        self._store = StoreRunner(self.transports, self.planner)
         self._timeout_warning = TimeoutWarning()
         self._warn_at = 0.0
         self._block_ops = BlockOps(self.rpc)
@@ -155,19 +152,21 @@ class AsyncDriver:
         chain = call.chain
         if chain is None or chain.root != meta.root:
             chain = meta.chain(call.tokens, call.extras)
-            call.state = None
+            call.plan = None
         budget_s = call.budget_s
         if meta.strong and call.budget_is_default:
             budget_s = max(budget_s or 0.0, self._settings.strong_budget_s)
-        budget = call.budget or self.lookups.budget(meta, chain, budget_s and budget_s - waited_s)
+        budget = call.budget or self.planner.lookup_budget(
+            meta, chain, budget_s and budget_s - waited_s, time.monotonic()
+        )
         query = LookupQuery.of(meta, chain, call.lease_s, call.consistency)
-        hit = await self.lookups.run(query, chain, budget, call.state, tried)
+        hit = await self._lookups.run(query, chain, budget, call.plan, tried)
         attempt = 0
         while needs_refresh(meta, hit.reason) and (
             new := await self._refresh_for_retry(meta, budget.deadline, attempt)
         ):
             meta, attempt = new, attempt + 1
-            hit = await self.lookups.run(query._replace(meta=meta), chain, budget)
+            hit = await self._lookups.run(query._replace(meta=meta), chain, budget)
         return hit
 
     async def fetch(self, call: FetchCall) -> Fetched:
@@ -226,9 +225,8 @@ class AsyncDriver:
     async def _fetch_from(
         self, meta: ClusterMetadata, call: FetchCall, previous: FetchOutcome | None
     ) -> FetchOutcome:
-        get = self.get_context(meta, call)
-        fetch = FetchRunner(self.transports, self.fetch_budgets, self._settings, self.stats)
-        return await fetch.run(call.hit.blocks, call.destination, get, call.deadline, previous)
+        context = self.get_context(meta, call)
+        return await FetchRunner(self.transports, self.planner, call, context, previous).run()
 
     def get_context(self, meta: ClusterMetadata, call: FetchCall) -> GetContext:
         """Return the parameters shared by all requests of a fetch."""
@@ -291,8 +289,8 @@ class AsyncDriver:
         self, meta: ClusterMetadata, call: StoreCall, indices: Sequence[int]
     ) -> list[StoredBlock]:
         put, chain = self.put_context(meta, call), meta.chain(call.tokens, call.extras)
-        if indices and (requests := self.lookups.announcements(meta, chain)):
-            await self.lookups.broadcast(requests, (time.monotonic() + call.deadline) / 2)
+        if indices and (requests := self.planner.announcements(meta, chain)):
+            await self._lookups.broadcast(requests, (time.monotonic() + call.deadline) / 2)
         if meta.codec is CodecPolicy.RAW:
             return await self._store.run(put, chain, call.source, indices, call.deadline)
         stored: list[StoredBlock] = []
@@ -345,7 +343,7 @@ class AsyncDriver:
             self.health.record_stall(node)
         for node, error in failures.failed:
             self.rpc.record_failure(node, error)
-            if not self.fetch_budgets.retries.allows(error):
+            if not self.planner.retries.allows(error):
                 raise error
         return {*failures.late, *failures.stalled, *(node for node, _ in failures.failed)}
 

@@ -13,6 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
+from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency
 from kvorum.client.results import BlockStat
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
@@ -248,10 +249,11 @@ async def _first_response(
     """
     last: tuple[Member, KvorumError] | None = None
     for count, member in enumerate(replicas, 1):
-        left_s = max(deadline - time.monotonic(), 0.0)
         share = 1 if writes else len(replicas) - count + 1
         try:
-            return member, await call(member, deadline=time.monotonic() + left_s / share)
+            return member, await call(
+                member, deadline=share_deadline(deadline, share, time.monotonic())
+            )
         except KvorumError as error:
             if writes and not isinstance(error, _NotSentError):
                 classified = grpc_write_error(error, error.__cause__, member.name)

@@ -13,10 +13,10 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.sources import Source
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.history.operation import Operation
-from kvorum.client.ops.lookup import LookupBudget, LookupState
+from kvorum.client.ops.planner import LookupBudget, LookupPlan
 from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain
 
@@ -49,6 +49,14 @@ class _Call:
             self.failures = FailedAttempts()
         return self.failures
 
+    def record_error(self, node: str, error: KvorumError, *, in_transfer: bool = False) -> None:
+        """Record an error. A timeout is a stall if payload was being transferred."""
+        failures = self.failed_attempts()
+        if isinstance(error, DeadlineError):
+            (failures.stalled if in_transfer else failures.late).append(node)
+        else:
+            failures.failed.append((node, error))
+
 
 @dataclass(slots=True)
 class LookupCall(_Call):
@@ -58,7 +66,7 @@ class LookupCall(_Call):
         blocks: number of full blocks in the prompt.
         budget_s: time to wait for the cluster; None for the adaptive budget.
         budget: the time left; starts after the prompt is hashed.
-        state: the responses that the caller's thread received, if any.
+        plan: the responses that the caller's thread received, if any.
         budget_is_default: whether the caller gave no budget, so the strong tier may extend it.
     """
 
@@ -68,7 +76,7 @@ class LookupCall(_Call):
     lease_s: float
     budget: LookupBudget | None = None
     chain: Chain | None = None
-    state: LookupState | None = None
+    plan: LookupPlan | None = None
     consistency: Consistency = Consistency.LINEARIZABLE
     budget_is_default: bool = False
     extras: KeyExtras | None = None

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -23,10 +21,10 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.ops.calls import FetchCall
-from kvorum.client.ops.planner import FetchPlan, RequestBudgets, is_overloaded
+from kvorum.client.ops.planner import FetchPlan, RequestPlanner, is_overloaded
 from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
-from kvorum.client.settings import ClientSettings, Transport
+from kvorum.client.settings import Transport
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.connection import Connection
@@ -53,11 +51,6 @@ _EOF_WAIT_S: Final = 0.01
 _THREAD_STALLS: Final = 2.0
 """Transfer threads wait this many stall periods, so that `FetchRunner` decides first."""
 _TICK_S: Final = 0.02
-_BUSY_S: Final = 0.03
-_RECONNECT_STALLS: Final = 2
-"""Stall periods after which a node without alternatives gets a new request."""
-_UNREACHABLE_RETRY_S: Final = 0.1
-"""Delay between attempts to reach a silent node."""
 
 
 class BlockSink(NamedTuple):
@@ -341,174 +334,113 @@ async def _await_eof(call: grpc.aio.UnaryStreamCall[Any, Any]) -> None:
             await call.read()
 
 
-@dataclass(frozen=True, slots=True)
-class _Job:
-    """State of one run. `is_continuation` is set if an earlier run fetched some blocks."""
-
-    group: asyncio.TaskGroup
-    members: Mapping[str, Member]
-    blocks: Sequence[LocatedBlock]
-    destination: Destination
-    context: GetContext
-    plan: FetchPlan
-    deadline: float
-    is_continuation: bool
-
-
 class FetchRunner:
-    """Executes the `FetchPlan` of one fetch."""
+    """Performs the reads of one `FetchPlan`, continuing from `previous` if given."""
 
     def __init__(
         self,
         transports: Transports,
-        budgets: RequestBudgets,
-        settings: ClientSettings,
-        stats: ClientStats,
+        planner: RequestPlanner,
+        call: FetchCall,
+        context: GetContext,
+        previous: FetchOutcome | None,
     ) -> None:
         self._transports = transports
-        self._health = transports.rpc.health
-        self._budgets = budgets
-        self._hedges, self._retries = budgets
-        self._settings = settings
-        self._stall_s = settings.stall_s
-        self._stats = stats
+        self._planner = planner
+        self._call = call
+        self._context = context
+        self._previous = previous
+        meta, settings = context.meta, planner.settings
+        self._stall_s = settings.stall_of(strong=meta.strong)
+        self._members = {member.name: member for member in meta.map.members}
+        candidates = planner.fetch_candidates(
+            meta, call.hit.blocks, previous.tried if previous else ()
+        )
+        self._plan = FetchPlan(candidates, settings.attempts_max, planner.health.allows)
+        self._lock = threading.Lock()  # transfer threads also claim blocks
         self._running: dict[asyncio.Task[KvorumError | None], FetchAttempt] = {}
         self._bytes_by_zone: Counter[str] = Counter()
         self._bytes_by_transport: Counter[str] = Counter()
-        self._lock = threading.Lock()  # transfer threads also claim blocks
         self._errors: list[KvorumError] = []
         self._nodes: dict[int, str] = {}
-
-    async def run(
-        self,
-        blocks: Sequence[LocatedBlock],
-        destination: Destination,
-        call: GetContext,
-        deadline: float,
-        previous: FetchOutcome | None = None,
-    ) -> FetchOutcome:
-        """Fetch `blocks`, continuing from `previous`; cluster failures never raise.
-
-        Nothing is written to `destination` after this returns. The caller finishes it.
-        """
-        self._stall_s = self._settings.stall_of(strong=call.meta.strong)
-        members = {member.name: member for member in call.meta.map.members}
-        tried = frozenset[str]() if previous is None else previous.tried
-        candidates = self._candidates(call.meta, members, blocks, tried)
-        plan = FetchPlan(candidates, self._settings.attempts_max, self._health.allows)
         if previous is not None:
-            plan.mark_received(previous.received)
-            for position, nodes in previous.corrupt_sources.items():
-                if position not in previous.received:
-                    plan.mark_corrupt(position, nodes)
+            self._plan.resume(previous)
             self._nodes.update((at, previous.sender(at)) for at in previous.received)
             self._bytes_by_zone.update(previous.bytes_by_zone)
             self._bytes_by_transport.update(previous.bytes_by_transport)
+
+    async def run(self) -> FetchOutcome:
+        """Fetch the blocks; cluster failures never raise.
+
+        Nothing is written to the destination after this returns. The caller finishes it.
+        """
+        plan = self._plan
         async with asyncio.TaskGroup() as group:
-            job = _Job(
-                group,
-                members,
-                blocks,
-                destination,
-                call,
-                plan,
-                deadline,
-                is_continuation=previous is not None,
-            )
-            while (now := time.monotonic()) < deadline:
+            while (now := time.monotonic()) < self._call.deadline:
                 for node, positions in plan.assign(now).items():
-                    self._start(job, node, positions)
+                    if plan.started(node, positions):
+                        self._planner.stats.failovers += 1
+                    elif self._previous is None:
+                        self._planner.fetch_budgets.earn()
+                    self._start(group, node, positions)
                 if plan.finished():
                     break
-                await self._wait(job)
-                self._abandon_stalled(job)
-                self._hedge(job)
+                await self._wait()
+                self._abandon_stalled()
+                self._hedge(group)
             for task in self._running:
                 task.cancel()
         for attempt in self._running.values():
             self._count(attempt)
             if self._is_slow(attempt):
-                self._health.record_timeout(attempt.member.name)
+                self._planner.health.record_timeout(attempt.member.name)
         self._running.clear()
-        kept, reason = plan.prefix()
         return FetchOutcome(
-            kept,
-            reason,
+            *plan.prefix(),
             self._bytes_by_zone,
             self._errors,
             plan.received(),
             self._bytes_by_transport,
             nodes=self._nodes,
-            corrupt_sources={} if previous is None else previous.corrupt_sources,
+            corrupt_sources=self._previous.corrupt_sources if self._previous else {},
         )
 
-    def _candidates(
-        self,
-        meta: ClusterMetadata,
-        members: Mapping[str, Member],
-        blocks: Sequence[LocatedBlock],
-        tried: Collection[str],
-    ) -> list[list[str]]:
-        """Return the nodes that may hold each block, those in doubt and those tried before last.
-
-        First come those that said so, then the other replicas, each nearest first.
-        """
-        orders: dict[tuple[tuple[str, ...], int], list[str]] = {}
-        for block in blocks:
-            if (block.nodes, block.slot) not in orders:
-                known = [members[name] for name in block.nodes if name in members]
-                if meta.strong:  # a former owner is sure to refuse
-                    known = [one for one in known if one.shard == meta.map.shard_of(block.slot)]
-                holders = meta.map.nearest(known, meta.zone)
-                names = [member.name for member in (*holders, *meta.replicas_of(block.slot))]
-                order = sorted(
-                    dict.fromkeys(names),
-                    key=lambda name: (self._health.is_suspect(name), name in tried),
-                )
-                orders[block.nodes, block.slot] = order
-        return [orders[block.nodes, block.slot] for block in blocks]
-
     def _start(
-        self, job: _Job, node: str, positions: Sequence[int], *, hedge: bool = False
+        self, group: asyncio.TaskGroup, node: str, positions: Sequence[int], *, hedge: bool = False
     ) -> None:
         """Request blocks from a node, in batches of at most `BATCH_ITEMS_MAX`."""
-        is_retry = job.plan.started(node, positions)
-        if hedge:
-            self._stats.hedges += 1
-        elif is_retry:
-            self._stats.failovers += 1
-        elif not job.is_continuation:
-            self._budgets.earn()
         for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
             batch = positions[start : start + limits.BATCH_ITEMS_MAX]
-            attempt = self._new_attempt(job, node, batch)
+            attempt = self._new_attempt(node, batch)
             attempt.hedged = hedge
-            self._running[job.group.create_task(attempt.run(job.deadline))] = attempt
+            self._running[group.create_task(attempt.run(self._call.deadline))] = attempt
 
-    def _new_attempt(self, job: _Job, node: str, positions: Sequence[int]) -> FetchAttempt:
+    def _new_attempt(self, node: str, positions: Sequence[int]) -> FetchAttempt:
         owner = object()  # not the attempt: a reference cycle would keep the destination alive
 
         def claim(position: int) -> bool:
             with self._lock:
-                return job.plan.claim(position, owner)
+                return self._plan.claim(position, owner)
 
         def done(position: int, outcome: MissReason | bool) -> None:
             with self._lock:
-                job.plan.done(position, owner, outcome)
+                self._plan.done(position, owner, outcome)
                 if outcome is True:
                     self._nodes[position] = node
                 elif outcome is False:
-                    job.plan.mark_yielded(node, position)
+                    self._plan.mark_yielded(node, position)
 
-        blocks = {position: job.blocks[position] for position in positions}
-        sink = BlockSink(job.destination, claim, done)
-        return FetchAttempt(self._transports, job.members[node], job.context, blocks, sink)
+        blocks = {position: self._call.hit.blocks[position] for position in positions}
+        sink = BlockSink(self._call.destination, claim, done)
+        return FetchAttempt(self._transports, self._members[node], self._context, blocks, sink)
 
-    async def _wait(self, job: _Job) -> None:
+    async def _wait(self) -> None:
         """Wait until an attempt ends or a hedge, retry or stall check is due."""
         now = time.monotonic()
         timeout = max(
-            min(job.deadline, now + _TICK_S, self._hedge_at(), job.plan.next_retry_at()) - now, 0
+            min(self._call.deadline, now + _TICK_S, self._hedge_at(), self._plan.next_retry_at())
+            - now,
+            0,
         )
         if not self._running:
             await asyncio.sleep(timeout)
@@ -521,38 +453,27 @@ class FetchRunner:
             self._count(attempt)
             error = None if task.cancelled() else task.result()
             if error is not None:
-                self._record_silence(job, attempt, error)
-                self._handle_error(job, attempt, error)
-
-    def _record_silence(self, job: _Job, attempt: FetchAttempt, error: KvorumError) -> None:
-        """Keep a node as a candidate if it went silent, or has been unreachable since."""
-        name, unreachable = attempt.member.name, isinstance(error, UnavailableError)
-        if attempt.dropped or self._transports.bulk.closed:
-            return
-        if attempt.silent or (unreachable and job.plan.is_silent(name)):
-            wait_s = _UNREACHABLE_RETRY_S if unreachable else 0.0
-            job.plan.mark_silent(name, attempt.positions, time.monotonic() + wait_s)
+                self._handle_error(attempt, error)
 
     def _count(self, attempt: FetchAttempt) -> None:
         self._bytes_by_zone[attempt.member.zone] += attempt.bytes_by_transport.total()
         self._bytes_by_transport.update(attempt.bytes_by_transport)
-        self._stats.count_corrupt(attempt.corrupt, attempt.reported)
+        self._planner.stats.count_corrupt(attempt.corrupt, attempt.reported)
 
-    def _handle_error(self, job: _Job, attempt: FetchAttempt, error: KvorumError) -> None:
+    def _handle_error(self, attempt: FetchAttempt, error: KvorumError) -> None:
         self._errors.append(error)
-        if not self._retries.allows(error):
-            job.plan.give_up(attempt.positions)
+        node, positions, now = attempt.member.name, attempt.positions, time.monotonic()
+        if not (attempt.dropped or self._transports.bulk.closed):
+            self._plan.attempt_failed(node, positions, error, now, silent=attempt.silent)
+        if not self._planner.retries.allows(error):
+            self._plan.give_up(positions)
         elif is_overloaded(error):
-            wait_s = error.retry_after_s or _BUSY_S * random.uniform(0.5, 1.5)  # noqa: S311  # jitter
-            until = time.monotonic() + wait_s
-            if until < job.deadline:
-                job.plan.postpone(attempt.member.name, attempt.positions, until)
+            until = now + self._planner.overload_wait_s(error)
+            if until < self._call.deadline:
+                self._plan.postpone(node, positions, until)
 
-    def _abandon_stalled(self, job: _Job) -> None:
-        """Abandon stalled attempts whose blocks have another replica.
-
-        Without one, repeat the request after a while, because the connection may be dead.
-        """
+    def _abandon_stalled(self) -> None:
+        """Record stalled attempts, and cancel those that the plan abandons."""
         now = time.monotonic()
         for task, attempt in self._running.items():
             silent_s = now - attempt.progress_at
@@ -560,32 +481,33 @@ class FetchRunner:
                 continue
             if not attempt.silent:
                 attempt.silent = True
-                self._health.record_stall(attempt.member.name)
-            if silent_s >= _RECONNECT_STALLS * self._stall_s or job.plan.hedge(attempt.positions):
-                job.plan.mark_silent(attempt.member.name, attempt.positions, now)
+                self._planner.health.record_stall(attempt.member.name)
+            if self._plan.should_abandon(attempt.positions, silent_s, self._stall_s):
+                self._plan.mark_silent(attempt.member.name, attempt.positions, now)
                 attempt.drop()
                 task.cancel()
 
     def _slow_at(self, attempt: FetchAttempt) -> float:
-        return attempt.started_at + self._health.of(attempt.member.name).reads.hedge_delay_s
+        return self._planner.read_slow_at(attempt.member.name, attempt.started_at)
 
     def _is_slow(self, attempt: FetchAttempt) -> bool:
         return not attempt.begun and time.monotonic() >= self._slow_at(attempt)
 
     def _hedge_at(self) -> float:
         """Return when the next hedge is due."""
-        waited_for = (r for r in self._running.values() if not (r.begun or r.hedged or r.dropped))
-        return min(map(self._slow_at, waited_for), default=float("inf"))
+        waiting = (a for a in self._running.values() if not (a.begun or a.hedged or a.dropped))
+        return min(map(self._slow_at, waiting), default=float("inf"))
 
-    def _hedge(self, job: _Job) -> None:
+    def _hedge(self, group: asyncio.TaskGroup) -> None:
         """Hedge the attempts whose response has not started within the node's usual latency."""
         for attempt in list(self._running.values()):
             if attempt.hedged or not self._is_slow(attempt):
                 continue
             attempt.hedged = True
-            for node, positions in job.plan.hedge(attempt.positions).items():
-                if self._hedges.spend():
-                    self._start(job, node, positions, hedge=True)
+            for node, positions in self._plan.hedge(attempt.positions).items():
+                if self._planner.try_hedge(self._planner.fetch_budgets):
+                    self._plan.started(node, positions)
+                    self._start(group, node, positions, hedge=True)
 
 
 class FetchDecoder:

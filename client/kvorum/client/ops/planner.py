@@ -1,25 +1,35 @@
-"""Retries: which requests may be sent beyond the first ones, and who pays for them. Pure.
+"""Decides which nodes a lookup, fetch or store goes to, how long to wait, and when to retry.
 
-Asking twice doubles the load just when a cluster is slow or has lost a zone. So hedges, and retries
-of what a living node was too busy for, are paid for by first requests: 5 % of them for each kind,
-with a small burst. What a dead node leaves to the others costs nothing: nobody had that load yet.
+`RequestPlanner` holds the rules and the budgets of one client. `LookupPlan`, `FetchPlan` and
+`StorePlan` each track one operation. `SyncDriver` and `AsyncDriver` both follow them and do the
+I/O. Nothing here does I/O or reads a clock: `now` is an argument, in seconds of `time.monotonic`.
 
-FetchPlan: which replica to ask for which block of a fetch, and when nothing more can come. Pure.
-
-Only the contiguous prefix counts, so nothing is asked for behind a block that no replica can
-deliver. A block is written by one answer at a time: the first that claims it.
+Extra requests add load just when a cluster is slow. So hedges, and retries after an overload error,
+each have a budget that first requests refill (5 % by default). Failover from a dead node is free,
+because no node has done that work yet.
 """
 
 from __future__ import annotations
 
+import math
 import threading
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from asyncio import CancelledError
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
+from kvorum.client.cluster.health import HealthTracker, NodeHealth
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.errors import miss_reason_of
+from kvorum.client.ops.prefix import PrefixMerge, make_hit
+from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
 from kvorum.client.settings import ClientSettings
+from kvorum.client.stats import ClientStats
+from kvorum.client.transport.bulk.shm import ShmLocations
+from kvorum.client.transport.messages import LookupQuery, LookupResponse, Span
+from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -31,8 +41,12 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
     OverloadedError,
+    UnavailableError,
 )
+from kvorum.core.keys import Chain, slot_of
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.miss_reason import MissReason
+from kvorum.placement import Member
 
 _NODE_LOCAL_ERRORS: Final = (
     ChecksumError,
@@ -44,6 +58,27 @@ _NODE_LOCAL_ERRORS: Final = (
     NotOwnerError,
 )
 """Errors that are final at one node but may not occur at another."""
+_TOKEN_S: Final = 20e-6
+"""Prefill time that a hit saves per token, at 50,000 tokens per second."""
+_ROUND_TRIPS: Final = 6
+"""Opening the namespace, the lookup and a failover, with a factor of two for jitter."""
+_SLICE_S: Final = 0.002
+_KEY_S: Final = 20e-6
+"""Allowance for each key of a request before its response counts as slow."""
+QUIET_S: Final = 0.05
+"""Seconds that delivering a request without a response may take, plus two round trips."""
+_SAME_NODE_RETRY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
+"""Delays before parts are resent to the node that collects all ranks' parts."""
+_ROUND_S: Final = 0.01
+"""Base wait of the caller's thread for a round of lookups, before the event loop takes over."""
+_BUSY_S: Final = 0.03
+"""Base delay before an overloaded node is retried, if it gave no hint."""
+_UNREACHABLE_RETRY_S: Final = 0.1
+"""Delay between attempts to reach a silent node."""
+_RECONNECT_STALLS: Final = 2
+"""Stall periods after which a node without alternatives gets a new request."""
+
+LookupRequests: TypeAlias = list[tuple[Member, LookupQuery]]
 
 
 class RequestBudget:
@@ -90,15 +125,6 @@ class RequestBudgets(NamedTuple):
         self.retries.earn()
 
 
-def open_budgets(settings: ClientSettings) -> tuple[RequestBudgets, RequestBudgets]:
-    """Return the budgets of lookups and of fetches, each with hedges of its own."""
-    retries = RequestBudget(settings.retry_budget, settings.retry_burst)
-    lookups, fetches = (
-        RequestBudget(settings.hedge_budget, settings.hedge_burst) for _ in range(2)
-    )
-    return RequestBudgets(lookups, retries), RequestBudgets(fetches, retries)
-
-
 def can_fail_over(error: KvorumError) -> bool:
     """Return whether another replica may succeed after `error`."""
     return error.retryable or isinstance(error, _NODE_LOCAL_ERRORS)
@@ -107,6 +133,416 @@ def can_fail_over(error: KvorumError) -> bool:
 def is_overloaded(error: KvorumError) -> bool:
     """Return whether the node shed load, which a retry would add to."""
     return isinstance(error, OverloadedError) and not isinstance(error, DrainingError)
+
+
+def share_deadline(deadline: float, replicas: int, now: float) -> float:
+    """Return the deadline for one of `replicas` equal shares of the remaining time."""
+    return now + max(deadline - now, 0.0) / replicas
+
+
+def default_budget_s(tokens: int, round_trip_s: float) -> float:
+    """Return the budget of a lookup for which neither the call nor the settings give one."""
+    budget_s = limits.LOOKUP_BUDGET_S_DEFAULT + _TOKEN_S * tokens + _ROUND_TRIPS * round_trip_s
+    return min(budget_s, limits.LOOKUP_BUDGET_S_CAP)
+
+
+@dataclass(slots=True)
+class LookupBudget:
+    """The time left to one lookup.
+
+    `wait_s` is what remains of the default budget, which is charged only for waiting on nodes, not
+    for time spent in the client. It is infinite for an explicit budget.
+    """
+
+    deadline: float
+    wait_s: float = math.inf
+
+    def left_s(self, now: float) -> float:
+        """Return the seconds left; 0 or less once the budget is spent."""
+        return min(self.deadline - now, self.wait_s)
+
+    def slice_s(self, now: float) -> float:
+        """Return how long the next wait on the event loop may be.
+
+        The default budget waits in short slices and is charged at most their nominal length, so a
+        busy interpreter that delays the loop does not use it up.
+        """
+        return self.left_s(now) if self.wait_s == math.inf else min(self.left_s(now), _SLICE_S)
+
+
+class RequestPlanner:
+    """Replica order, waits and budgets. Counts the hedges and failovers that it decides.
+
+    `jitter` is a function such as `random.uniform`.
+    """
+
+    def __init__(
+        self,
+        settings: ClientSettings,
+        health: HealthTracker,
+        stats: ClientStats,
+        jitter: Callable[[float, float], float],
+    ) -> None:
+        self.settings = settings
+        self.health = health
+        self.stats = stats
+        self.jitter = jitter
+        self.retries = RequestBudget(settings.retry_budget, settings.retry_burst)
+        hedges = settings.hedge_budget, settings.hedge_burst
+        self.lookup_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
+        self.fetch_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
+
+    # Replica order
+
+    def rank(self, members: Iterable[Member], tried: Collection[str]) -> list[str]:
+        """Return distinct names in the given order, but `tried` and then suspect nodes last."""
+        names = dict.fromkeys([member.name for member in members])
+        return sorted(names, key=lambda name: (self.health.is_suspect(name), name in tried))
+
+    def lookup_spans(
+        self, meta: ClusterMetadata, chain: Chain, tried: Collection[str] = ()
+    ) -> tuple[list[Span], dict[str, Member]]:
+        """Return the segments of a lookup with their ranked nodes, and those nodes by name."""
+        spans, members = [], dict[str, Member]()
+        for segment in meta.segments(chain)[: limits.LOOKUP_BLOCKS_MAX // chain.blocks_per_segment]:
+            nodes, replicas = segment.replicas, meta.replicas_of(segment.slot)
+            if not meta.strong and not any(self.health.allows(one.name) for one in replicas):
+                nodes += meta.fallback_nodes(segment.slot)
+            members.update({member.name: member for member in nodes})
+            spans.append(Span(segment.begin, segment.end, tuple(self.rank(nodes, tried))))
+        return spans, members
+
+    def fetch_candidates(
+        self, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], tried: Collection[str]
+    ) -> list[list[str]]:
+        """Rank the nodes for each block: those that reported it, then the other replicas."""
+        members = {member.name: member for member in meta.map.members}
+        orders: dict[tuple[tuple[str, ...], int], list[str]] = {}
+        for block in blocks:
+            if (block.nodes, block.slot) not in orders:
+                holders = [members[name] for name in block.nodes if name in members]
+                if meta.strong:  # a former owner would reject the read
+                    holders = [one for one in holders if one.shard == meta.map.shard_of(block.slot)]
+                nodes = (*meta.map.nearest(holders, meta.zone), *meta.replicas_of(block.slot))
+                orders[block.nodes, block.slot] = self.rank(nodes, tried)
+        return [orders[block.nodes, block.slot] for block in blocks]
+
+    def store_candidates(
+        self, replicas: Sequence[Member], fallback_nodes: Sequence[Member], now: float
+    ) -> list[Member]:
+        """Return the reachable replicas, or else fallback nodes; suspect and draining ones last."""
+        health = self.health
+        allowed = [one for one in replicas if health.allows(one.name)]
+        allowed = allowed or [one for one in fallback_nodes if health.allows(one.name)]
+        return sorted(
+            allowed,
+            key=lambda one: health.is_suspect(one.name) or health.of(one.name).draining_until > now,
+        )
+
+    def announcements(self, meta: ClusterMetadata, chain: Chain) -> LookupRequests:
+        """Return the requests that precede a store: they give each replica its segments' order."""
+        if meta.strong or len(chain.keys) <= meta.segment_blocks:
+            return []
+        query = LookupQuery.of(meta, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
+        spans, members = self.lookup_spans(meta, chain)
+        return self.deliverable(
+            [(one, query.for_node(one.name, spans)) for one in members.values()]
+        )
+
+    def deliverable(self, requests: LookupRequests) -> LookupRequests:
+        """Return the requests whose node is neither down nor suspect."""
+        return [
+            (member, query)
+            for member, query in requests
+            if self.health.allows(member.name) and not self.health.is_suspect(member.name)
+        ]
+
+    # The fast path uses only a first choice whose last request succeeded.
+
+    def healthy_holder(self, meta: ClusterMetadata, nodes: tuple[str, ...]) -> Member | None:
+        """Return the nearest of `nodes` if it is healthy."""
+        member = meta.holder(nodes)
+        if member is None or not self.health.of(member.name).breaker.healthy:
+            return None
+        return member
+
+    def single_store_target(
+        self, meta: ClusterMetadata, chain: Chain, indices: Sequence[int], now: float
+    ) -> tuple[Member, ...]:
+        """Return a replica order if its first node is healthy and takes all blocks, else ()."""
+        size = meta.segment_blocks
+        starts = {at - at % size for at in indices}
+        replicas, *others = {meta.store_order(slot_of(chain.keys[at])) for at in starts}
+        node = self.health.of(replicas[0].name)
+        if others and any(other[0] != replicas[0] for other in others):
+            return ()
+        return replicas if node.breaker.healthy and node.draining_until <= now else ()
+
+    # Waits
+
+    def lookup_budget(
+        self, meta: ClusterMetadata, chain: Chain, budget_s: float | None, now: float
+    ) -> LookupBudget:
+        """Start the budget of a lookup; `budget_s` is None for the default."""
+        if budget_s is not None:
+            return LookupBudget(now + budget_s)
+        round_trip_s = 0.0
+        for key in chain.keys[:: meta.segment_blocks]:
+            for member in meta.replicas_of(slot_of(key)):
+                round_trip_s = max(round_trip_s, self.health.of(member.name).round_trip_s)
+        wait_s = default_budget_s(chain.tokens, round_trip_s)
+        return LookupBudget(now + limits.LOOKUP_BUDGET_S_CAP, wait_s)
+
+    def first_lookup_wait(
+        self, node: NodeHealth, replicas: int, budget: LookupBudget, now: float
+    ) -> tuple[float, float, bool]:
+        """Return (deadline, wait_s, whether a timeout is a hedge) for a blocking lookup.
+
+        The wait ends where `LookupPlan` would hedge or fail over, and leaves it half the budget.
+        """
+        deadline = min(budget.deadline, now + budget.wait_s / 2)
+        if replicas > 1:
+            if self.retries.available:
+                deadline = min(deadline, now + self.settings.hedge_max_s)
+            delay_s = node.lookups.hedge_delay_s
+            if delay_s < deadline - now and self.lookup_budgets.hedges.available:
+                return deadline, delay_s, True
+        return deadline, deadline - now, False
+
+    def first_lookup_timed_out(
+        self, budget: LookupBudget, deadline: float, wait_s: float, *, is_hedge: bool
+    ) -> None:
+        """Charge the wait from `first_lookup_wait` and the extra request that now follows."""
+        budget.wait_s -= wait_s
+        if is_hedge:
+            self.charge_hedge(self.lookup_budgets)
+        elif deadline < budget.deadline:
+            self.retries.spend()  # or every lookup would be doubled when all nodes are slow
+
+    def round_wait_s(
+        self, nodes: Iterable[NodeHealth], blocks: int, budget: LookupBudget, now: float
+    ) -> float:
+        """Return how long the caller's thread waits for a round of parallel lookups."""
+        slow_s = _ROUND_S + 4 * max(node.round_trip_s for node in nodes) + _KEY_S * blocks
+        return min(slow_s, budget.wait_s / 2, budget.left_s(now))
+
+    def broadcast_wait_s(self, node: str, query: LookupQuery) -> float:
+        """Return the time limit of a `RETAIN` or `ANNOUNCE` request."""
+        wait_s = QUIET_S if query.quiet else self.settings.stall_s
+        return wait_s + 2 * self.health.of(node).round_trip_s
+
+    def first_read_wait(self, node: NodeHealth, replicas: int) -> tuple[float, bool]:
+        """Credit a blocking read; return (first-byte wait, whether a timeout is a hedge)."""
+        self.fetch_budgets.earn()
+        if replicas > 1 and self.fetch_budgets.hedges.available:
+            return node.reads.hedge_delay_s, True
+        return self.settings.stall_s, False
+
+    def read_slow_at(self, node: str, started_at: float) -> float:
+        """Return when a read that has received nothing should be hedged."""
+        return started_at + self.health.of(node).reads.hedge_delay_s
+
+    def store_deadline(
+        self, meta: ClusterMetadata, deadline: float, replicas: int, now: float
+    ) -> float:
+        """Return one attempt's deadline. A partitioned strong replica fails only by timeout."""
+        return share_deadline(deadline, replicas, now) if meta.strong else deadline
+
+    def overload_wait_s(self, error: KvorumError) -> float:
+        """Return how long a read waits before it retries an overloaded node."""
+        return error.retry_after_s or _BUSY_S * self.jitter(0.5, 1.5)
+
+    # Hedge budgets
+
+    def try_hedge(self, budgets: RequestBudgets) -> bool:
+        """Take and count a hedge if the budget has one."""
+        if not budgets.hedges.spend():
+            return False
+        self.stats.hedges += 1
+        return True
+
+    def charge_hedge(self, budgets: RequestBudgets) -> None:
+        """Count a hedge that was decided before a blocking wait, which then timed out."""
+        budgets.hedges.spend()
+        self.stats.hedges += 1
+
+
+class LookupPlan:
+    """Decides which nodes one lookup queries, and merges their responses.
+
+    Methods that return nodes expect `sent` or `add` to follow for each. Nodes in `tried` just
+    failed or were late, so other replicas go first.
+
+    Attributes:
+        sent_at: when each node was sent its request.
+        pending: nodes whose request is in flight on the event loop.
+    """
+
+    def __init__(
+        self, planner: RequestPlanner, query: LookupQuery, chain: Chain, tried: Collection[str] = ()
+    ) -> None:
+        self.query = query
+        self.spans, self.members = planner.lookup_spans(query.meta, chain, tried)
+        self.merge = PrefixMerge(self.spans)
+        self.sent_at: dict[str, float] = {}
+        self.pending: list[str] = []
+        self._planner = planner
+        self._health = planner.health
+        self._leases: list[tuple[float, NodeLease]] = []
+        self._transports: dict[str, None] = {}
+        self._staleness_s = 0.0
+        self._exhausted = False  # no further replica may be tried
+        self._counts: dict[str, int] = {}  # responses by node when a due hedge had no budget
+
+    def request(self, node: str) -> tuple[Member, LookupQuery]:
+        """Return a node and its part of the lookup."""
+        return self.members[node], self.query.for_node(node, self.spans)
+
+    def next_round(self) -> list[str] | None:
+        """Return the next nodes for the caller's thread; [] when done, None if one is unhealthy."""
+        nodes = self.merge.untried(self.sent_at) if self.sent_at else self.merge.first_choices()
+        if not all(self._health.of(node).breaker.healthy for node in nodes):
+            return None
+        if self.sent_at:
+            self._planner.stats.failovers += len(nodes)
+        elif nodes:
+            self._planner.lookup_budgets.earn()
+        # Merged in this order, so a block is fetched from the client's zone if it is there.
+        return sorted(nodes, key=lambda node: self.members[node].zone != self.query.meta.zone)
+
+    def first_choices(self) -> list[str]:
+        """Return the best reachable node of each segment, unless it was already queried."""
+        return [node for node in self.merge.first_choices() if node not in self.sent_at]
+
+    def exclude_down_nodes(self) -> None:
+        """Fail the nodes whose breaker is open."""
+        for node in self.members:
+            if not self._health.allows(node):
+                self.merge.fail(node, MissReason.NODE_DOWN)
+
+    def failover(self) -> list[str]:
+        """Return the other replicas of the first missing block once one has missed or failed."""
+        if self._exhausted or not self.merge.needs_failover():
+            return []
+        nodes = self.merge.untried(self.sent_at)
+        self._planner.stats.failovers += len(nodes)
+        return nodes
+
+    def early_hedge(self, node: str) -> list[str]:
+        """Return a replica to hedge with at once if the last request to `node` failed."""
+        nodes, planner = self.merge.untried(self.sent_at)[:1], self._planner
+        is_degraded = nodes and self._health.of(node).breaker.degraded
+        return nodes if is_degraded and planner.try_hedge(planner.lookup_budgets) else []
+
+    def hedge_at(self, awaited: Sequence[str]) -> float:
+        """Return when to call `hedge`; infinity if no replica is left."""
+        if self._exhausted or not self.merge.untried(self.sent_at):
+            return math.inf
+        last = max(awaited, key=lambda node: self.sent_at[node])
+        if self._counts:
+            return self.sent_at[last] + self._planner.settings.hedge_max_s
+        return self._slow_at(last)
+
+    def hedge(self) -> list[str]:
+        """Return one more replica: as a hedge, or without budget as a failover after `hedge_max_s`.
+
+        That failover is free if a pending node has sent no response at all since the hedge was due.
+        Otherwise the nodes are only slow, and it costs a retry, because it adds to their load.
+        """
+        planner = self._planner
+        counts = {node: self._health.of(node).lookups.count for node in self.pending}
+        if self._counts:
+            if counts.items().isdisjoint(self._counts.items()) and not planner.retries.spend():
+                self._exhausted = True
+                return []
+            planner.stats.failovers += 1
+        elif not planner.try_hedge(planner.lookup_budgets):
+            self._counts = counts
+            return []
+        self._counts = {}
+        return self.merge.untried(self.sent_at)[:1]
+
+    def sent(self, node: str, now: float) -> None:
+        """Record a request on the event loop; `completed` follows when it ends."""
+        self.sent_at[node] = now
+        self.pending.append(node)
+
+    def completed(self, node: str, response: LookupResponse | KvorumError) -> None:
+        """Record the response or error of a pending request."""
+        self.pending.remove(node)
+        if isinstance(response, KvorumError):
+            self.merge.fail(node, miss_reason_of(response))
+            self._exhausted |= not self._planner.retries.allows(response)
+        else:
+            self.add(node, self.sent_at[node], response)
+
+    def add(self, node: str, sent_at: float, response: LookupResponse) -> None:
+        """Merge the response to `request`."""
+        self.sent_at[node] = sent_at
+        self.merge.add_partial(node, response.blocks)
+        self._transports[response.transport] = None
+        self._staleness_s = max(self._staleness_s, response.staleness_s)
+        if response.lease is not None:
+            self._leases.append((sent_at, response.lease))
+
+    def finish(self, budget: LookupBudget, tried: Collection[str], now: float) -> None:
+        """Fail the nodes that had no time to respond, and record the slow ones in their health."""
+        for node in self.pending:
+            if now >= self._slow_at(node):
+                self._health.record_timeout(node)
+        unsent = self.merge.untried(self.sent_at) if budget.left_s(now) <= 0 else ()
+        for node in {*self.pending, *(set(tried) - self.sent_at.keys()), *unsent}:
+            self.merge.fail(node, MissReason.TIMEOUT)
+
+    def retain_requests(self) -> LookupRequests:
+        """Return the second round: lease the prefix where it was found, refresh other replicas."""
+        if self.query.mode is not LookupMode.PEEK:
+            return []
+        keys, holders = self.query.keys[: len(self.merge.found)], self._holders()
+        leased = self.query._replace(keys=keys, mode=LookupMode.RETAIN)
+        quiet, requests = leased._replace(lease_ms=0, quiet=True), []
+        for node, member in self.members.items():
+            query = (leased if node in holders and leased.lease_ms else quiet).for_node(
+                node, self.spans
+            )
+            if query.keys:
+                requests.append((member, query))
+        return self._planner.deliverable(sorted(requests, key=lambda one: one[1].quiet))
+
+    def add_leases(self, sent_at: float, responses: Mapping[str, LookupResponse]) -> None:
+        """Record the leases of the second round, if together they cover the whole prefix."""
+        holders = self._holders()
+        leases = {
+            node: response.lease
+            for node, response in responses.items()
+            if response.lease is not None and response.present >= holders[node]
+        }
+        if not any(map(leases.keys().isdisjoint, {found.nodes for found in self.merge.found})):
+            self._leases += [(sent_at, lease) for lease in leases.values()]
+
+    def hit(self, chain: Chain, located: ShmLocations | None = None) -> Hit:
+        """Return the result."""
+        meta, merge = self.query.meta, self.merge
+        hit = make_hit(meta, chain, merge, self._leases, tuple(self._transports), located)
+        if not meta.strong:
+            return hit
+        return replace(
+            hit,
+            consistency=self.query.consistency.value,
+            staleness_s=self._staleness_s,
+            zones=tuple(found.info.zones for found in merge.found[: len(hit.blocks)]),
+        )
+
+    def _holders(self) -> Counter[str]:
+        """Return the number of blocks of the prefix that each node reported."""
+        blocks = Counter[str]()
+        for nodes, count in Counter([found.nodes for found in self.merge.found]).items():
+            blocks.update(dict.fromkeys(nodes, count))
+        return blocks
+
+    def _slow_at(self, node: str) -> float:
+        keys = max(len(self.query.keys) - self.query.meta.segment_blocks, 0)
+        return self.sent_at[node] + self._health.of(node).lookups.hedge_delay_s + _KEY_S * keys
 
 
 @dataclass(slots=True)
@@ -207,6 +643,13 @@ class FetchPlan:
         """Return all received positions, including those after a gap."""
         return frozenset(at for at, block in enumerate(self._blocks) if block.received)
 
+    def resume(self, previous: FetchOutcome) -> None:
+        """Continue from the received and corrupt blocks of an earlier run."""
+        self.mark_received(previous.received)
+        for position, nodes in previous.corrupt_sources.items():
+            if position not in previous.received:
+                self.mark_corrupt(position, nodes)
+
     def mark_received(self, positions: Iterable[int]) -> None:
         """Record blocks that an earlier run received."""
         for position in positions:
@@ -271,9 +714,20 @@ class FetchPlan:
             self._requeue(node, position)
             self._delay(position, until)
 
-    def is_silent(self, node: str) -> bool:
-        """Return whether a node went silent during this fetch."""
-        return node in self._silent
+    def attempt_failed(
+        self, node: str, positions: Sequence[int], error: KvorumError, now: float, *, silent: bool
+    ) -> None:
+        """Keep a node as a candidate if it went silent, or has been unreachable since."""
+        unreachable = isinstance(error, UnavailableError)
+        if silent or (unreachable and node in self._silent):
+            self.mark_silent(node, positions, now + (_UNREACHABLE_RETRY_S if unreachable else 0.0))
+
+    def should_abandon(self, positions: Sequence[int], silent_s: float, stall_s: float) -> bool:
+        """Return whether to abandon a stalled attempt.
+
+        Without another replica it is repeated after a while, because its connection may be dead.
+        """
+        return silent_s >= _RECONNECT_STALLS * stall_s or bool(self.hedge(positions))
 
     def _requeue(self, node: str, position: int) -> None:
         block = self._blocks[position]
@@ -294,3 +748,96 @@ class FetchPlan:
                 if node not in block.untried:
                     block.untried.append(node)
                 self._delay(position, until)
+
+
+@dataclass(slots=True)
+class StorePlan:
+    """Decides which replica a group of blocks is sent to next.
+
+    Replicas are tried in rounds, with a pause between rounds, until `attempts_max` rejections. On
+    the eventual tier a silent node does not count and stays a candidate: it may only be busy.
+    `error` arguments are the error of the first pending block, and `closed` is the client's state.
+    """
+
+    planner: RequestPlanner
+    replicas: tuple[Member, ...]
+    fallback_nodes: tuple[Member, ...] = ()
+    strong: bool = False
+    _tried: set[str] = field(default_factory=set)
+    _silent: dict[str, Member] = field(default_factory=dict)
+    _rejections: int = 0
+
+    def untried(
+        self, error: KvorumError | None, now: float, *, closed: bool
+    ) -> list[Member] | None:
+        """Return the rest of this round; [] to stop, or None to pause and call `next_round`."""
+        attempts_max = self.planner.settings.attempts_max
+        if self._rejections < attempts_max and error and not self.planner.retries.allows(error):
+            self._rejections = attempts_max
+        order = self._candidates(now, closed=closed)
+        untried = [member for member in order if member.name not in self._tried]
+        if untried or not self._tried or not (order or self._rejections < attempts_max):
+            return untried
+        return None
+
+    def pause_s(self, errors: Iterable[KvorumError]) -> float:
+        """Return the pause between rounds: the nodes' longest hint, or an exponential delay."""
+        hints = [error.retry_after_s for error in errors if error.retry_after_s]
+        wait_s: float = max(hints, default=_BUSY_S * 2 ** max(self._rejections, 1))
+        return wait_s * self.planner.jitter(0.5, 1.5)
+
+    def next_round(self, now: float, *, closed: bool) -> list[Member]:
+        """Start another round and return its nodes."""
+        self._tried.clear()
+        if self._silent:  # the store continues anyway, so retry the overloaded nodes too
+            self._rejections = min(self._rejections, self.planner.settings.attempts_max - 1)
+        return self._candidates(now, closed=closed)
+
+    def started(self, member: Member) -> None:
+        """Record an attempt."""
+        if self._rejections or self._silent:
+            self.planner.stats.failovers += 1
+        else:
+            self.planner.retries.earn()
+        self._tried.add(member.name)
+
+    def same_node_wait_s(self, member: Member, error: KvorumError | None, retry: int) -> float:
+        """Return the delay before parts are resent to the same node; infinity to fail over.
+
+        A block completes only if all ranks' parts reach the same node, so one rank must not fail
+        over on a transient error, such as that of a starting node, while another stays.
+        """
+        transient = isinstance(error, NamespaceNotFoundError)
+        if isinstance(error, UnavailableError):
+            is_starting = error.field == "namespace.name" or error.retry_after_s is not None
+            transient = is_starting or self.planner.health.allows(member.name)
+        return (
+            _SAME_NODE_RETRY_S[retry] if transient and retry < len(_SAME_NODE_RETRY_S) else math.inf
+        )
+
+    def ended(
+        self, member: Member, error: KvorumError | None, elapsed_s: float, *, closed: bool
+    ) -> bool:
+        """Record the end of an attempt; return False if only a newer cluster map can help."""
+        if not (self.strong or closed) and self._is_silent(member, error, elapsed_s):
+            self._silent[member.name] = member
+            return True
+        self._silent.pop(member.name, None)
+        self._rejections += 1
+        return not (self._silent and isinstance(error, NotOwnerError | MapMismatchError))
+
+    def _is_silent(self, member: Member, error: KvorumError | None, elapsed_s: float) -> bool:
+        return isinstance(error, DeadlineError | UnavailableError) and (
+            member.name in self._silent
+            or elapsed_s >= self.planner.settings.stall_s
+            or isinstance(error.__cause__, CancelledError)  # a failed probe closed its channels
+        )
+
+    def _candidates(self, now: float, *, closed: bool) -> list[Member]:
+        """Return the nodes of a round; silent ones come last, even if their breaker is open."""
+        order = []
+        if self._rejections < self.planner.settings.attempts_max:
+            order = self.planner.store_candidates(self.replicas, self.fallback_nodes, now)
+        if closed:
+            return order
+        return [*(one for one in order if one.name not in self._silent), *self._silent.values()]

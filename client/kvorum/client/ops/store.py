@@ -1,8 +1,7 @@
 """Stores blocks on the event loop, with failover between replicas.
 
-The blocks of a segment go to one replica, in order and in batches. What it rejects goes to the next
-replica, until the deadline. On the eventual tier, a silent node is retried while no other node
-accepts the blocks, because it may only be busy.
+The blocks of a segment go to one replica, in order and in batches. What it rejects goes to the
+replica that `StorePlan` picks next, until the deadline.
 A large prompt is sent in windows, in prompt order, so a store that runs out of time or capacity
 leaves a usable prefix.
 """
@@ -10,18 +9,16 @@ leaves a usable prefix.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import count, groupby
 from typing import Final
 
 from kvorum.client.buffers.sources import Source
-from kvorum.client.ops.planner import RequestBudget, can_fail_over
+from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
-from kvorum.client.settings import ClientSettings, Transport
-from kvorum.client.stats import ClientStats
+from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.exchange import open_put
 from kvorum.client.transport.bulk.pool import Transports
 from kvorum.client.transport.grpc_put import put_grpc
@@ -33,9 +30,6 @@ from kvorum.core.errors import (
     DeadlineError,
     InternalError,
     KvorumError,
-    MapMismatchError,
-    NamespaceNotFoundError,
-    NotOwnerError,
     OutcomeUnknownError,
     QuotaError,
     UnavailableError,
@@ -51,9 +45,6 @@ NO_CAPACITY: Final = (ArenaFullError, QuotaError)
 
 _GROUPS_MAX: Final = 4
 _WINDOW_BYTES: Final = 16 << 20
-_BUSY_S: Final = 0.03
-_SAME_NODE_RETRY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
-"""Delays before parts are resent to the node that collects all ranks' parts."""
 _STRONG: Final = 2
 """Wire number of the strong tier, where the group is the version."""
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
@@ -71,19 +62,10 @@ class _Block:
 
 @dataclass(slots=True)
 class _Group:
-    """Blocks of one window that have the same replicas.
+    """Blocks of one window that have the same replicas."""
 
-    Attributes:
-        fallback_nodes: used if no replica is reachable.
-        silent: nodes that did not respond, by name.
-        rejections: all other failed attempts, limited by `attempts_max`.
-    """
-
-    replicas: tuple[Member, ...]
+    plan: StorePlan
     blocks: list[_Block] = field(default_factory=list)
-    fallback_nodes: tuple[Member, ...] = ()
-    silent: dict[str, Member] = field(default_factory=dict)
-    rejections: int = 0
     window: int = 0
 
     def pending(self) -> list[_Block]:
@@ -93,7 +75,9 @@ class _Group:
     def waits_for(self, other: _Group) -> bool:
         """Return whether `other` must finish first: it is far ahead, or ahead on the same node."""
         ahead = self.window - other.window
-        return ahead >= _GROUPS_MAX or (ahead > 0 and self.replicas[0] == other.replicas[0])
+        return ahead >= _GROUPS_MAX or (
+            ahead > 0 and self.plan.replicas[0] == other.plan.replicas[0]
+        )
 
     def capacity_error(self) -> KvorumError | None:
         """Return the error of a finished group whose last block did not fit."""
@@ -116,19 +100,9 @@ class _Job:
 class StoreRunner:
     """Runs stores on the event loop."""
 
-    def __init__(
-        self,
-        transports: Transports,
-        retries: RequestBudget,
-        settings: ClientSettings,
-        stats: ClientStats,
-    ) -> None:
-        self._transports = transports
-        self._rpc = transports.rpc
-        self._health = transports.rpc.health
-        self._retries = retries
-        self._settings = settings
-        self._stats = stats
+    def __init__(self, transports: Transports, planner: RequestPlanner) -> None:
+        self._rpc, self._bulk = transports
+        self._planner = planner
 
     async def run(
         self,
@@ -164,9 +138,8 @@ class StoreRunner:
             replicas = meta.store_order(slot)
             if (window, replicas) not in groups:
                 fallback_nodes = () if meta.strong else meta.fallback_nodes(slot)
-                groups[window, replicas] = _Group(
-                    replicas, fallback_nodes=fallback_nodes, window=window
-                )
+                plan = StorePlan(self._planner, replicas, fallback_nodes, meta.strong)
+                groups[window, replicas] = _Group(plan, window=window)
             for index in segment:
                 size = sum(job.source.frame_sizes(index - job.context.first_block))
                 groups[window, replicas].blocks.append(_Block(index, size))
@@ -177,110 +150,45 @@ class StoreRunner:
 
     async def _store_group(self, group: _Group, job: _Job, slots: asyncio.Semaphore) -> None:
         """Send a group to one replica after another until it is stored or out of attempts."""
-        tried: set[str] = set()
-        while group.pending() and (untried := await self._untried(group, tried, job)):
+        plan, bulk = group.plan, self._bulk
+        while group.pending():
+            nodes = plan.untried(group.error(), time.monotonic(), closed=bulk.closed)
+            if nodes is None:
+                await self._pause(group, job)
+                nodes = plan.next_round(time.monotonic(), closed=bulk.closed)
+            if not nodes:
+                return
             async with slots:  # held per attempt, so backing off does not block other groups
-                member = untried[0]
-                if time.monotonic() >= job.deadline:
+                if (now := time.monotonic()) >= job.deadline:
                     return
-                if group.rejections or group.silent:
-                    self._stats.failovers += 1
-                else:
-                    self._retries.earn()
-                tried.add(member.name)
-                sent_at = await self._send_group(member, group, _with_time_share(job, len(untried)))
-            if not job.context.meta.strong and self._is_silent(member, group, sent_at):
-                group.silent[member.name] = member
-                continue
-            group.silent.pop(member.name, None)
-            group.rejections += 1
-            if group.silent and isinstance(group.error(), NotOwnerError | MapMismatchError):
-                return  # needs a newer map; waiting does not help
+                plan.started(nodes[0])
+                deadline = self._planner.store_deadline(
+                    job.context.meta, job.deadline, len(nodes), now
+                )
+                elapsed_s = await self._send_group(nodes[0], group, replace(job, deadline=deadline))
+            if not plan.ended(nodes[0], group.error(), elapsed_s, closed=bulk.closed):
+                return
 
-    async def _untried(self, group: _Group, tried: set[str], job: _Job) -> list[Member]:
-        """Return the nodes to try next; after a full round, pause and start another."""
-        attempts_max = self._settings.attempts_max
-        if group.rejections < attempts_max and not self._may_retry(group):
-            group.rejections = attempts_max
-        order = self._candidates(group)
-        untried = [member for member in order if member.name not in tried]
-        if untried or not tried or not (order or group.rejections < attempts_max):
-            return untried
-        await self._pause(group, max(group.rejections, 1), job)
-        tried.clear()
-        if group.silent:  # the store continues anyway, so retry the overloaded nodes too
-            group.rejections = min(group.rejections, attempts_max - 1)
-        return self._candidates(group)
-
-    def _candidates(self, group: _Group) -> list[Member]:
-        """Return the candidates; silent nodes come last, even if their breaker is open."""
-        order = self._order(group) if group.rejections < self._settings.attempts_max else []
-        if not group.silent or self._transports.bulk.closed:
-            return order
-        return [*(one for one in order if one.name not in group.silent), *group.silent.values()]
-
-    def _is_silent(self, member: Member, group: _Group, sent_at: float) -> bool:
-        """Return whether a node timed out silently, or has been unreachable since it did."""
-        error = group.error()
-        if not isinstance(error, DeadlineError | UnavailableError) or self._transports.bulk.closed:
-            return False
-        return (
-            member.name in group.silent
-            or time.monotonic() - sent_at >= self._settings.stall_s
-            # A failed probe closed its channels.
-            or isinstance(error.__cause__, asyncio.CancelledError)
-        )
+    async def _pause(self, group: _Group, job: _Job) -> None:
+        wait_s = group.plan.pause_s(block.error for block in group.pending() if block.error)
+        await asyncio.sleep(max(min(wait_s, job.deadline - time.monotonic()), 0))
 
     async def _send_group(self, member: Member, group: _Group, job: _Job) -> float:
-        """Send a group to one replica; return the time of the last request.
+        """Send a group to one replica; return the duration of the last request.
 
-        Multi-part blocks retry the same node on transient errors, for up to half the remaining
-        time. A block completes only if all ranks' parts reach the same node, so one rank must not
-        fail over while another stays.
+        Multi-part blocks retry the same node for up to half the remaining time.
         """
         sent_at = time.monotonic()
         retry_until = (sent_at + job.deadline) / 2
         await self._store_at(member, group.pending(), job)
-        for wait_s in _SAME_NODE_RETRY_S if job.context.meta.fingerprint.parts > 1 else ():
-            if time.monotonic() + wait_s >= retry_until or not self._is_transient(
-                member, group.error()
-            ):
+        for retry in count() if job.context.meta.fingerprint.parts > 1 else ():
+            wait_s = group.plan.same_node_wait_s(member, group.error(), retry)
+            if time.monotonic() + wait_s >= retry_until:
                 break
             await asyncio.sleep(wait_s)
             sent_at = time.monotonic()
             await self._store_at(member, group.pending(), job)
-        return sent_at
-
-    def _is_transient(self, member: Member, error: KvorumError | None) -> bool:
-        """Return whether the error should clear shortly, as it does on a starting node."""
-        if isinstance(error, UnavailableError):
-            is_starting = error.field == "namespace.name" or error.retry_after_s is not None
-            return is_starting or self._health.allows(member.name)
-        return isinstance(error, NamespaceNotFoundError)
-
-    def _may_retry(self, group: _Group) -> bool:
-        error = group.error()
-        return error is None or self._retries.allows(error)
-
-    async def _pause(self, group: _Group, attempt: int, job: _Job) -> None:
-        """Back off after every replica has rejected the blocks."""
-        hints = [block.error.retry_after_s for block in group.pending() if block.error is not None]
-        wait_s = max((hint for hint in hints if hint), default=_BUSY_S * 2**attempt)
-        jitter = random.uniform(0.5, 1.5)  # noqa: S311  # jitter
-        await asyncio.sleep(max(min(wait_s * jitter, job.deadline - time.monotonic()), 0))
-
-    def _order(self, group: _Group) -> list[Member]:
-        """Return the nodes that are worth trying; those in doubt or draining come last."""
-        now, health = time.monotonic(), self._health
-
-        def misgivings(member: Member) -> bool:
-            return health.is_suspect(member.name) or health.of(member.name).draining_until > now
-
-        allowed = [member for member in group.replicas if health.allows(member.name)]
-        allowed = allowed or [
-            member for member in group.fallback_nodes if health.allows(member.name)
-        ]
-        return sorted(allowed, key=misgivings)
+        return time.monotonic() - sent_at
 
     async def _store_at(self, member: Member, blocks: Sequence[_Block], job: _Job) -> None:
         for batch in self._batches(blocks):
@@ -300,7 +208,7 @@ class StoreRunner:
         self, member: Member, indices: Sequence[int], job: _Job
     ) -> Sequence[PutResult] | None:
         """Store over the bulk protocol; None to fall back to gRPC."""
-        bulk, health = self._transports.bulk, self._health
+        bulk, health = self._bulk, self._planner.health
         put = open_put(bulk, member, job.context, job.deadline)
         if not put.available:
             return None
@@ -314,7 +222,7 @@ class StoreRunner:
             self._rpc.record_failure(member.name, error)
             raise
         finally:
-            self._stats.count_stored_bytes(member.zone, put.sent)
+            self._planner.stats.count_stored_bytes(member.zone, put.sent)
         if results is not None:
             health.of(member.name).breaker.record_success()
         return results
@@ -325,7 +233,7 @@ class StoreRunner:
         opening = await job.context.open_message(job.chain, job.source, indices)
         payload = self._counted(member.zone, job.context.payload(job.source, indices))
         strong = job.context.meta.strong
-        stall_s = self._settings.stall_of(strong=strong)
+        stall_s = self._planner.settings.stall_of(strong=strong)
         return await put_grpc(
             self._rpc, member, opening, payload, job.deadline, stall_s, strong=strong
         )
@@ -336,35 +244,20 @@ class StoreRunner:
         for frame in payload:
             yield frame
             sent = sum(piece.nbytes for piece in frame.pieces)
-            self._stats.count_stored_bytes(zone, {Transport.GRPC.value: sent})
+            self._planner.stats.count_stored_bytes(zone, {Transport.GRPC.value: sent})
 
     def _batches(self, blocks: Sequence[_Block]) -> Iterator[list[_Block]]:
         batch: list[_Block] = []
         size = 0
         for block in blocks:
             full = len(batch) == limits.BATCH_ITEMS_MAX
-            if batch and (full or size + block.bytes > self._settings.put_batch_bytes):
+            if batch and (full or size + block.bytes > self._planner.settings.put_batch_bytes):
                 yield batch
                 batch, size = [], 0
             batch.append(block)
             size += block.bytes
         if batch:
             yield batch
-
-
-def _with_time_share(job: _Job, replicas: int) -> _Job:
-    """On the strong tier, split the time among replicas: a partitioned one fails by timeout."""
-    return (
-        replace(job, deadline=share_deadline(job.deadline, replicas))
-        if job.context.meta.strong
-        else job
-    )
-
-
-def share_deadline(deadline: float, replicas: int) -> float:
-    """Return the deadline for one of `replicas` equal shares of the remaining time."""
-    now = time.monotonic()
-    return now + max(deadline - now, 0.0) / replicas
 
 
 def _apply_result(block: _Block, result: PutResult) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Final
 
 from kvorum.client.buffers.codec import with_decoding
 from kvorum.client.buffers.sources import Source
@@ -18,10 +17,14 @@ from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.fetch import BlockSink
-from kvorum.client.ops.lookup import KEY_S, QUIET_S, LookupBudget, LookupState
-from kvorum.client.ops.planner import RequestBudgets
+from kvorum.client.ops.planner import (
+    QUIET_S,
+    LookupBudget,
+    LookupPlan,
+    LookupRequests,
+)
 from kvorum.client.ops.prefix import single_node_hit
-from kvorum.client.ops.store import final_result, share_deadline
+from kvorum.client.ops.store import final_result
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import exchange
@@ -39,8 +42,6 @@ from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
-_SLOW_S: Final = 0.01
-
 
 class SyncDriver:
     """Runs calls in the caller's thread, sharing all state with `AsyncDriver`."""
@@ -48,6 +49,7 @@ class SyncDriver:
     def __init__(self, driver: AsyncDriver) -> None:
         self._driver = driver
         self._bulk = driver.bulk
+        self._planner = driver.planner
         self._health = driver.health
         self._stats = driver.stats
 
@@ -60,13 +62,12 @@ class SyncDriver:
         if filters.enabled and filters.is_absent(meta, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
         chain = call.chain = meta.chain(call.tokens, call.extras)
-        lookups = self._driver.lookups
-        budget = call.budget = lookups.budget(meta, chain, call.budget_s)
+        budget = call.budget = self._planner.lookup_budget(
+            meta, chain, call.budget_s, time.monotonic()
+        )
         query = LookupQuery.of(meta, chain, call.lease_s)
         if len(chain.keys) > meta.segment_blocks:
-            return self._lookup_rounds(
-                call, budget, LookupState(query, *lookups.spans(meta, chain)), chain
-            )
+            return self._lookup_rounds(call, budget, LookupPlan(self._planner, query, chain), chain)
         replicas, sent_at = meta.readers_of(slot_of(chain.keys[0])), time.monotonic()
         response = self._lookup_segment(call, budget, query, replicas, sent_at)
         if response is None:
@@ -74,52 +75,39 @@ class SyncDriver:
         hit = single_node_hit(meta, chain, replicas[0], response, sent_at)
         if hit is not None:
             return hit
-        state = call.state = LookupState(query, *lookups.spans(meta, chain))
-        state.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
-        return self._lookup_rounds(call, budget, state, chain)
-
-    def _count_hedge(self, budgets: RequestBudgets) -> None:
-        """A node was slow, so that the general way asks another one."""
-        budgets.hedges.spend()
-        self._stats.hedges += 1
+        plan = call.plan = LookupPlan(self._planner, query, chain)
+        plan.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
+        return self._lookup_rounds(call, budget, plan, chain)
 
     def _lookup_rounds(
-        self, call: LookupCall, budget: LookupBudget, state: LookupState, chain: Chain
+        self, call: LookupCall, budget: LookupBudget, plan: LookupPlan, chain: Chain
     ) -> Hit | None:
         """Query replicas until none can extend the prefix, then retain it."""
-        merge, located = state.merge, None
-        while nodes := merge.untried(state.sent_at) if state.sent_at else merge.first_choices():
-            if not all(self._health.of(node).breaker.healthy for node in nodes):
-                return None
-            if state.sent_at:
-                self._stats.failovers += len(nodes)
-            else:
-                self._driver.lookup_budgets.earn()
-            # Merged in this order, so a block is fetched from the client's zone if it is there.
-            nodes.sort(key=lambda node: state.members[node].zone != state.query.meta.zone)
+        located = None
+        while nodes := plan.next_round():
             sent_at = time.monotonic()
-            responses = self._exchange(call, budget, [state.request(node) for node in nodes])
+            responses = self._exchange(call, budget, [plan.request(node) for node in nodes])
             for node, response in responses.items():
-                state.add(node, sent_at, response)
-                call.state, located = state, response.located
+                plan.add(node, sent_at, response)
+                call.plan, located = plan, response.located
             if len(responses) < len(nodes):
                 return None
-        if requests := self._driver.lookups.deliverable(state.retain_requests()):
+        if nodes is None:
+            return None
+        if requests := plan.retain_requests():
             sent_at = time.monotonic()
             responses = self._exchange(call, budget, requests)
             if len(responses) < len(requests):
                 return None
-            state.add_leases(sent_at, responses)
-        return state.hit(chain, located if len(state.sent_at) == 1 else None)
+            plan.add_leases(sent_at, responses)
+        return plan.hit(chain, located if len(plan.sent_at) == 1 else None)
 
     def _exchange(
-        self, call: LookupCall, budget: LookupBudget, requests: Sequence[tuple[Member, LookupQuery]]
+        self, call: LookupCall, budget: LookupBudget, requests: LookupRequests
     ) -> dict[str, LookupResponse]:
         """Send requests in parallel; a slow node is left to the event loop, which can hedge."""
-        nodes = {member.name: self._health.of(member.name) for member, _ in requests}
-        slowest_s = max(node.round_trip_s for node in nodes.values())
-        slow_s = _SLOW_S + 4 * slowest_s + KEY_S * call.blocks
-        wait_s, started = min(slow_s, budget.wait_s / 2, budget.left_s()), time.monotonic()
+        nodes, started = [self._health.of(member.name) for member, _ in requests], time.monotonic()
+        wait_s = self._planner.round_wait_s(nodes, call.blocks, budget, started)
         if wait_s <= 0:
             return {}
         results = exchange.lookup_all(self._bulk, requests, budget.deadline, wait_s)
@@ -128,14 +116,12 @@ class SyncDriver:
             result = results.get(member.name)
             if isinstance(result, RawLookupResponse):
                 responses[member.name] = result.to_response(member)
-            elif isinstance(result, DeadlineError):
-                call.failed_attempts().late.append(member.name)
             elif result is not None:
-                call.failed_attempts().failed.append((member.name, result))
+                call.record_error(member.name, result)
         if len(responses) < len(requests):
             budget.wait_s -= min(elapsed_s, wait_s)
         elif not requests[0][1].quiet:
-            for node in nodes.values():
+            for node in nodes:
                 node.observe(elapsed_s)
         return responses
 
@@ -148,39 +134,22 @@ class SyncDriver:
         sent_at: float,
     ) -> RawLookupResponse | None:
         """Query the nearest replica of one segment; None if the event loop has to continue."""
-        member, has_alternatives = replicas[0], len(replicas) > 1
+        member, planner = replicas[0], self._planner
         node = self._health.of(member.name)
         if not node.breaker.healthy:
             return None
-        budgets, deadline = (
-            self._driver.lookup_budgets,
-            min(budget.deadline, sent_at + budget.wait_s / 2),
-        )
-        if has_alternatives and budgets.retries.available:
-            deadline = min(deadline, sent_at + self._driver.lookups.failover_s)
-        wait_s = deadline - sent_at
-        may_hedge = (
-            has_alternatives and node.lookups.hedge_delay_s < wait_s and budgets.hedges.available
-        )
-        if may_hedge:
-            wait_s = node.lookups.hedge_delay_s
+        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, len(replicas), budget, sent_at)
+        earn = planner.lookup_budgets.earn
         try:
-            response = exchange.lookup(self._bulk, member, query, deadline, wait_s, budgets.earn)
-        except DeadlineError:
-            call.failed_attempts().late.append(member.name)
-            budget.wait_s -= wait_s
-            if may_hedge:
-                self._count_hedge(budgets)
-            elif deadline < budget.deadline:
-                budgets.retries.spend()  # or every lookup would be doubled when all nodes are slow
-            return None
+            response = exchange.lookup(self._bulk, member, query, deadline, wait_s, earn)
         except KvorumError as error:
-            call.failed_attempts().failed.append((member.name, error))
+            call.record_error(member.name, error)
+            if isinstance(error, DeadlineError):
+                planner.first_lookup_timed_out(budget, deadline, wait_s, is_hedge=is_hedge)
             return None
         now = time.monotonic()
         if response is not None:
-            node.observe(now - sent_at)
-            node.lookups.add(now - sent_at)
+            node.record_lookup(now - sent_at)
         elif now >= deadline:  # it accepted no connection
             call.failed_attempts().late.append(member.name)
         return response
@@ -196,37 +165,29 @@ class SyncDriver:
         if meta is None or len(blocks) > limits.BATCH_ITEMS_MAX:
             return None
         member = self._holder(meta, call.hit)
-        if member is None:
+        pool = None if member is None else self._bulk.pool(member)
+        conn = None if pool is None else self._acquire(call, pool)
+        if member is None or pool is None or conn is None:
             return None
-        node, pool = self._healthy(member), self._bulk.pool(member)
-        if node is None or pool is None:
-            return None
-        conn = self._acquire(call, pool)
-        if conn is None:
-            return None
-        budgets = self._driver.fetch_budgets
-        budgets.earn()
-        has_alternatives = len(meta.readers_of(blocks[0].slot)) > 1
-        may_hedge = has_alternatives and budgets.hedges.available
-        wait_s = node.reads.hedge_delay_s if may_hedge else self._bulk.stall_s
+        node, replicas = self._health.of(member.name), len(meta.readers_of(blocks[0].slot))
+        wait_s, is_hedge = self._planner.first_read_wait(node, replicas)
         attempt, start = _SyncFetch(self._driver, meta, call, member), time.monotonic()
-        attempt.may_hedge = may_hedge
         try:
             attempt.run(conn, wait_s)
         except KvorumError as error:
             if exchange.is_node_error(self._bulk, member, conn, error):
-                attempt.failed_attempts(error)
+                call.record_error(member.name, error, in_transfer=attempt.begun)
         except BaseException:
             conn.close()  # part of the response may be unread
             raise
         finally:
             pool.release(conn)
-        if has_alternatives:  # latency only matters for hedging
+        if replicas > 1:  # latency only matters for hedging
             attempt.record_latency(node)
         if meta.codec is CodecPolicy.AUTO and attempt.bulk_get is not None:
             size = attempt.bulk_get.payload_bytes
             self._driver.codec.record_fetch(size, time.monotonic() - start)
-        return self._finish_fetch(call, node, attempt)
+        return self._finish_fetch(call, node, attempt, is_hedge=is_hedge)
 
     def _acquire(self, call: FetchCall, pool: ConnectionPool) -> Connection | None:
         """Return a connection; a node that is slow to accept one is recorded as stalled."""
@@ -240,7 +201,7 @@ class SyncDriver:
         """Copy from the locations that the lookup returned; None if a request is needed."""
         meta = self._driver.meta
         member = None if meta is None else self._holder(meta, call.hit)
-        if meta is None or member is None or self._healthy(member) is None or call.layers:
+        if meta is None or member is None or call.layers:
             return None
         if not self._bulk.shares(member, located.shared):
             return None
@@ -255,7 +216,7 @@ class SyncDriver:
         )
 
     def _finish_fetch(
-        self, call: FetchCall, node: NodeHealth, attempt: _SyncFetch
+        self, call: FetchCall, node: NodeHealth, attempt: _SyncFetch, *, is_hedge: bool
     ) -> FetchOutcome | None:
         """Decode and return the outcome; None if blocks are still missing."""
         outcome, bulk_get = attempt.outcome(), attempt.bulk_get
@@ -263,23 +224,21 @@ class SyncDriver:
         if bulk_get is not None and bulk_get.corrupt:
             self._stats.count_corrupt(bulk_get.corrupt, len(bulk_get.corrupt_items))
         if outcome.reason is None:
-            self._record_success(node)
+            _record_success(node)
             if self._driver.decoder.decode(call, outcome, attempt.get_context):
                 return outcome
-        if attempt.may_hedge and call.failures is not None and call.failures.late:
-            self._count_hedge(self._driver.fetch_budgets)
+        if is_hedge and call.failures is not None and call.failures.late:
+            self._planner.charge_hedge(self._planner.fetch_budgets)
         call.partial = outcome
         return None
 
     def _holder(self, meta: ClusterMetadata, hit: Hit) -> Member | None:
-        """Return the nearest node that reported all blocks of a hit."""
+        """Return the nearest node that reported all blocks of a hit, if it is healthy."""
         nodes = hit.blocks[0].nodes if hit.blocks else ()
         for block in hit.blocks:
             if block.nodes is not nodes and block.nodes != nodes:
                 return None
-        if not nodes:
-            return None
-        return meta.holder(nodes)
+        return self._planner.healthy_holder(meta, nodes)
 
     def store(self, call: StoreCall) -> list[StoredBlock] | None:
         """Store blocks; None to continue on the event loop."""
@@ -288,27 +247,19 @@ class SyncDriver:
         if meta is None or source is None:
             return None
         chain = meta.chain(call.tokens, call.extras)
-        size = meta.segment_blocks
-        slots = {slot_of(chain.keys[begin]) for begin in {at - at % size for at in indices}}
-        orders = {meta.store_order(slot) for slot in slots}
-        member, *others = {replicas[0] for replicas in orders}
-        node = self._healthy(member)
-        if others or node is None or node.draining_until > time.monotonic():
+        planner = self._planner
+        replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
+        if not replicas:
             return None
-        if requests := self._driver.lookups.announcements(meta, chain):
+        if requests := planner.announcements(meta, chain):
             exchange.lookup_all(self._bulk, requests, call.deadline, QUIET_S)
-        start = time.monotonic()
-        deadline = (
-            share_deadline(call.deadline, len(next(iter(orders)))) if meta.strong else call.deadline
-        )
+        member, start = replicas[0], time.monotonic()
+        deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
         put = open_put(self._bulk, member, self._driver.put_context(meta, call), deadline)
         try:
             results = put.run(chain, source, indices)
         except KvorumError as error:
-            if isinstance(error, DeadlineError):
-                call.failed_attempts().stalled.append(member.name)
-            else:
-                call.failed_attempts().failed.append((member.name, error))
+            call.record_error(member.name, error, in_transfer=True)
             return None
         finally:
             self._stats.count_stored_bytes(member.zone, put.sent)
@@ -320,7 +271,7 @@ class SyncDriver:
                 call.results[index] = stored
         if results is None or call.remaining():
             return None
-        self._record_success(node)
+        _record_success(self._health.of(member.name))
         return list(call.results.values())
 
     def _encoded_source(
@@ -338,15 +289,6 @@ class SyncDriver:
         except KvorumError:
             return None
 
-    def _healthy(self, member: Member) -> NodeHealth | None:
-        """Return what is known about a node if nothing speaks against it."""
-        node = self._health.of(member.name)
-        return node if node.breaker.healthy else None
-
-    def _record_success(self, node: NodeHealth) -> None:
-        if not node.breaker.healthy:
-            node.breaker.record_success()
-
 
 class _SyncFetch:
     """One read from one node in the caller's thread."""
@@ -355,7 +297,6 @@ class _SyncFetch:
         self, driver: AsyncDriver, meta: ClusterMetadata, call: FetchCall, member: Member
     ) -> None:
         self.bulk_get: BulkGet | None = None
-        self.may_hedge = False
         self.get_context = driver.get_context(meta, call)
         self._stall_s = driver.bulk.stall_s
         self._call = call
@@ -388,16 +329,10 @@ class _SyncFetch:
         if self.bulk_get is not None and self.bulk_get.begun:
             node.reads.add(self.bulk_get.first_byte_s)
 
-    def failed_attempts(self, error: KvorumError) -> None:
-        """Record the error that ended the read."""
-        begun = self.bulk_get is not None and self.bulk_get.begun
-        failures, name = self._call.failed_attempts(), self._member.name
-        if not isinstance(error, DeadlineError):
-            failures.failed.append((name, error))
-        elif begun:
-            failures.stalled.append(name)
-        else:
-            failures.late.append(name)
+    @property
+    def begun(self) -> bool:
+        """Whether the response has started."""
+        return self.bulk_get is not None and self.bulk_get.begun
 
     def outcome(self) -> FetchOutcome:
         """Return what was received so far."""
@@ -418,3 +353,8 @@ class _SyncFetch:
 
 def _always(_: int) -> bool:
     return True
+
+
+def _record_success(node: NodeHealth) -> None:
+    if not node.breaker.healthy:
+        node.breaker.record_success()

@@ -65,7 +65,7 @@ def _view_from_lookup(driver: AsyncDriver, meta: ClusterMetadata, call: ViewCall
     now = time.monotonic()
     if hit.lease_until - now < call.lease_s / 2:
         return None
-    holder = _holder(driver, meta, hit.blocks[0].nodes)
+    holder = driver.planner.healthy_holder(meta, hit.blocks[0].nodes)
     if holder is None or not driver.bulk.shares(holder, located.shared):
         return None
     arrays = located.view_blocks(_frame_sizes(meta, call.layers), verify=call.verify)
@@ -90,26 +90,18 @@ def _holders(
         if block.nodes is not nodes:
             break
     else:  # common case: all blocks came from one response
-        holder = _holder(driver, meta, nodes)
+        holder = driver.planner.healthy_holder(meta, nodes)
         return [] if holder is None else [(holder, range(len(blocks)))]
     by_nodes: dict[tuple[str, ...], list[int]] = {}
     for position, block in enumerate(blocks):
         by_nodes.setdefault(block.nodes, []).append(position)
     by_member: dict[Member, list[int]] = {}
     for nodes, positions in by_nodes.items():
-        holder = _holder(driver, meta, nodes)
+        holder = driver.planner.healthy_holder(meta, nodes)
         if holder is None:
             return []
         by_member.setdefault(holder, []).extend(positions)
     return [(member, sorted(positions)) for member, positions in by_member.items()]
-
-
-def _holder(driver: AsyncDriver, meta: ClusterMetadata, nodes: tuple[str, ...]) -> Member | None:
-    """Return the nearest of `nodes` if it is healthy."""
-    member = meta.holder(nodes)
-    if member is None or not driver.health.of(member.name).breaker.healthy:
-        return None
-    return member
 
 
 def _request_view(

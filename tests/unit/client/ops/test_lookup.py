@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import time
 from collections.abc import Iterable
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
 
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.client.ops.lookup import LookupBudget, LookupRunner
-from kvorum.client.ops.planner import open_budgets
+from kvorum.client.ops.lookup import LookupRunner
+from kvorum.client.ops.planner import LookupBudget, RequestPlanner
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.pool import Transports
@@ -43,15 +43,14 @@ def meta(zone: str | None, replicas: int) -> ClusterMetadata:
     )
 
 
-def lookup_without(away: Iterable[Member]) -> LookupRunner:
-    """Return lookups of a client that knows that some nodes are gone."""
+def planner_without(away: Iterable[Member]) -> RequestPlanner:
+    """Return the planner of a client that knows that some nodes are gone."""
     settings, stats = ClientSettings(), ClientStats()
     health = HealthTracker(settings, stats)
     for member in away:
         while health.allows(member.name):
             health.record_failure(member.name, UnavailableError("gone"), time.monotonic())
-    transports = Transports(cast("Any", SimpleNamespace(health=health)), cast("Any", None))
-    return LookupRunner(transports, open_budgets(settings)[0], 0.1, stats)
+    return RequestPlanner(settings, health, stats, random.uniform)
 
 
 def test_those_who_stand_in_are_asked_though_the_own_zone_has_copies_of_a_hot_slot() -> None:
@@ -60,16 +59,17 @@ def test_those_who_stand_in_are_asked_though_the_own_zone_has_copies_of_a_hot_sl
     (home,) = meta(None, 1).replicas_of(slot)
     zone = next(zone for zone in "abc" if zone != home.zone)
     seen = replace(meta(zone, 1), hot=frozenset({slot}))
-    (calm,), _ = lookup_without(()).spans(seen, KEYS)
+    (calm,), _ = planner_without(()).lookup_spans(seen, KEYS)
     assert calm.replicas == (seen.fallback_nodes(slot)[0].name, home.name)
-    (span,), members = lookup_without([home]).spans(seen, KEYS)
+    (span,), members = planner_without([home]).lookup_spans(seen, KEYS)
     assert sorted(span.replicas) == sorted(members)
     assert {member.zone for member in members.values()} == {*"abc"}
 
 
 async def test_one_lookup_after_the_other_lets_others_run_where_no_node_may_be_asked() -> None:
     seen = meta(None, 2)
-    lookup = lookup_without(seen.map.members)
+    transports = Transports(cast("Any", None), cast("Any", None))
+    lookup = LookupRunner(transports, planner_without(seen.map.members))
     runs = 0
 
     async def other() -> None:

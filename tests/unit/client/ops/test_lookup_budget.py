@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvorum.client import ClientSettings, MissReason
-from kvorum.client.ops.lookup import default_budget_s
+from kvorum.client.ops.planner import default_budget_s
 from kvorum.core.keys import chain
 from tests.integration.client.lying_node import SALT, Stored
 from tests.unit.client import crowd, virtual

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import Sequence
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.client.ops.planner import RequestBudget
+from kvorum.client.ops.planner import RequestPlanner, StorePlan
 from kvorum.client.ops.store import StoreRunner, _Block, _Group, _Job, final_result
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import ClientSettings
@@ -32,9 +33,10 @@ class Offers(StoreRunner):
         health = SimpleNamespace(
             allows=lambda name: name not in down, is_suspect=lambda _: False, of=lambda _: nodes
         )
-        transports = cast("Any", SimpleNamespace(rpc=SimpleNamespace(health=health)))
-        settings = ClientSettings(attempts_max=len(answers) + 1)
-        super().__init__(transports, RequestBudget(0.0, 16), settings, ClientStats())
+        transports = cast("Any", (None, SimpleNamespace(closed=False)))
+        settings = ClientSettings(attempts_max=len(answers) + 1, retry_budget=0.0)
+        self.planner = RequestPlanner(settings, cast("Any", health), ClientStats(), random.uniform)
+        super().__init__(transports, self.planner)
         self.answers = answers
         self.steps: list[str] = []
 
@@ -46,7 +48,7 @@ class Offers(StoreRunner):
             else:
                 block.error = OverloadedError("busy")
 
-    async def _pause(self, group: _Group, attempt: int, job: _Job) -> None:  # noqa: ARG002
+    async def _pause(self, group: _Group, job: _Job) -> None:  # noqa: ARG002
         self.steps.append("pause")
 
 
@@ -64,8 +66,8 @@ async def test_only_a_refusal_by_all_is_waited_out(
     replicas: int, answers: list[bool], steps: list[str]
 ) -> None:
     members = [Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab"]
-    group = _Group(tuple(members[:replicas]), [_Block(0, 1)])
     store = Offers(answers)
+    group = _Group(StorePlan(store.planner, tuple(members[:replicas])), [_Block(0, 1)])
     job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
     await store._store_group(group, job, asyncio.Semaphore(1))
     assert store.steps == steps
@@ -74,8 +76,8 @@ async def test_only_a_refusal_by_all_is_waited_out(
 
 async def test_a_replica_that_is_down_does_not_keep_a_busy_one_from_being_asked_again() -> None:
     members = tuple(Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab")
-    group = _Group(members, [_Block(0, 1)])
     store = Offers([False, True], down="b")
+    group = _Group(StorePlan(store.planner, members), [_Block(0, 1)])
     job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
     await store._store_group(group, job, asyncio.Semaphore(1))
     assert store.steps == ["a", "pause", "a"]

@@ -1,0 +1,76 @@
+"""The planner's waits and fast-path choices, with time and health as plain inputs."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.ops.planner import LookupBudget, LookupPlan, RequestPlanner, StorePlan
+from kvorum.client.settings import ClientSettings
+from kvorum.client.stats import ClientStats
+from kvorum.client.transport.messages import LookupQuery
+from kvorum.core.errors import DeadlineError, DrainingError, NamespaceNotFoundError
+from tests.unit.client.ops.test_lookup import meta
+
+META = meta(None, 2)
+CHAIN = META.chain(np.arange(32, dtype=np.uint32))
+REPLICAS = META.replicas_of(CHAIN.slot(0))
+FIRST, SECOND = (member.name for member in REPLICAS)
+
+
+def planner_with(**overrides: float) -> RequestPlanner:
+    settings, stats = ClientSettings(**overrides), ClientStats()
+    return RequestPlanner(settings, HealthTracker(settings, stats), stats, lambda _, high: high)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "overrides", "expected"),
+    [
+        (2, {}, (0.25, 0.002, True)),
+        (2, {"hedge_burst": 0}, (0.25, 0.25, False)),
+        (2, {"hedge_burst": 0, "retry_burst": 0}, (1.0, 1.0, False)),
+        (1, {}, (1.0, 1.0, False)),
+    ],
+)
+def test_a_blocking_lookup_waits_until_the_next_affordable_request(replicas, overrides, expected):
+    planner = planner_with(**overrides)
+    node = planner.health.of(FIRST)
+    assert planner.first_lookup_wait(node, replicas, LookupBudget(1.0), 0.0) == expected
+
+
+def test_both_drivers_hedge_a_lookup_at_the_same_time():
+    planner = planner_with()
+    _, wait_s, _ = planner.first_lookup_wait(planner.health.of(FIRST), 2, LookupBudget(1.0), 0.0)
+    plan = LookupPlan(planner, LookupQuery.of(META, CHAIN, 0.0), CHAIN)
+    assert plan.first_choices() == [FIRST]
+    plan.sent(FIRST, 0.0)
+    assert plan.hedge_at([FIRST]) == wait_s
+    assert plan.hedge() == [SECOND]
+    assert planner.stats.hedges == 1
+
+
+def test_a_draining_node_is_avoided_by_both_drivers():
+    planner = planner_with()
+    planner.health.record_failure(FIRST, DrainingError("draining"), 0.0)
+    assert planner.single_store_target(META, CHAIN, [0, 1], 1.0) == ()
+    assert planner.store_candidates(REPLICAS, (), 1.0) == list(REPLICAS[::-1])
+    assert planner.single_store_target(META, CHAIN, [0, 1], 60.0) == REPLICAS
+
+
+@pytest.mark.parametrize(("strong", "retried"), [(False, True), (True, False)])
+def test_only_the_eventual_tier_keeps_retrying_a_silent_node(strong, retried):
+    plan = StorePlan(planner_with(attempts_max=1), REPLICAS[:1], strong=strong)
+    error = DeadlineError("no progress")
+    plan.started(REPLICAS[0])
+    assert plan.ended(REPLICAS[0], error, 1.0, closed=False)
+    assert plan.untried(error, 1.0, closed=False) == (None if retried else [])
+
+
+def test_parts_retry_the_same_node_a_bounded_number_of_times():
+    plan, error = StorePlan(planner_with(), REPLICAS), NamespaceNotFoundError("starting")
+    waits = [plan.same_node_wait_s(REPLICAS[0], error, retry) for retry in range(6)]
+    assert waits == [0.03, 0.06, 0.12, 0.25, 0.5, math.inf]
+    assert plan.same_node_wait_s(REPLICAS[0], None, 0) == math.inf
