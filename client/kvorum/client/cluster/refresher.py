@@ -27,6 +27,7 @@ from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.pool import Transports
 from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -99,7 +100,8 @@ class TopologyWatcher:
 
     async def run(self, meta: Callable[[], ClusterMetadata | None]) -> NoReturn:
         """Watch one node after another until cancelled."""
-        pause_s = PAUSE_S_MIN
+        backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
+        backoff.next_s()  # the shortest delay is for after a success
         while True:
             known, self._received = meta(), False
             if known is not None:
@@ -109,9 +111,10 @@ class TopologyWatcher:
                 except KvorumError as error:  # other calls track the node's health
                     _LOG.debug("watch ended: node=%s: %s", member.name, error)
                 self._on_hot_slots(())
-            pause_s = PAUSE_S_MIN if self._received else min(pause_s * 2, PAUSE_S_MAX)
+            if self._received:
+                backoff.reset()
             # Jitter spreads the reconnects of a failed node's clients.
-            await asyncio.sleep(pause_s * random.uniform(0.1, 1.0))  # noqa: S311  # jitter
+            await asyncio.sleep(backoff.next_s() * random.uniform(0.1, 1.0))  # noqa: S311
 
     def _choose_node(self, meta: ClusterMetadata) -> Member:
         """Return a random node, preferring healthy ones in the client's zone."""
@@ -411,7 +414,11 @@ class MetadataRefresher:
                 self._attempted.notify_all()
 
     async def _refresh_loop(self, group: asyncio.TaskGroup) -> None:
-        backoff_s, watching, was_requested = self._settings.backoff_min_s, False, False
+        backoff = Backoff(
+            self._settings.backoff_min_s, self._settings.backoff_max_s, random.uniform
+        )
+        backoff.next_s()  # the shortest delay is for after a success
+        watching = was_requested = False
         while True:
             self._refresh_requested.clear()
             known = self.meta
@@ -420,22 +427,18 @@ class MetadataRefresher:
                 await self._install(await self._bootstrap.find(known))
                 self.error = None
                 # A lagging node keeps causing refreshes that change nothing, so back off.
-                unchanged = was_requested and self.meta == known
-                backoff_s = self._longer(backoff_s) if unchanged else self._settings.backoff_min_s
+                if not was_requested or self.meta != known:
+                    backoff.reset()
                 if not watching:
                     group.create_task(self._watcher.run(lambda: self.meta))
                     watching = True
             except KvorumError as error:
                 self._record_error(error)
-                backoff_s = self._longer(backoff_s)
             async with self._attempted:
                 self._attempted.notify_all()
             # The backoff limits the refresh rate, however many errors arrive.
-            await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))  # noqa: S311  # a jitter
+            await asyncio.sleep(backoff.next_s())
             was_requested = await self._wait_for_refresh()
-
-    def _longer(self, backoff_s: float) -> float:
-        return min(backoff_s * 2, self._settings.backoff_max_s)
 
     async def _wait_for_refresh(self) -> bool:
         """Wait until a refresh is due; return whether it was requested."""

@@ -18,6 +18,7 @@ from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
 from kvorum.core import limits
+from kvorum.core.backoff import Backoff
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,
@@ -344,7 +345,7 @@ class NamedValueOps:
     ) -> T:
         """Try the replicas in order until the deadline, as long as a retry is safe."""
         last: KvorumError = UnavailableError("no replica of the name's slot is reachable")
-        pause_s = _RETRY_S
+        backoff = Backoff(_RETRY_S, _RETRY_S_MAX, random.uniform)
         while True:
             for position, member in enumerate(replicas):
                 left_s = deadline - time.monotonic()
@@ -369,9 +370,8 @@ class NamedValueOps:
                 ):
                     raise last
             # Every replica failed: back off, so as not to add to an overload.
-            wait_s = max(pause_s * random.uniform(0.5, 1.0), last.retry_after_s or 0.0)  # noqa: S311
+            wait_s = max(backoff.next_s(), last.retry_after_s or 0.0)
             await asyncio.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
-            pause_s = min(2 * pause_s, _RETRY_S_MAX)
 
 
 def _had_no_effect(error: grpc.aio.AioRpcError, found: KvorumError) -> bool:

@@ -32,6 +32,7 @@ from kvorum.client.transport.rpc import (
     request_context,
 )
 from kvorum.core import limits
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
@@ -77,7 +78,7 @@ class ConnectionPool:
     ) -> None:
         self.node = node
         self.hello_at = 0.0
-        self.failures = 0
+        self.hello_backoff = Backoff(_RETRY_S, HELLO_RETRY_S_MAX)
         self.hello_running = False
         self.flush_scheduled = False
         self._connections_max = connections_max
@@ -582,14 +583,13 @@ class BulkTransport:
         pool.set_session(response.session, sent_at + ttl_s, endpoints, self._map_digest)
         deadline = time.monotonic() + self._settings.probe_timeout_s
         if await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s)):
-            pool.failures = 0
+            pool.hello_backoff.reset()
             pool.hello_at = sent_at + max(ttl_s * _RENEW_AT, _RETRY_S)
         else:
             self._retry_hello_later(pool)
 
     def _retry_hello_later(self, pool: ConnectionPool) -> None:
-        wait_s = min(_RETRY_S * 2**pool.failures, HELLO_RETRY_S_MAX)
-        pool.failures = min(pool.failures + 1, 16)
+        wait_s = pool.hello_backoff.next_s()
         pool.hello_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
         self.executor.submit(pool.unmap)
 
