@@ -20,8 +20,7 @@ from kvorum.client.results import (
     StoreOutcome,
     StoreResult,
 )
-from kvorum.client.security import Tls
-from kvorum.client.settings import ClientSettings
+from kvorum.client.settings import ClientSettings, Tls
 from kvorum.client.stats import ClientStats
 from kvorum.client.sync import Client
 from kvorum.client.topology import (

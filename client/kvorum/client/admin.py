@@ -16,10 +16,9 @@ from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.errors import grpc_write_error
-from kvorum.client.ops import validation
+from kvorum.client.ops import calls
 from kvorum.client.policy import NamespacePolicy
-from kvorum.client.security import Tls, call_metadata
-from kvorum.client.settings import ClientSettings
+from kvorum.client.settings import ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
@@ -304,13 +303,13 @@ class AsyncAdmin:
         tls: Tls | None = None,
         timeout_s: float = 10.0,
     ) -> None:
-        self._timeout_s = validation.check_seconds(timeout_s, 0.001, "timeout_s")
+        self._timeout_s = calls.check_seconds(timeout_s, 0.001, "timeout_s")
         health = HealthTracker(
             replace(ClientSettings(), call_deadline_s=self._timeout_s), ClientStats()
         )
         self._rpc = RpcClient(ChannelPool(tls, 1), health, call_metadata(token), lambda _: None)
         self._discovery = MapDiscovery(
-            validation.check_endpoints(endpoints, token=token, tls=tls),
+            calls.check_endpoints(endpoints, token=token, tls=tls),
             self._rpc,
             self._timeout_s,
             loopback_only=token is not None and tls is None,
@@ -449,7 +448,7 @@ class AsyncAdmin:
             InvalidArgumentError: the node does not exist.
             PermissionDeniedError: the token is not the operator's.
         """
-        wait_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
+        wait_s = calls.check_seconds(timeout_s, 0.0, "timeout_s")
         cluster_map, digest = await self._discovery.current(None)
         member = _member(cluster_map, node)
         request = cluster_pb2.DrainNodeRequest(

@@ -11,15 +11,13 @@ from typing import Self
 
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.cluster.discovery import ClientTarget
-from kvorum.client.ops import validation
+from kvorum.client.ops import calls
 from kvorum.client.ops.async_driver import AsyncDriver
-from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, ViewCall
-from kvorum.client.ops.validation import CallValidator
+from kvorum.client.ops.calls import CallValidator, FetchCall, LookupCall, StoreCall, ViewCall
 from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy, check_consistency
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
-from kvorum.client.security import Tls, call_metadata
-from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
 from kvorum.client.transport.rpc import ChannelPool
@@ -79,14 +77,14 @@ class AsyncClient:
         settings: ClientSettings = DEFAULT_SETTINGS,
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
-        self.fingerprint = validation.check_fingerprint(fingerprint)
+        self.fingerprint = calls.check_fingerprint(fingerprint)
         self._digests = fingerprint.digest(), fingerprint.alias().digest()
         self.preparation = CallValidator(
-            namespace, fingerprint, settings, validation.check_writer(writer)
+            namespace, fingerprint, settings, calls.check_writer(writer)
         )
         target = ClientTarget(
-            endpoints=validation.check_endpoints(endpoints, token=token, tls=tls),
-            zone=validation.check_zone(zone),
+            endpoints=calls.check_endpoints(endpoints, token=token, tls=tls),
+            zone=calls.check_zone(zone),
             namespace=namespace,
             fingerprint=fingerprint,
             policy=policy,
@@ -95,7 +93,7 @@ class AsyncClient:
         )
         self.operations = AsyncDriver(
             target,
-            validation.check_part(part, fingerprint),
+            calls.check_part(part, fingerprint),
             ChannelPool(tls, settings.channels_per_node),
             call_metadata(token),
             settings,
@@ -148,7 +146,7 @@ class AsyncClient:
             DeadlineError: no attempt finished within `timeout_s`.
         """
         operations = self.use()
-        timeout_s = validation.check_seconds(timeout_s, 0.0, "timeout_s")
+        timeout_s = calls.check_seconds(timeout_s, 0.0, "timeout_s")
         await operations.connect(time.monotonic() + timeout_s)
 
     async def lookup(
@@ -322,8 +320,8 @@ class AsyncClient:
             InvalidArgumentError: an argument is malformed or out of range.
         """
         operations = self.use()
-        hit = validation.check_hit(hit, self.namespace, *self._digests)
-        return await operations.touch(hit, validation.check_lease(lease_s))
+        hit = calls.check_hit(hit, self.namespace, *self._digests)
+        return await operations.touch(hit, calls.check_lease(lease_s))
 
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
         """Protect the full blocks of `tokens` from eviction on every replica that holds them.

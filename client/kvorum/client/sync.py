@@ -23,8 +23,7 @@ from kvorum.client.ops.sync_driver import SyncDriver
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
-from kvorum.client.security import Tls
-from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
 from kvorum.core import limits

@@ -15,7 +15,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, StoreResult
 from kvorum.client.history.check import check
-from kvorum.client.history.reader import read_histories
+from kvorum.client.history.files import read_histories
 from kvorum.core.errors import KvorumError
 from tests.integration.support.values import OPAQUE
 

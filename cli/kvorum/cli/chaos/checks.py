@@ -15,7 +15,7 @@ from kvorum.cli.commands.check import judge as judged
 from kvorum.client import AsyncClient, NodeStatus
 from kvorum.client.history import Kind, Operation, Report, check, read_histories
 from kvorum.client.history.check import NEVER_WRITTEN
-from kvorum.client.history.search import STEPS_MAX
+from kvorum.client.history.linearizability import STEPS_MAX
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.auth import credentials

@@ -10,7 +10,7 @@ from kvorum.cli.errors import ExitCode, FileError
 from kvorum.cli.options import common_options
 from kvorum.cli.output import format_count, print_result
 from kvorum.client.history import History, Report, check, read_histories
-from kvorum.client.history.search import STEPS_MAX
+from kvorum.client.history.linearizability import STEPS_MAX
 
 
 @click.command("check")

@@ -1,9 +1,8 @@
 """Records client operations and checks the histories for linearizability."""
 
 from kvorum.client.history.check import Report, Violation, check
+from kvorum.client.history.files import History, Recorder, read_histories
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
-from kvorum.client.history.reader import History, read_histories
-from kvorum.client.history.recorder import Recorder
 
 __all__ = [
     "EVENTUAL",

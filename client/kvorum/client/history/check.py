@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from kvorum.client.history import search, zones
+from kvorum.client.history import linearizability
+from kvorum.client.history.linearizability import STEPS_MAX, Verdict, is_observation
 from kvorum.client.history.operation import STRONG, Kind, Operation, Outcome
-from kvorum.client.history.search import STEPS_MAX, Verdict, is_observation
 
 NEVER_WRITTEN: Final = "value that nobody wrote"
 UNEXPLAINED: Final = "no order of operations explains this answer"
@@ -115,10 +115,10 @@ def _check_key(key: str, operations: Sequence[Operation], steps_max: int) -> Vio
     if any(operation.tier != STRONG for operation in informative):
         return Verdict.HOLDS
     resolved = _drop_unread_writes(_resolve_writes(informative))
-    if zones.applies(resolved):
-        found = zones.conflict(resolved)
+    if linearizability.zones_apply(resolved):
+        found = linearizability.find_zone_conflict(resolved)
         return Verdict.HOLDS if found is None else _violation(key, found.kind, found.operations)
-    decision = search.decide(resolved, steps_max)
+    decision = linearizability.decide(resolved, steps_max)
     if decision.verdict is Verdict.VIOLATED and decision.operation is not None:
         shown = _context_of(informative, decision.operation)
         return _violation(key, UNEXPLAINED, shown)

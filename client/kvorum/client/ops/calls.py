@@ -2,23 +2,51 @@
 
 `SyncDriver` records its progress and failures in the call, and `AsyncDriver` continues from there.
 Deadlines are in seconds of `time.monotonic`.
+
+Validates public API arguments before anything is sent, and builds call objects from them.
+
+Each `check_*` function returns the normalized value or raises `InvalidArgumentError` with the field
+and its limit.
 """
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from kvorum.client.buffers.destinations import Destination
-from kvorum.client.buffers.sources import Source
-from kvorum.client.buffers.tensors import Array
+from kvorum.client.buffers.codec import decoding_destination
+from kvorum.client.buffers.destinations import Destination, open_destination
+from kvorum.client.buffers.sources import Source, open_source
+from kvorum.client.buffers.tensors import Array, Into, Kv
 from kvorum.client.history.operation import Operation
 from kvorum.client.ops.planner import LookupBudget, LookupPlan
-from kvorum.client.policy import Consistency
+from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
-from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.core.extras import KeyExtras
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
+from kvorum.core import limits
+from kvorum.core.errors import (
+    DeadlineError,
+    FingerprintError,
+    InvalidArgumentError,
+    KvorumError,
+    shown,
+)
+from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import Chain
+from kvorum.core.layout import BlockLayout
+from kvorum.core.tokens import Tokens, token_array
+from kvorum.core.validation import check_name
+from kvorum.placement import Member, split_address
+
+_ENDPOINTS_MAX: Final = 64
+_SECONDS_MAX: Final = 3_600.0
+_SINGLE_WRITER: Final = "single"
+_WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
+_GIB: Final = 1 << 30
 
 
 @dataclass(slots=True)
@@ -124,3 +152,266 @@ class ViewCall(NamedTuple):
     lease_s: float
     verify: bool
     deadline: float
+
+
+def check_endpoints(
+    endpoints: str | Sequence[str], *, token: str | None, tls: Tls | None
+) -> tuple[str, ...]:
+    """Validate the endpoints and return them as a tuple."""
+    listed = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
+    if not 1 <= len(listed) <= _ENDPOINTS_MAX:
+        raise InvalidArgumentError(
+            f"got {len(listed)} endpoints", field="endpoints", limit=f"1 to {_ENDPOINTS_MAX}"
+        )
+    for at, endpoint in enumerate(listed):
+        try:
+            split_address(endpoint)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(
+                error.message, field=f"endpoints[{at}]", limit=error.limit, hint=error.hint
+            ) from None
+        check_token_transport(endpoint, f"endpoints[{at}]", token=token, tls=tls)
+    return listed
+
+
+def check_token_transport(address: str, field: str, *, token: str | None, tls: Tls | None) -> None:
+    """Reject sending a token in plain text to another machine."""
+    if token is None or tls is not None:
+        return
+    if not Member(name="endpoint", zone="any", shard=0, address=address).is_loopback:
+        raise InvalidArgumentError(
+            f"refusing to send a token to {address} in plain text",
+            field=field,
+            limit="a loopback address, or tls",
+        )
+
+
+def check_zone(zone: str | None) -> str | None:
+    """Validate an optional zone name."""
+    return None if zone is None else check_name(zone, "zone")
+
+
+def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
+    """Validate that the fingerprint describes storable blocks; see `BlockLayout.of`."""
+    if not isinstance(fingerprint, Fingerprint):
+        raise FingerprintError(
+            f"fingerprint is {shown(fingerprint)}", field="fingerprint", limit="a Fingerprint"
+        )
+    if fingerprint.parts > limits.PARTS_MAX:
+        raise FingerprintError(
+            f"a block has {fingerprint.parts} parts",
+            field="fingerprint.tp_size",
+            limit=f"{limits.PARTS_MAX} parts",
+        )
+    if fingerprint.layout != "opaque":
+        BlockLayout.of(fingerprint)
+    return fingerprint
+
+
+def check_part(part: int, fingerprint: Fingerprint) -> int:
+    """Validate a part index against the fingerprint."""
+    return _check_range(part, 0, fingerprint.parts - 1, "part")
+
+
+def check_writer(writer: str | None) -> str | None:
+    """Validate an optional writer name."""
+    if writer is None or (isinstance(writer, str) and 1 <= len(writer) <= limits.NAME_CHARS_MAX):
+        return writer
+    raise InvalidArgumentError(f"writer is {shown(writer)}", field="writer", limit=_WRITER)
+
+
+def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
+    """Return the writer name for a store; only multi-part blocks require one.
+
+    Unnamed clients count as one writer, so that equal blocks get equal groups.
+    """
+    if writer is None and fingerprint.parts > 1:
+        raise InvalidArgumentError(
+            f"writer is required for blocks of {fingerprint.parts} parts",
+            field="writer",
+            limit=_WRITER,
+        )
+    return writer or _SINGLE_WRITER
+
+
+def check_seconds(value: float | None, default: float, field: str) -> float:
+    """Validate a duration of 0 to 3,600 seconds; None selects `default`."""
+    if value is None:
+        return default
+    if type(value) is float and 0.0 <= value <= _SECONDS_MAX:
+        return value
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not number or not math.isfinite(value) or not 0 <= value <= _SECONDS_MAX:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit=f"0 to {_SECONDS_MAX:g} seconds"
+        )
+    return float(value)
+
+
+def check_lease(lease_s: float) -> float:
+    """Validate a lease of 0 to `limits.LEASE_S_MAX` seconds."""
+    if type(lease_s) is float and 0.0 <= lease_s <= limits.LEASE_S_MAX:
+        return lease_s
+    lease_s = check_seconds(lease_s, 0.0, "lease_s")
+    if lease_s > limits.LEASE_S_MAX:
+        raise InvalidArgumentError(
+            f"lease_s is {lease_s:g}", field="lease_s", limit=f"0 to {limits.LEASE_S_MAX:g} seconds"
+        )
+    return lease_s
+
+
+def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
+    """Validate that a hit belongs to this namespace and one of these fingerprint digests."""
+    if not isinstance(hit, Hit):
+        raise InvalidArgumentError(f"hit is {shown(hit)}", field="hit", limit="a Hit")
+    if hit.blocks and (hit.namespace != namespace or hit.fingerprint_digest not in digests):
+        raise InvalidArgumentError(
+            f"hit belongs to another namespace or fingerprint (namespace {hit.namespace})",
+            field="hit",
+            limit=f"a hit from namespace {namespace} with this client's fingerprint",
+        )
+    return hit
+
+
+def check_layers(
+    layers: tuple[int, int] | None, fingerprint: Fingerprint
+) -> tuple[int, int] | None:
+    """Validate a layer range; None selects all layers."""
+    if layers is None:
+        return None
+    count = 0 if fingerprint.layout == "opaque" else BlockLayout.of(fingerprint).layers
+    limit = f"(begin, end) with 0 <= begin < end <= {count}"
+    if not count:
+        raise InvalidArgumentError(
+            "opaque blocks have no layers", field="layers", limit="None for opaque blocks"
+        )
+    if not isinstance(layers, Sequence) or len(layers) != 2:
+        raise InvalidArgumentError(f"layers is {shown(layers)}", field="layers", limit=limit)
+    begin, end = layers
+    if not all(isinstance(at, int) and not isinstance(at, bool) for at in (begin, end)):
+        raise InvalidArgumentError(
+            f"layers must be integers, got {shown(layers)}", field="layers", limit=limit
+        )
+    if not 0 <= begin < end <= count:
+        raise InvalidArgumentError(f"layers is ({begin}, {end})", field="layers", limit=limit)
+    return begin, end
+
+
+def check_first_block(first_block: int, blocks: int) -> int:
+    """Validate the first block of a store against the number of full blocks."""
+    return _check_range(first_block, 0, blocks, "first_block")
+
+
+def _check_range(value: int, low: int, high: int, field: str) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
+        )
+    return value
+
+
+class CallValidator:
+    """Builds call objects from the arguments of `AsyncClient` and `Client` methods."""
+
+    def __init__(
+        self, namespace: str, fingerprint: Fingerprint, settings: ClientSettings, writer: str | None
+    ) -> None:
+        self._namespace = namespace
+        self._fingerprint = fingerprint
+        self._digests = fingerprint.digest(), fingerprint.alias().digest()
+        self._settings = settings
+        self._writer = writer
+
+    def lookup(
+        self,
+        tokens: Tokens,
+        budget_s: float | None,
+        lease_s: float,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        extras: KeyExtras | str | bytes | None = None,
+    ) -> LookupCall:
+        """Validate a lookup."""
+        budget_is_default = budget_s is None
+        if budget_s is None:
+            budget_s = self._settings.lookup_budget_s
+        else:
+            budget_s = check_seconds(budget_s, 0.0, "budget_s")
+        lease_s = check_lease(lease_s)
+        array = token_array(tokens)
+        return LookupCall(
+            array,
+            array.size // self._fingerprint.block_tokens,
+            budget_s,
+            lease_s,
+            consistency=check_consistency(consistency),
+            budget_is_default=budget_is_default,
+            extras=check_extras(extras),
+        )
+
+    def fetch(
+        self,
+        hit: Hit,
+        into: Into | None,
+        deadline_s: float | None,
+        layers: tuple[int, int] | None,
+    ) -> FetchCall:
+        """Validate a fetch and open its destination."""
+        hit = check_hit(hit, self._namespace, *self._digests)
+        sizes = [block.size_bytes for block in hit.blocks]
+        limit_s = self._fetch_deadline_s(sum(sizes))
+        deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        layers = check_layers(layers, self._fingerprint)
+        destination = open_destination(into, self._fingerprint, sizes, layers)
+        destination = decoding_destination(destination, self._fingerprint, layers)
+        call = FetchCall(hit, destination, layers, deadline)
+        if self._settings.history is not None:
+            call.started_ns = time.monotonic_ns()
+        return call
+
+    def store(
+        self,
+        tokens: Tokens,
+        kv: Kv,
+        first_block: int,
+        deadline_s: float | None,
+        *,
+        overwrite: bool,
+        extras: KeyExtras | str | bytes | None = None,
+    ) -> StoreCall:
+        """Validate a store and open its source."""
+        array = token_array(tokens)
+        blocks = array.size // self._fingerprint.block_tokens
+        first_block = check_first_block(first_block, blocks)
+        source = open_source(kv, self._fingerprint, blocks - first_block)
+        limit_s = self._settings.store_deadline_s
+        if limit_s == DEFAULT_SETTINGS.store_deadline_s and blocks - first_block > 1:
+            limit_s *= max(1, sum(source.frame_sizes(0)) * (blocks - first_block) / _GIB)
+        deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
+        writer = require_writer(self._writer, self._fingerprint)
+        return StoreCall(
+            array,
+            source,
+            first_block,
+            blocks,
+            writer,
+            overwrite=bool(overwrite),
+            deadline=deadline,
+            extras=check_extras(extras),
+        )
+
+    def view(
+        self, hit: Hit, layers: tuple[int, int] | None, lease_s: float, *, verify: bool
+    ) -> ViewCall:
+        """Validate a view."""
+        hit = check_hit(hit, self._namespace, *self._digests)
+        layers = check_layers(layers, self._fingerprint)
+        lease_s = check_lease(lease_s) or limits.LEASE_S_DEFAULT
+        deadline = time.monotonic() + self._fetch_deadline_s(
+            sum([one.size_bytes for one in hit.blocks])
+        )
+        return ViewCall(hit, layers, lease_s, verify=bool(verify), deadline=deadline)
+
+    def _fetch_deadline_s(self, size_bytes: int) -> float:
+        limit_s = self._settings.fetch_deadline_s
+        is_default = limit_s == DEFAULT_SETTINGS.fetch_deadline_s
+        return limit_s * max(1, size_bytes / _GIB) if is_default else limit_s

@@ -31,7 +31,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.get import BulkGet, ExclusiveWrite, GetItems, GetRequest
 from kvorum.client.transport.bulk.pool import CancelHandle, Transports
 from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.grpc_get import ExpectedItem, GetAssembler
+from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.client.transport.rpc import (
     CALL_S_MIN,
     clear_tracebacks,

@@ -21,7 +21,7 @@ from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.exchange import open_put
 from kvorum.client.transport.bulk.pool import Transports
-from kvorum.client.transport.grpc_put import put_grpc
+from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.client.transport.messages import PutContext
 from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits

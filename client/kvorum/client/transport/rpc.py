@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
-from kvorum.client.security import Tls
+from kvorum.client.settings import Tls
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.placement import Member

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvorum.cli.chaos.checks import check_histories
 from kvorum.client.history import Kind, Operation, Outcome
-from kvorum.client.history.recorder import Recorder
+from kvorum.client.history.files import Recorder
 
 
 class Story:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvorum.client.history import Kind, Operation, Outcome, check
 from kvorum.client.history.check import NEVER_WRITTEN, UNEXPLAINED
-from kvorum.client.history.zones import STALE, VERSIONS
+from kvorum.client.history.linearizability import STALE, VERSIONS
 from tests.unit.client.history.atomic import made
 from tests.unit.client.history.exhaustive import holds
 from tests.unit.client.history.lines import history

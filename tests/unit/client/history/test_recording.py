@@ -7,8 +7,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+from kvorum.client.history.files import read_histories
 from kvorum.client.history.operation import Kind, Operation, Outcome
-from kvorum.client.history.reader import read_histories
 from kvorum.client.history.recording import BlockRecorder
 from kvorum.client.results import Hit, LocatedBlock, StoredBlock, StoreOutcome, StoreResult
 from kvorum.core.errors import OutcomeUnknownError, UnavailableError

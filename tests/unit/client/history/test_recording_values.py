@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.client.history.files import Recorder, read_histories, value_digest
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
-from kvorum.client.history.reader import read_histories
-from kvorum.client.history.recorder import Recorder, value_digest
 from kvorum.client.history.recording import NamedValueRecorder
 from kvorum.client.results import NamedValue, NamedWrite
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError

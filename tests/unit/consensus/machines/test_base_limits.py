@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.client.history import reader, recorder, search
+from kvorum.client.history import files, linearizability
 from kvorum.consensus.machines import Kind, Outcome, change_feed, command, sessions, snapshot
 from kvorum.consensus.machines import command as clock
 from kvorum.consensus.machines.control import commands, migrations, namespaces, nodes
@@ -29,7 +29,7 @@ SECTIONS = {
         command, clock, sessions, manifests, machine, named_values, change_feed, namespaces, values,
         commands, nodes, snapshot, migrations, steps, slot_export, machine, slot_ownership,
     ],
-    "Histories": [reader, recorder, search],
+    "Histories": [files, files, linearizability],
 }  # fmt: skip
 FORMAT = {"NUMBER_MAX", "NUMBERS_MAX", "GENERATIONS_MAX"}  # what fits its field
 

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvorum.client.security import Tls
-from kvorum.client.settings import Transport
+from kvorum.client.settings import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
 from kvorum.v1 import bulk_pb2, memfd

@@ -19,8 +19,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
 from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.client.security import Tls
-from kvorum.client.settings import ClientSettings, Transport
+from kvorum.client.settings import ClientSettings, Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
 from kvorum.client.transport.bulk.shm import SharedMemory

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.client.ops import validation
+from kvorum.client.ops import calls
 from kvorum.client.policy import NamespacePolicy
 from kvorum.client.results import Hit, LocatedBlock
-from kvorum.client.security import Tls, call_metadata
-from kvorum.client.settings import ClientSettings
+from kvorum.client.settings import ClientSettings, Tls, call_metadata
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from tests.unit.client.samples import build
 
@@ -21,29 +20,29 @@ ONE = build()
 RANKS = build(tp_size=2)
 BLOCK = LocatedBlock(0, b"k" * 64, 0, 1, 10, 1, ("n",))
 BAD: list[tuple[str, Callable[[], object]]] = [
-    ("endpoints", lambda: validation.check_endpoints([], token=None, tls=None)),
-    ("endpoints", lambda: validation.check_endpoints(["h:1"] * 65, token=None, tls=None)),
-    ("endpoints[0]", lambda: validation.check_endpoints("host", token=None, tls=None)),
-    ("endpoints[1]", lambda: validation.check_endpoints(["a:1", "b:0"], token=None, tls=None)),
-    ("endpoints[0]", lambda: validation.check_endpoints("far.example:1", token=TOKEN, tls=None)),
-    ("zone", lambda: validation.check_zone("Zone A")),
-    ("part", lambda: validation.check_part(1, ONE)),
-    ("part", lambda: validation.check_part(-1, RANKS)),
-    ("part", lambda: validation.check_part(True, RANKS)),
-    ("writer", lambda: validation.require_writer(None, RANKS)),
-    ("writer", lambda: validation.check_writer("")),
-    ("writer", lambda: validation.check_writer("w" * 129)),
-    ("budget_s", lambda: validation.check_seconds(-1, 0, "budget_s")),
-    ("budget_s", lambda: validation.check_seconds(math.nan, 0, "budget_s")),
-    ("budget_s", lambda: validation.check_seconds(math.inf, 0, "budget_s")),
-    ("lease_s", lambda: validation.check_lease(61)),
-    ("hit", lambda: validation.check_hit(Hit(16, (BLOCK,), namespace="other"), "n", b"")),
-    ("hit", lambda: validation.check_hit(Hit(16, (BLOCK,), namespace="n"), "n", b"d")),
-    ("layers", lambda: validation.check_layers((0, 5), ONE)),
-    ("layers", lambda: validation.check_layers((2, 2), ONE)),
-    ("layers", lambda: validation.check_layers((-1, 2), ONE)),
-    ("layers", lambda: validation.check_layers((0, 1), build(layout="opaque"))),
-    ("first_block", lambda: validation.check_first_block(3, 2)),
+    ("endpoints", lambda: calls.check_endpoints([], token=None, tls=None)),
+    ("endpoints", lambda: calls.check_endpoints(["h:1"] * 65, token=None, tls=None)),
+    ("endpoints[0]", lambda: calls.check_endpoints("host", token=None, tls=None)),
+    ("endpoints[1]", lambda: calls.check_endpoints(["a:1", "b:0"], token=None, tls=None)),
+    ("endpoints[0]", lambda: calls.check_endpoints("far.example:1", token=TOKEN, tls=None)),
+    ("zone", lambda: calls.check_zone("Zone A")),
+    ("part", lambda: calls.check_part(1, ONE)),
+    ("part", lambda: calls.check_part(-1, RANKS)),
+    ("part", lambda: calls.check_part(True, RANKS)),
+    ("writer", lambda: calls.require_writer(None, RANKS)),
+    ("writer", lambda: calls.check_writer("")),
+    ("writer", lambda: calls.check_writer("w" * 129)),
+    ("budget_s", lambda: calls.check_seconds(-1, 0, "budget_s")),
+    ("budget_s", lambda: calls.check_seconds(math.nan, 0, "budget_s")),
+    ("budget_s", lambda: calls.check_seconds(math.inf, 0, "budget_s")),
+    ("lease_s", lambda: calls.check_lease(61)),
+    ("hit", lambda: calls.check_hit(Hit(16, (BLOCK,), namespace="other"), "n", b"")),
+    ("hit", lambda: calls.check_hit(Hit(16, (BLOCK,), namespace="n"), "n", b"d")),
+    ("layers", lambda: calls.check_layers((0, 5), ONE)),
+    ("layers", lambda: calls.check_layers((2, 2), ONE)),
+    ("layers", lambda: calls.check_layers((-1, 2), ONE)),
+    ("layers", lambda: calls.check_layers((0, 1), build(layout="opaque"))),
+    ("first_block", lambda: calls.check_first_block(3, 2)),
     ("token", lambda: call_metadata("")),
     ("token", lambda: call_metadata("new\nline")),
     ("tls.key", lambda: Tls(cert=b"c")),
@@ -75,27 +74,27 @@ def test_the_error_names_field_and_limit(field: str, call: Callable[[], object])
 @pytest.mark.parametrize("value", ["text", (1,), (1, 2, 3), (1.0, 2), None])
 def test_layers_are_two_integers(value: Any) -> None:
     if value is None:
-        assert validation.check_layers(None, ONE) is None
+        assert calls.check_layers(None, ONE) is None
         return
     with pytest.raises(InvalidArgumentError):
-        validation.check_layers(value, ONE)
+        calls.check_layers(value, ONE)
 
 
 @pytest.mark.parametrize("value", ["5", True, None, object()])
 def test_seconds_are_numbers(value: Any) -> None:
     if value is None:
-        assert validation.check_seconds(None, 4.0, "budget_s") == 4.0
+        assert calls.check_seconds(None, 4.0, "budget_s") == 4.0
         return
     with pytest.raises(InvalidArgumentError):
-        validation.check_seconds(value, 0.0, "budget_s")
+        calls.check_seconds(value, 0.0, "budget_s")
 
 
 def test_what_is_no_fingerprint_or_no_hit_is_refused() -> None:
     wrong: Any = {"model": "m"}
     with pytest.raises(FingerprintError):
-        validation.check_fingerprint(wrong)
+        calls.check_fingerprint(wrong)
     with pytest.raises(InvalidArgumentError):
-        validation.check_hit(wrong, "n", b"")
+        calls.check_hit(wrong, "n", b"")
 
 
 @pytest.mark.parametrize(
@@ -103,17 +102,17 @@ def test_what_is_no_fingerprint_or_no_hit_is_refused() -> None:
 )
 def test_a_fingerprint_whose_blocks_cannot_be_stored_is_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
-        validation.check_fingerprint(build(**changes))
+        calls.check_fingerprint(build(**changes))
     assert caught.value.field.startswith("fingerprint.")
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "localhost:1", "[::1]:1"])
 def test_a_token_may_travel_on_this_machine(address: str) -> None:
-    assert validation.check_endpoints(address, token=TOKEN, tls=None) == (address,)
+    assert calls.check_endpoints(address, token=TOKEN, tls=None) == (address,)
 
 
 def test_a_token_may_travel_anywhere_under_tls() -> None:
-    assert validation.check_endpoints("far.example:1", token=TOKEN, tls=Tls()) == ("far.example:1",)
+    assert calls.check_endpoints("far.example:1", token=TOKEN, tls=Tls()) == ("far.example:1",)
 
 
 def test_secrets_are_not_shown() -> None:
@@ -123,5 +122,5 @@ def test_secrets_are_not_shown() -> None:
 
 
 def test_a_writer_is_needed_where_parts_must_be_told_apart() -> None:
-    assert validation.require_writer("engine-1", RANKS) == "engine-1"
-    assert validation.require_writer(None, ONE) == validation.require_writer(None, build(layers=2))
+    assert calls.require_writer("engine-1", RANKS) == "engine-1"
+    assert calls.require_writer(None, ONE) == calls.require_writer(None, build(layers=2))

@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum.client.transport.grpc_put import put_grpc
+from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.core.errors import OutcomeUnknownError, UnavailableError
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.client.buffers.destinations import PerBlockDestination
-from kvorum.client.transport.grpc_get import ExpectedItem, GetAssembler
+from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError
 from kvorum.core.miss_reason import MissReason

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.client.history import reader
-from kvorum.client.history.reader import read_histories
+from kvorum.client.history import files
+from kvorum.client.history.files import read_histories
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 
 LINE = {
@@ -64,6 +64,6 @@ def test_lines_and_their_number_are_bounded(
 ) -> None:
     with pytest.raises(TooLargeError, match=r"line 1 .* is too long"):
         read_histories([written(tmp_path / "h", {**LINE, "key": "k" * 70_000})])
-    monkeypatch.setattr(reader, "OPERATIONS_MAX", 1)
+    monkeypatch.setattr(files, "OPERATIONS_MAX", 1)
     with pytest.raises(TooLargeError, match="too many lines"):
         read_histories([written(tmp_path / "h", LINE, LINE)])

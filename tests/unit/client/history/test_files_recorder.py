@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.client.history import Kind, Operation, Outcome, Recorder, read_histories
-from kvorum.client.history.recorder import BUFFER_LINES
+from kvorum.client.history.files import BUFFER_LINES
 from kvorum.core.errors import InvalidArgumentError
 
 
