@@ -84,10 +84,8 @@ def _thread_names() -> list[bytes]:
 
 
 def _before_fork() -> None:
-    ForkState.had_poller, ForkState.had_core = (
-        _poller_is_running(),
-        b"event_engine\n" in _thread_names(),
-    )
+    ForkState.had_poller = _poller_is_running()
+    ForkState.had_core = b"event_engine\n" in _thread_names()
     ForkState.loop = None
     with contextlib.suppress(RuntimeError):
         ForkState.loop = asyncio.get_running_loop()

@@ -443,14 +443,14 @@ class KvView:
         tokens: int,
         reason: MissReason | None,
         blocks: Sequence[Array],
-        leases: Sequence[SharedLeases] = (),
+        loans: Sequence[SharedLeases] = (),
     ) -> None:
         self.tokens = tokens
         self.reason = reason
         self.blocks = tuple(blocks)
-        self.shared = bool(leases)
-        self.until = min([lease.until for lease in leases], default=float("inf"))
-        self._leases = tuple(leases)
+        self.shared = bool(loans)
+        self.until = min([lease.until for lease in loans], default=float("inf"))
+        self._leases = tuple(loans)
         self._closed = False
 
     def __bool__(self) -> bool:

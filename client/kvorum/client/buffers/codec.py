@@ -316,8 +316,8 @@ class _Rate:
 class _SizeClass:
     """Measurements for blocks of similar size."""
 
-    storing: _Rate = field(default_factory=_Rate)
-    fetching: _Rate = field(default_factory=_Rate)
+    store_rate: _Rate = field(default_factory=_Rate)
+    fetch_rate: _Rate = field(default_factory=_Rate)
     encoding: _Rate = field(default_factory=_Rate)
     decoding: _Rate = field(default_factory=_Rate)
     ratio: float = 0.0
@@ -326,13 +326,13 @@ class _SizeClass:
 
     def has_link_rate(self) -> bool:
         """Whether the link was measured in any direction."""
-        return bool(self.storing.value or self.fetching.value)
+        return bool(self.store_rate.value or self.fetch_rate.value)
 
     def gain(self) -> float:
         """Return the ratio of raw to compressed transfer time."""
         decoding = self.decoding.value or 2 * self.encoding.value
-        storing = self.storing.value or self.fetching.value
-        raw = 1 / storing + 1 / (self.fetching.value or storing)
+        store_rate = self.store_rate.value or self.fetch_rate.value
+        raw = 1 / store_rate + 1 / (self.fetch_rate.value or store_rate)
         return raw / (1 / self.encoding.value + 1 / decoding + raw / self.ratio)
 
 
@@ -364,13 +364,13 @@ class AutoCodec:
     def record_sent(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
         """Record the transfer time of a store."""
         size_class = self._size_class(block_bytes)
-        size_class.storing.add(sent_bytes, seconds)
+        size_class.store_rate.add(sent_bytes, seconds)
         self._decide(size_class)
 
     def record_fetch(self, block_bytes: int, sent_bytes: int, seconds: float) -> None:
         """Record the transfer time of a fetch."""
         size_class = self._size_class(block_bytes)
-        size_class.fetching.add(sent_bytes, seconds)
+        size_class.fetch_rate.add(sent_bytes, seconds)
         self._decide(size_class)
 
     def record_encoded(

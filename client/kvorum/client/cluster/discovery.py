@@ -236,10 +236,10 @@ class Bootstrap:
             fingerprint=fingerprint_message(self._target.fingerprint),
             policy=self._target.policy.to_message(),
         )
-        make = namespace_pb2.CreateNamespaceRequest(context=context, namespace=wanted)
+        create = namespace_pb2.CreateNamespaceRequest(context=context, namespace=wanted)
         try:
             return await first_success(
-                [partial(self._create_namespace, member, make) for member in members],
+                [partial(self._create_namespace, member, create) for member in members],
                 self._timeout_s,
             )
         except NamespaceConflictError:

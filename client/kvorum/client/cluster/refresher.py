@@ -286,7 +286,7 @@ class MetadataRefresher:
         """Start the background task, unless it is running or the client is closed."""
         if self._task is None and not self._closed:
             self._loop = asyncio.get_running_loop()
-            self._task = asyncio.create_task(self._run(), name="kvorum-keeper")
+            self._task = asyncio.create_task(self._run(), name="kvorum-refresher")
 
     def on_error(self, error: KvorumError) -> None:
         """Request a refresh if `error` indicates stale metadata."""
@@ -418,7 +418,7 @@ class MetadataRefresher:
             self._settings.backoff_min_s, self._settings.backoff_max_s, random.uniform
         )
         backoff.next_s()  # the shortest delay is for after a success
-        watching = was_requested = False
+        is_watching = was_requested = False
         while True:
             self._refresh_requested.clear()
             known = self.meta
@@ -429,9 +429,9 @@ class MetadataRefresher:
                 # A lagging node keeps causing refreshes that change nothing, so back off.
                 if not was_requested or self.meta != known:
                     backoff.reset()
-                if not watching:
+                if not is_watching:
                     group.create_task(self._watcher.run(lambda: self.meta))
-                    watching = True
+                    is_watching = True
             except KvorumError as error:
                 self._record_error(error)
             async with self._attempted:

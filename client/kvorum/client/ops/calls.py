@@ -1,12 +1,9 @@
-"""Validated arguments and progress of one lookup, fetch, store or view.
+"""Validates public API arguments and turns them into call objects before anything is sent.
 
-`SyncDriver` records its progress and failures in the call, and `AsyncDriver` continues from there.
-Deadlines are in seconds of `time.monotonic`.
+Each `check_*` function returns the normalized value or raises `InvalidArgumentError`.
 
-Validates public API arguments before anything is sent, and builds call objects from them.
-
-Each `check_*` function returns the normalized value or raises `InvalidArgumentError` with the field
-and its limit.
+A call object also holds its progress: `SyncDriver` records results and failures in it, and
+`AsyncDriver` continues from there. Deadlines are in seconds of `time.monotonic`.
 """
 
 from __future__ import annotations

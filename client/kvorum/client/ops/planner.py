@@ -621,8 +621,8 @@ class FetchPlan:
 
     def next_retry_at(self) -> float:
         """Return when the next delayed retry within the reachable prefix is due, or infinity."""
-        coming = takewhile(lambda b: b.received or b.in_flight or b.untried, self._blocks)
-        waiting = (b.not_before for b in coming if not (b.received or b.in_flight))
+        reachable = takewhile(lambda b: b.received or b.in_flight or b.untried, self._blocks)
+        waiting = (b.not_before for b in reachable if not (b.received or b.in_flight))
         return min(waiting, default=float("inf"))
 
     def finished(self) -> bool:
@@ -664,15 +664,15 @@ class FetchPlan:
 
     def started(self, node: str, positions: Iterable[int]) -> bool:
         """Record a request; return whether any of its positions is a retry."""
-        again = False
+        is_retry = False
         for position in positions:
             block = self._blocks[position]
-            again |= block.attempts > 0
+            is_retry |= block.attempts > 0
             block.attempts += 1
             block.in_flight += 1
             if node in block.untried:
                 block.untried.remove(node)
-        return again
+        return is_retry
 
     def claim(self, position: int, owner: object) -> bool:
         """Give `owner` exclusive write access to a position; False if it is taken or received."""

@@ -35,7 +35,7 @@ from kvorum.v1.frames import Frame
 from kvorum.v1.status import from_detail, from_rpc_error
 from kvorum.v1.stream_status import verdict
 
-_ANSWER_STALLS: Final = 2
+_RESPONSE_STALLS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +281,7 @@ async def _send(
             finally:  # once the last message is sent, the node may commit even if the call fails
                 state.may_take_effect = state.strong and next(frames, None) is None
             left_s = max(state.deadline - time.monotonic(), CALL_S_MIN)
-            wait_s = left_s if state.strong else state.stall_s * _ANSWER_STALLS
+            wait_s = left_s if state.strong else state.stall_s * _RESPONSE_STALLS
             async with asyncio.timeout(wait_s):
                 response: cache_pb2.PutResponse | None = await call
         if response is None:  # gRPC yields None for an unparsable message

@@ -317,7 +317,7 @@ class IoExecutor:
 
     def __init__(self) -> None:
         self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, thread_name_prefix="kvorum-bulk")
-        self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-ask")
+        self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-lookup")
         self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
         self._closed = False
 
