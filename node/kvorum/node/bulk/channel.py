@@ -24,7 +24,7 @@ from kvorum.v1.bulk.tls_records import burst
 
 _NONE_IN_FLIGHT: Final = 0
 _HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
-_LOOK_S: Final = 0.02
+_HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
 _HEADER_BYTES: Final = bulk.HEADER_BYTES
@@ -40,7 +40,7 @@ class Channel(Protocol):
     """
 
     shares: bool
-    lends: bool
+    zero_copy: bool
 
     def fileno(self) -> int:
         """Return the descriptor to watch."""
@@ -94,7 +94,7 @@ class PlainChannel:
 
     def __init__(self, connection: socket.socket, arena: Arena, *, copies: bool = False) -> None:
         self.shares = connection.family == socket.AF_UNIX and not copies
-        self.lends = not self.shares and not copies
+        self.zero_copy = not self.shares and not copies
         self._socket = connection
         self._fd = connection.fileno()
         self._arena = arena
@@ -158,7 +158,7 @@ class TlsChannel:
     """A TLS socket that encrypts from and decrypts into the arena."""
 
     def __init__(self, connection: socket.socket, arena: Arena, context: ssl.SSLContext) -> None:
-        self.shares = self.lends = False
+        self.shares = self.zero_copy = False
         self._socket = context.wrap_socket(
             connection, server_side=True, do_handshake_on_connect=False, suppress_ragged_eofs=True
         )
@@ -226,7 +226,7 @@ def server_context(cert: str, key: str, authority: str) -> ssl.SSLContext:
     return context
 
 
-class Watch:
+class SocketWatcher:
     """Registers a descriptor with the event loop, calling the loop only when interest changes."""
 
     def __init__(
@@ -243,7 +243,7 @@ class Watch:
         self._fd = fd
         self._on_readable = on_readable
         self._on_writable = on_writable
-        self._look_at_s = 0.0
+        self._check_at_s = 0.0
 
     def check_peer(self) -> None:
         """Raise `ConnectionResetError` if the peer has closed, even with unread data pending.
@@ -252,9 +252,9 @@ class Watch:
         replica. Applying them now would undo later deletes or overwrites.
         """
         now_s = time.monotonic()  # the loop's cached time may predate the pause
-        if now_s < self._look_at_s:
+        if now_s < self._check_at_s:
             return
-        self._look_at_s = now_s + _LOOK_S
+        self._check_at_s = now_s + _HANGUP_CHECK_S
         poll = select.poll()
         poll.register(self._fd, _HUNG_UP)
         if poll.poll(0):
@@ -285,7 +285,7 @@ class Watch:
         self._ended = True
 
 
-class Arrived(NamedTuple):
+class Frame(NamedTuple):
     """A frame without its payload; `body` is valid until the inbox is used again."""
 
     header: bulk.Header
@@ -311,17 +311,17 @@ class Inbox:
         """Whether all received bytes are consumed."""
         return self._end == self._start and self._header is None
 
-    def room(self) -> memoryview:
+    def free_space(self) -> memoryview:
         """Return the buffer's free space, which is never empty."""
         if self._end == len(self._buffer):
             self._make_room()
         return self._buffer[self._end :]
 
-    def arrived(self, count: int) -> None:
+    def advance(self, count: int) -> None:
         """Account for `count` bytes received into `free_space`."""
         self._end += count
 
-    def next(self) -> Arrived | None:
+    def next(self) -> Frame | None:
         """Return the next complete frame, or None; raise `KvorumError` if it is malformed."""
         start, header = self._start, self._header
         if header is None:
@@ -337,13 +337,13 @@ class Inbox:
         self._start = end
         self._header = None
         bulk.check_body(header, body)
-        return _NEW(Arrived, (header, body))
+        return _NEW(Frame, (header, body))
 
-    def whole(self) -> memoryview:
+    def peek_frame(self) -> memoryview:
         """Return the buffered bytes if they start with a header, else an empty view."""
         return self._buffer[self._start : self._end if self._header is None else self._start]
 
-    def take(self) -> memoryview:
+    def peek(self) -> memoryview:
         """Return the bytes after the last frame; `skip` consumes them."""
         return self._buffer[self._start : self._end]
 

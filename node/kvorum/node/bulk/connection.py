@@ -25,50 +25,56 @@ from kvorum.core.errors import (
     OverloadedError,
     UnauthenticatedError,
 )
-from kvorum.node.bulk.channel import BUFFER_BYTES, Arrived, Channel, Inbox, Watch
-from kvorum.node.bulk.context import Plane
-from kvorum.node.bulk.fast_path import Prompt
+from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Frame, Inbox, SocketWatcher
+from kvorum.node.bulk.context import ServerContext
+from kvorum.node.bulk.fast_path import FastPath
 from kvorum.node.bulk.get import Job, Step
-from kvorum.node.bulk.handler import Answer, Desk
+from kvorum.node.bulk.handler import RequestHandler, Response
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, Outgoing
-from kvorum.node.bulk.put import Drain, Incoming, Put, Single, fill
-from kvorum.node.bulk.role import refusal, reply
-from kvorum.node.bulk.strong_put import Handing
+from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
+from kvorum.node.bulk.put import (
+    BatchPutReceiver,
+    DiscardReceiver,
+    PayloadReceiver,
+    SinglePutReceiver,
+    fill,
+)
+from kvorum.node.bulk.role import error_frame, reply
+from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
-_FIRST_S: Final = 0.005
-_LAST_S: Final = 0.1
+_POLL_S_MIN: Final = 0.005
+_POLL_S_MAX: Final = 0.1
 _LOG: Final = logging.getLogger(__name__)
 
 _AUTH: Final = int(bulk.Opcode.AUTH)
 _PUT: Final = int(bulk.Opcode.PUT)
 _CANCEL: Final = int(bulk.Opcode.CANCEL)  # an enum member lookup costs 0.3 µs
-FRAMES_A_TURN: Final = 64
+FRAMES_PER_TURN: Final = 64
 WAITING_BYTES_MAX: Final = 1 << 20
-GOODBYE_S: Final = 1.0
-STORES: Final = (Put, Single)
+CLOSE_GRACE_S: Final = 1.0
+PUT_RECEIVERS: Final = (BatchPutReceiver, SinglePutReceiver)
 
 
-class Settling:
+class AckPoller:
     """Polls, with backoff, whether sent bytes have reached the peer.
 
     `poll` returns whether there was progress; `then` runs after each poll.
     """
 
-    __slots__ = ("_backoff", "_look", "_loop", "_then", "_waits")
+    __slots__ = ("_backoff", "_loop", "_poll", "_then", "_waits")
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        look: Callable[[], bool],
+        poll: Callable[[], bool],
         then: Callable[[], None],
     ) -> None:
         self._loop = loop
-        self._look = look
+        self._poll = poll
         self._then = then
-        self._backoff = Backoff(_FIRST_S, _LAST_S)
+        self._backoff = Backoff(_POLL_S_MIN, _POLL_S_MAX)
         self._waits = False
 
     def soon(self) -> None:
@@ -79,13 +85,13 @@ class Settling:
 
     def _on_time(self) -> None:
         self._waits = False
-        if self._look():
+        if self._poll():
             self._backoff.reset()
         self._then()
 
 
 @dataclass(slots=True)
-class Task:
+class Request:
     """A request in progress.
 
     Attributes:
@@ -110,7 +116,7 @@ class Task:
 
 
 @dataclass(slots=True)
-class Tasks:
+class RequestScheduler:
     """Runs up to `limit` requests of one connection round-robin.
 
     `wake` is called when a blocked request becomes runnable.
@@ -118,8 +124,8 @@ class Tasks:
 
     limit: int
     wake: Callable[[], object]
-    _tasks: dict[int, Task] = field(default_factory=dict)
-    _turns: deque[Task] = field(default_factory=deque)
+    _tasks: dict[int, Request] = field(default_factory=dict)
+    _runnable: deque[Request] = field(default_factory=deque)
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -127,9 +133,9 @@ class Tasks:
     @property
     def ready(self) -> bool:
         """Whether a request is runnable."""
-        return bool(self._turns)
+        return bool(self._runnable)
 
-    def add(self, task: Task) -> None:
+    def add(self, task: Request) -> None:
         """Add a request.
 
         Raises:
@@ -151,9 +157,9 @@ class Tasks:
             )
         self._tasks[task.request_id] = task
         if task.job is not None:
-            self._turns.append(task)
+            self._runnable.append(task)
 
-    def remove(self, task: Task) -> None:
+    def remove(self, task: Request) -> None:
         """Remove a request whose payload is complete."""
         self._tasks.pop(task.request_id, None)
 
@@ -162,17 +168,17 @@ class Tasks:
         task = self._tasks.get(request_id)
         if task is not None and task.error is None:
             task.error = DeadlineError("request cancelled by the client", field="cancel")
-            self._awake(task)
+            self._wake(task)
 
     def expire(self, now_s: float) -> None:
         """Wake blocked requests whose deadline has passed, so that they fail."""
         for task in self._tasks.values():
             if task.waits_for is not None and now_s >= task.deadline_s:
-                self._awake(task)
+                self._wake(task)
 
-    def step(self, now_s: float) -> tuple[int, Outgoing | KvorumError | None]:
+    def step(self, now_s: float) -> tuple[int, OutgoingFrame | KvorumError | None]:
         """Run one step of the next request; return its id and a frame, an error or None."""
-        task = self._turns.popleft()
+        task = self._runnable.popleft()
         try:
             task.check(now_s)
             made = None if task.job is None else next(task.job)
@@ -187,20 +193,20 @@ class Tasks:
             raise
         return task.request_id, self._after(task, made)
 
-    def resume(self, task: Task, made: Step) -> Outgoing | None:
+    def resume(self, task: Request, made: Step) -> OutgoingFrame | None:
         """Add a request whose first step already ran; return the frame to send, if any."""
         self.add(task)
-        self._turns.pop()
+        self._runnable.pop()
         return self._after(task, made)
 
-    def _after(self, task: Task, made: Step) -> Outgoing | None:
+    def _after(self, task: Request, made: Step) -> OutgoingFrame | None:
         if isinstance(made, asyncio.Future):
             self._wait(task, made)
             return None
         if made is not None and made.is_last:
             self._end(task)
         else:
-            self._turns.append(task)
+            self._runnable.append(task)
         return made
 
     def close(self) -> None:
@@ -209,22 +215,22 @@ class Tasks:
             if task.job is not None:
                 task.job.close()
         self._tasks.clear()
-        self._turns.clear()
+        self._runnable.clear()
 
-    def _end(self, task: Task) -> None:
+    def _end(self, task: Request) -> None:
         if task.job is not None:
             task.job.close()
         del self._tasks[task.request_id]
 
-    def _wait(self, task: Task, future: asyncio.Future[object]) -> None:
+    def _wait(self, task: Request, future: asyncio.Future[object]) -> None:
         task.waits_for = future
-        future.add_done_callback(lambda _: self._awake(task))
+        future.add_done_callback(lambda _: self._wake(task))
 
-    def _awake(self, task: Task) -> None:
+    def _wake(self, task: Request) -> None:
         if task.waits_for is not None:
             task.waits_for = None
             if self._tasks.get(task.request_id) is task:
-                self._turns.append(task)
+                self._runnable.append(task)
                 self.wake()
 
 
@@ -233,53 +239,53 @@ class Connection:
 
     def __init__(
         self,
-        plane: Plane,
+        context: ServerContext,
         channel: Channel,
-        handing: Handing | None,
+        forwarder: StrongPutForwarder | None,
         on_close: Callable[[Connection], None],
     ) -> None:
-        self._plane = plane
-        self._loop = plane.loop
-        self._time = plane.loop.time
+        self._context = context
+        self._loop = context.loop
+        self._time = context.loop.time
         self._channel = channel
         self._on_close = on_close
         self._inbox = Inbox()
-        loans = plane.loans if channel.lends else None
-        self._outbox = Outbox(channel, plane.end_read, plane.counters, loans)
-        self._desk = Desk(plane, handing, self._may_begin, shares=channel.shares)
-        self._prompt = Prompt(self._inbox, self._desk, self._outbox, plane)
-        wake = partial(plane.loop.call_soon, self._writable)
-        self._tasks = Tasks(plane.settings.requests_max, wake)
-        self._incoming: Incoming | None = None
-        self._putting: Task | None = None
-        self._begun_s = self._moved_s = self._time()
-        self._ends_s: float | None = None  # close deadline, set after a fatal error
-        self._settling = Settling(plane.loop, self._settle, self._writable)
+        pins = context.pins if channel.zero_copy else None
+        self._outbox = Outbox(channel, context.end_read, context.counters, pins)
+        self._handler = RequestHandler(context, forwarder, self._may_begin, shares=channel.shares)
+        self._fast_path = FastPath(self._inbox, self._handler, self._outbox, context)
+        wake = partial(context.loop.call_soon, self._writable)
+        self._tasks = RequestScheduler(context.settings.requests_max, wake)
+        self._receiver: PayloadReceiver | None = None
+        self._put_request: Request | None = None
+        self._begun_s = self._progress_s = self._time()
+        self._close_at_s: float | None = None  # close deadline, set after a fatal error
+        self._ack_poller = AckPoller(context.loop, self._reap, self._writable)
         self._closed = self._is_open = False
-        self._watch = Watch(self._loop, channel.fileno(), self._readable, self._writable)
+        self._watch = SocketWatcher(self._loop, channel.fileno(), self._readable, self._writable)
         self._watch.read(on=True)
 
     # Receiving
 
     def _readable(self) -> None:
         self._guarded(self._receive)
-        self._plane.end_turn()
+        self._context.end_turn()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Process frames that are already buffered."""
-        self._guarded(self._take)
+        self._guarded(self._process_frames)
 
     def _guarded(self, work: Callable[[], object]) -> None:
         if self._closed:
             return
         try:
-            if self._desk.spaces:  # only a client with an open namespace can write
+            if self._handler.handles:  # only a client with an open namespace can write
                 self._watch.check_peer()
             work()
-            if not self._is_quiet():
+            if not self._is_idle():
                 self._send()
-            if self._outbox.hears:
-                self._outbox.settle()
+            if self._outbox.needs_reap:
+                self._outbox.reap()
         except BlockingIOError:
             self._watch.write(on=True)  # the handshake needs to send
         except OSError as error:
@@ -298,7 +304,7 @@ class Connection:
             return
         budget = STEP_BYTES + BUFFER_BYTES  # 1 MiB of payload plus its frame
         while budget > 0 and self._watch.reads:
-            views = self._places(budget)
+            views = self._receive_buffers(budget)
             if not views:
                 break  # yield; the loop calls again while the socket is readable
             try:
@@ -309,100 +315,100 @@ class Connection:
                 self.close()
                 return
             budget -= count
-            self._moved_s = self._time()
-            self._plane.counters.bytes_in += count
-            if self._ends_s is not None:
+            self._progress_s = self._time()
+            self._context.counters.bytes_in += count
+            if self._close_at_s is not None:
                 continue
-            if self._incoming is not None:
-                self._payload(self._incoming, count)
+            if self._receiver is not None:
+                self._payload(self._receiver, count)
             else:
                 self._arrived(count)
-            if self._incoming is None and not channel.pending():
+            if self._receiver is None and not channel.pending():
                 return  # probably drained; saves a system call
         if channel.pending():
             self._loop.call_soon(self._readable)
 
     def _arrived(self, count: int) -> None:
-        self._inbox.arrived(count)
-        if not self._prompt.answer():
-            self._take()
+        self._inbox.advance(count)
+        if not self._fast_path.try_serve():
+            self._process_frames()
 
-    def _places(self, budget: int) -> list[memoryview]:
+    def _receive_buffers(self, budget: int) -> list[memoryview]:
         """Return the buffers to receive into; none while buffered bytes remain unprocessed."""
-        if self._ends_s is not None:
-            return [self._plane.scratch]
-        if self._incoming is None:
-            return [self._inbox.room()]
-        return self._incoming.targets(budget) if self._inbox.is_empty else []
+        if self._close_at_s is not None:
+            return [self._context.scratch]
+        if self._receiver is None:
+            return [self._inbox.free_space()]
+        return self._receiver.targets(budget) if self._inbox.is_empty else []
 
-    def _take(self) -> None:
+    def _process_frames(self) -> None:
         """Process at most `FRAMES_PER_TURN` complete frames."""
         inbox = self._inbox
-        for _ in range(FRAMES_A_TURN):
-            if self._closed or self._ends_s is not None:
+        for _ in range(FRAMES_PER_TURN):
+            if self._closed or self._close_at_s is not None:
                 return
             if self._outbox.waiting_bytes > WAITING_BYTES_MAX:
                 self._watch.read(on=False)  # backpressure; `_send` resumes reading
                 return
-            if self._incoming is None:
+            if self._receiver is None:
                 arrived = inbox.next()
                 if arrived is None:
                     inbox.skip(0)
                     return
                 self._handle(arrived)
-            incoming = self._incoming
-            if incoming is not None:
-                inbox.skip(fill(incoming, inbox.take()))
-                if incoming.left:
+            receiver = self._receiver
+            if receiver is not None:
+                inbox.skip(fill(receiver, inbox.peek()))
+                if receiver.left:
                     if not inbox.is_empty:
-                        self._loop.call_soon(self._go_on)
+                        self._loop.call_soon(self._resume)
                     return
-                self._payload_came(incoming)
+                self._finish_payload(receiver)
             if inbox.is_empty:
                 inbox.skip(0)
                 return
-        self._loop.call_soon(self._go_on)
+        self._loop.call_soon(self._resume)
 
-    def _handle(self, arrived: Arrived) -> None:
+    def _handle(self, arrived: Frame) -> None:
         header, body = arrived
-        self._plane.counters.frames_in += 1
-        if self._outbox.lingers or self._outbox.lends:
-            self._outbox.hear()
+        self._context.counters.frames_in += 1
+        if self._outbox.has_unacked or self._outbox.has_pins:
+            self._outbox.on_peer_frame()
         try:
             if header.opcode == _CANCEL:
                 self._tasks.cancel(header.request_id)
                 return
             self._check_caller(header)
-            answer = self._desk.handle(header, body)
+            answer = self._handler.handle(header, body)
             self._start(header, answer)
         except KvorumError as error:
             if isinstance(error, UnauthenticatedError):
                 raise
             self._refuse(header.request_id, error)
             if header.payload_bytes:
-                self._incoming = Drain(header.payload_bytes, self._plane.scratch)
+                self._receiver = DiscardReceiver(header.payload_bytes, self._context.scratch)
 
     def _check_caller(self, header: bulk.Header) -> None:
-        session = self._desk.session
+        session = self._handler.session
         if session is not None:
-            session.check(self._plane.driver.clock.now_ms())
+            session.check(self._context.driver.clock.now_ms())
         elif header.opcode != _AUTH:
             raise UnauthenticatedError(
                 f"expected AUTH as the first frame, got opcode {header.opcode}",
                 field="header.opcode",
             )
 
-    def _start(self, header: bulk.Header, answer: Answer) -> None:
+    def _start(self, header: bulk.Header, answer: Response) -> None:
         if answer is None:
             return
         if isinstance(answer, bytes):
-            self._outbox.say(answer)
-        elif isinstance(answer, Outgoing):
+            self._outbox.send_now(answer)
+        elif isinstance(answer, OutgoingFrame):
             self._outbox.push(answer)
-        elif isinstance(answer, STORES):
+        elif isinstance(answer, PUT_RECEIVERS):
             task = self._task(header, None)
             self._tasks.add(task)
-            self._incoming, self._putting = answer, task
+            self._receiver, self._put_request = answer, task
         elif self._may_begin():
             self._begin(header, answer)
         else:
@@ -411,49 +417,55 @@ class Connection:
     def _may_begin(self) -> bool:
         """Whether a request can run immediately, with no earlier request or response pending."""
         return not (
-            self._tasks or self._outbox.frames or self._outbox.holds_enough(self._desk.is_tight)
+            self._tasks or self._outbox.frames or self._outbox.is_congested(self._handler.is_tight)
         )
 
     def _begin(self, header: bulk.Header, job: Job) -> None:
         """Run a job's first step inline, which often completes it."""
         made = next(job)
-        if isinstance(made, Outgoing) and made.is_last:
+        if isinstance(made, OutgoingFrame) and made.is_last:
             self._outbox.push(made)
             return
         frame = self._tasks.resume(self._task(header, job), made)
         if frame is not None:
             self._outbox.push(frame)
 
-    def _task(self, header: bulk.Header, job: Job | None) -> Task:
-        limit_s = self._plane.settings.call_s_max
+    def _task(self, header: bulk.Header, job: Job | None) -> Request:
+        limit_s = self._context.settings.call_s_max
         wanted_s = header.deadline_ms / 1000 if header.deadline_ms else limit_s
-        return Task(header.request_id, self._time() + min(wanted_s, limit_s), job)
+        return Request(header.request_id, self._time() + min(wanted_s, limit_s), job)
 
-    def _payload(self, incoming: Incoming, count: int) -> None:
-        incoming.arrived(count)
-        if not incoming.left:
-            self._payload_came(incoming)
-        elif self._putting is not None and isinstance(incoming, STORES) and not incoming.failure:
+    def _payload(self, receiver: PayloadReceiver, count: int) -> None:
+        receiver.arrived(count)
+        if not receiver.left:
+            self._finish_payload(receiver)
+        elif (
+            self._put_request is not None
+            and isinstance(receiver, PUT_RECEIVERS)
+            and not receiver.failure
+        ):
             try:
-                self._putting.check(self._moved_s)
+                self._put_request.check(self._progress_s)
             except KvorumError as error:
-                incoming.give_up(error)
+                receiver.fail(error)
 
-    def _payload_came(self, incoming: Incoming) -> None:
-        task, self._putting, self._incoming = self._putting, None, None
-        if task is None or not isinstance(incoming, STORES):
+    def _finish_payload(self, receiver: PayloadReceiver) -> None:
+        task, self._put_request, self._receiver = self._put_request, None, None
+        if task is None or not isinstance(receiver, PUT_RECEIVERS):
             return
         self._tasks.remove(task)
-        if incoming.failure is not None:
-            self._refuse(task.request_id, incoming.failure)
+        if receiver.failure is not None:
+            self._refuse(task.request_id, receiver.failure)
             return
-        results = incoming.results()
+        results = receiver.results()
         body = (
             fast_requests.pack_result(results[0])
             if len(results) == 1
             else bulk.pack_results(results)
         )
-        self._outbox.say(reply(self._plane.role, _PUT, task.request_id, body, count=len(results)))
+        self._outbox.send_now(
+            reply(self._context.role, _PUT, task.request_id, body, count=len(results))
+        )
 
     # Sending
 
@@ -462,7 +474,7 @@ class Connection:
 
     def _send(self) -> None:
         blocked, budget = False, STEP_BYTES
-        sent = self._plane.counters.bytes_out
+        sent = self._context.counters.bytes_out
         try:
             while budget > 0 and (self._outbox.frames or self._may_step()):
                 if self._outbox.frames:
@@ -472,31 +484,31 @@ class Connection:
                     self._step()
         except BlockingIOError:
             blocked = True
-        if self._plane.counters.bytes_out != sent:
-            self._moved_s = self._time()
+        if self._context.counters.bytes_out != sent:
+            self._progress_s = self._time()
         self._watch.write(on=blocked or bool(self._outbox.frames) or self._may_step())
-        if self._outbox.lingers:
-            self._settling.soon()
-        if self._ends_s is not None:
+        if self._outbox.has_unacked:
+            self._ack_poller.soon()
+        if self._close_at_s is not None:
             if not self._outbox.frames:
-                self._say_goodbye()
+                self._half_close()
         elif not self._watch.reads and self._outbox.waiting_bytes <= WAITING_BYTES_MAX:
             self._watch.read(on=True)
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume)
 
-    def _is_quiet(self) -> bool:
+    def _is_idle(self) -> bool:
         """Whether `_send` has nothing to do, which is the common case."""
         outbox = self._outbox
-        if outbox.frames or outbox.lingers or self._tasks.ready or self._ends_s is not None:
+        if outbox.frames or outbox.has_unacked or self._tasks.ready or self._close_at_s is not None:
             return self._closed
         return self._closed or (self._watch.reads and not self._watch.writes)
 
     def _may_step(self) -> bool:
         if not self._tasks.ready:
             return False
-        if self._outbox.holds_enough(self._desk.is_tight):
-            self._outbox.settle()
-        return not self._outbox.holds_enough(self._desk.is_tight)
+        if self._outbox.is_congested(self._handler.is_tight):
+            self._outbox.reap()
+        return not self._outbox.is_congested(self._handler.is_tight)
 
     def _step(self) -> None:
         request_id, made = self._tasks.step(self._time())
@@ -505,74 +517,74 @@ class Connection:
         elif made is not None:
             self._outbox.push(made)
 
-    def _settle(self) -> bool:
+    def _reap(self) -> bool:
         if self._closed:
             return False
         try:
-            has_moved = self._outbox.settle()
+            progressed = self._outbox.reap()
         except OSError:
             self.close()
             return False
-        self._moved_s = self._time() if has_moved else self._moved_s
-        return has_moved
+        self._progress_s = self._time() if progressed else self._progress_s
+        return progressed
 
     def _refuse(self, request_id: int, error: KvorumError) -> None:
-        self._plane.counters.failed(error)
-        self._plane.counters.overloaded += isinstance(error, OverloadedError)
-        self._outbox.push(Outgoing(refusal(self._plane.role, request_id, error)))
+        self._context.counters.failed(error)
+        self._context.counters.overloaded += isinstance(error, OverloadedError)
+        self._outbox.push(OutgoingFrame(error_frame(self._context.role, request_id, error)))
 
     # Timeouts and closing
 
     def check(self, now_s: float, now_ms: int) -> None:
         """Enforce timeouts; called a few times per second."""
-        if self._ends_s is not None:
-            if now_s >= self._ends_s:
+        if self._close_at_s is not None:
+            if now_s >= self._close_at_s:
                 self.close()
             return
-        if self._desk.session is None:
-            if now_s - self._begun_s > self._plane.settings.auth_s:
-                self._cut_off("authentication timeout")
+        if self._handler.session is None:
+            if now_s - self._begun_s > self._context.settings.auth_s:
+                self._drop("authentication timeout")
             return
-        if self._desk.views is not None:
-            self._desk.views.expire(now_ms)
-        if now_ms >= self._desk.session.expires_ms:
+        if self._handler.views is not None:
+            self._handler.views.expire(now_ms)
+        if now_ms >= self._handler.session.expires_ms:
             self._fail(UnauthenticatedError("session expired", field="session"))
             return
         self._tasks.expire(now_s)
         self._outbox.expire()
-        stall_s = self._plane.settings.stall_s
-        waits = self._incoming is not None or self._inbox.begun
-        if self._outbox.is_stuck(now_s, stall_s) or (waits and now_s - self._moved_s > stall_s):
-            self._cut_off("stalled")
+        stall_s = self._context.settings.stall_s
+        waits = self._receiver is not None or self._inbox.begun
+        if self._outbox.is_stuck(now_s, stall_s) or (waits and now_s - self._progress_s > stall_s):
+            self._drop("stalled")
 
-    def _cut_off(self, why: str) -> None:
+    def _drop(self, why: str) -> None:
         _LOG.debug("connection dropped: %s", why)
-        self._plane.counters.cut_off += 1
+        self._context.counters.cut_off += 1
         self.close()
 
     def _fail(self, error: KvorumError) -> None:
         """Send a fatal error, then close the connection."""
-        if self._closed or self._ends_s is not None:
+        if self._closed or self._close_at_s is not None:
             self.close()
             return
-        self._ends_s = self._time() + GOODBYE_S
-        self._give_back()
-        self._plane.counters.failed(error)
-        self._outbox.push(Outgoing(refusal(self._plane.role, 0, error, is_fatal=True)))
+        self._close_at_s = self._time() + CLOSE_GRACE_S
+        self._release()
+        self._context.counters.failed(error)
+        self._outbox.push(OutgoingFrame(error_frame(self._context.role, 0, error, is_fatal=True)))
         self._watch.read(on=True)
         self._guarded(lambda: None)
 
-    def _say_goodbye(self) -> None:
+    def _half_close(self) -> None:
         """Half-close so that the peer reads the error; closing with unread input would drop it."""
         self._watch.write(on=False)
         self._channel.finish()
 
-    def _give_back(self) -> None:
-        if self._incoming is not None:
-            self._incoming.abort()
-            self._incoming = None
+    def _release(self) -> None:
+        if self._receiver is not None:
+            self._receiver.abort()
+            self._receiver = None
         self._tasks.close()
-        self._desk.close()
+        self._handler.close()
 
     def close(self) -> None:
         """Close the connection and release everything that its client held."""
@@ -580,7 +592,7 @@ class Connection:
             return
         self._watch.end()
         self._closed = True
-        self._give_back()
+        self._release()
         self._outbox.close()
         self._channel.close()
         self._on_close(self)

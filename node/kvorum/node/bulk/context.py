@@ -11,8 +11,8 @@ from typing import Any, Final, TypeAlias
 
 from kvorum.core.busy_poll import Polling
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.limits import Bound, Granted, Tenants
-from kvorum.node.bulk.outbox import LENT_BYTES_MAX, Counters, Loans
+from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
+from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
 from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
@@ -27,39 +27,39 @@ Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
 SCRATCH_BYTES = 256 << 10
 
 
-class Vigil:
+class BusyPoller:
     """Busy-polls the event loop for up to `poll_s` after a request, to avoid wake-up latency.
 
     A pending `call_soon` callback makes the loop poll without blocking. `kvorum.core.busy_poll`
     decides when this is worth the CPU.
     """
 
-    __slots__ = ("_call_soon", "_lasts", "_polling")
+    __slots__ = ("_active", "_call_soon", "_polling")
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object], poll_s: float) -> None:
         self._call_soon = call_soon
         self._polling = Polling(poll_s)
-        self._lasts = False
+        self._active = False
 
-    def news(self) -> None:
+    def on_request(self) -> None:
         """Record a handled request and start or extend polling."""
         polling = self._polling
-        if self._lasts:
+        if self._active:
             polling.came()
         begins = polling.begin(_now())
-        if begins and not self._lasts:
-            self._lasts = True
-            self._call_soon(self._look)
+        if begins and not self._active:
+            self._active = True
+            self._call_soon(self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._polling.goes_on(_now()):
-            self._call_soon(self._look)
+            self._call_soon(self._poll)
         else:
-            self._lasts = False
+            self._active = False
 
 
 @dataclass(slots=True)
-class Plane:
+class ServerContext:
     """Dependencies, limits and counters shared by all connections.
 
     Attributes:
@@ -79,54 +79,54 @@ class Plane:
     role: Role
     settings: BulkSettings
     board: LeaseBoard | None
-    movers: Executor
+    copy_pool: Executor
     promote: Promote | None
-    granted: Granted
-    staged: Bound
+    granted: GrantLimit
+    staged: ByteLimit
     counters: Counters = field(default_factory=Counters)
     scratch: memoryview = field(default_factory=lambda: memoryview(bytearray(SCRATCH_BYTES)))
-    late: set[asyncio.Future[Any]] = field(default_factory=set)
-    loans: Loans = field(init=False)
-    tenants: Tenants = field(init=False)
-    vigil: Vigil = field(init=False)
+    background: set[asyncio.Future[Any]] = field(default_factory=set)
+    pins: SendfilePins = field(init=False)
+    tenants: TenantConnections = field(init=False)
+    poller: BusyPoller = field(init=False)
     _readers: dict[int, str] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
-        limit = min(LENT_BYTES_MAX, self.arena.capacity // 8)
-        self.loans = Loans(self._let_go, limit, self._end)
-        self.tenants = Tenants(self.settings.connections_max)
-        self.vigil = Vigil(self.loop.call_soon, self.settings.poll_s)
+        limit = min(PINNED_BYTES_MAX, self.arena.capacity // 8)
+        self.pins = SendfilePins(self._uncharge, limit, self._end)
+        self.tenants = TenantConnections(self.settings.connections_max)
+        self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 
     def end_turn(self) -> None:
         """Run deferred engine work and start busy-polling."""
         self.driver.catch_up()
-        self.vigil.news()
+        self.poller.on_request()
 
     def begin_read(self, tenant: str, grant_id: int, size: int) -> None:
         """Charge a read grant to a tenant until `end_read`."""
         if grant_id:
             self._readers[grant_id] = tenant
-            self.granted.take(tenant, size)
+            self.granted.acquire(tenant, size)
 
     def end_read(self, grant_id: int, size: int) -> None:
         """Release a read grant of `size` bytes."""
-        self._let_go(grant_id, size)
+        self._uncharge(grant_id, size)
         self.driver.tell(EndRead(grant_id))
 
-    def _let_go(self, grant_id: int, size: int) -> None:
-        self.granted.give(self._readers.pop(grant_id), size)
+    def _uncharge(self, grant_id: int, size: int) -> None:
+        self.granted.release(self._readers.pop(grant_id), size)
 
     def _end(self, grant_id: int) -> None:
         self.driver.tell(EndRead(grant_id))
 
-    def keep(self, work: asyncio.Future[Any]) -> None:
+    def track(self, work: asyncio.Future[Any]) -> None:
         """Track work that may outlive its connection until it is done."""
-        self.late.add(work)
-        work.add_done_callback(self.late.discard)
+        self.background.add(work)
+        work.add_done_callback(self.background.discard)
 
 
 @dataclass(slots=True)
-class Space:
+class NamespaceHandle:
     """A namespace opened on one connection.
 
     Attributes:

@@ -12,11 +12,11 @@ from typing import Final
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.node.bulk.channel import Inbox
-from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import get_one
-from kvorum.node.bulk.handler import Desk
-from kvorum.node.bulk.outbox import Outbox, Outgoing
-from kvorum.node.bulk.shm import place_of
+from kvorum.node.bulk.handler import RequestHandler
+from kvorum.node.bulk.outbox import Outbox, OutgoingFrame
+from kvorum.node.bulk.shm import pack_location
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
@@ -27,35 +27,37 @@ _DESCRIBED: Final = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
 _LOCATED: Final = _DESCRIBED | bulk.LOCATE
 
 
-class Prompt:
+class FastPath:
     """Serves common requests directly from one connection's receive buffer."""
 
-    __slots__ = ("_clock", "_counters", "_desk", "_engine", "_inbox", "_outbox", "_plane")
+    __slots__ = ("_clock", "_context", "_counters", "_engine", "_handler", "_inbox", "_outbox")
 
-    def __init__(self, inbox: Inbox, desk: Desk, outbox: Outbox, plane: Plane) -> None:
+    def __init__(
+        self, inbox: Inbox, handler: RequestHandler, outbox: Outbox, context: ServerContext
+    ) -> None:
         self._inbox = inbox
-        self._desk = desk
+        self._handler = handler
         self._outbox = outbox
-        self._plane = plane
-        self._counters = plane.counters
-        self._clock = plane.driver.clock
-        self._engine = plane.driver.engine
+        self._context = context
+        self._counters = context.counters
+        self._clock = context.driver.clock
+        self._engine = context.driver.engine
 
-    def answer(self) -> bool:
+    def try_serve(self) -> bool:
         """Serve the buffered request if it qualifies; return whether it did.
 
         Raises:
             OSError: the connection failed.
         """
-        outbox, data = self._outbox, self._inbox.whole()
+        outbox, data = self._outbox, self._inbox.peek_frame()
         size = len(data)
         if size < bulk.HEADER_BYTES or outbox.frames:
             return False
         opcode = data[_OPCODE_AT]
         try:
             if opcode == _LOOKUP:
-                answer: bytes | Outgoing | None = self._look(data)
-            elif opcode == _GET and self._desk.may_begin():
+                answer: bytes | OutgoingFrame | None = self._lookup(data)
+            elif opcode == _GET and self._handler.may_begin():
                 answer = self._read(data)
             else:
                 return False
@@ -63,19 +65,19 @@ class Prompt:
             return False  # the general path reports the error
         if answer is None:
             return False
-        if outbox.lingers or outbox.lends:
-            outbox.hear()
-        if isinstance(answer, Outgoing):
+        if outbox.has_unacked or outbox.has_pins:
+            outbox.on_peer_frame()
+        if isinstance(answer, OutgoingFrame):
             outbox.push(answer)
         else:
-            outbox.say(answer)
+            outbox.send_now(answer)
         self._inbox.skip(size)
         self._counters.frames_in += 1
         return True
 
-    def _space(self, epoch: int, incarnation: int, handle: int, now_ms: int) -> Space | None:
+    def _ns(self, epoch: int, incarnation: int, handle: int, now_ms: int) -> NamespaceHandle | None:
         """Resolve a handle; None if it is unknown or the session, epoch or incarnation is stale."""
-        role, session = self._plane.role, self._desk.session
+        role, session = self._context.role, self._handler.session
         if (
             session is None
             or now_ms >= session.expires_ms
@@ -83,53 +85,53 @@ class Prompt:
             or (incarnation and incarnation != role.incarnation)
         ):
             return None
-        return self._desk.spaces.get(handle)
+        return self._handler.handles.get(handle)
 
-    def _read(self, frame: memoryview) -> Outgoing | None:
+    def _read(self, frame: memoryview) -> OutgoingFrame | None:
         """Return the response to a single-part GET, or None to fall back."""
         asked = fast_requests.usual_get(frame)
         if asked is None:
             return None
         request_id, epoch, incarnation, handle, reading = asked
-        space = self._space(epoch, incarnation, handle, self._clock.now_ms())
-        return None if space is None else get_one(self._plane, space, reading, request_id)
+        ns = self._ns(epoch, incarnation, handle, self._clock.now_ms())
+        return None if ns is None else get_one(self._context, ns, reading, request_id)
 
-    def _look(self, frame: memoryview) -> bytes | None:
+    def _lookup(self, frame: memoryview) -> bytes | None:
         """Return the response to a LOOKUP, or None to fall back."""
         asked = fast_requests.usual_lookup(frame)
         if asked is None:
             return None
         flags, request_id, epoch, incarnation, handle, keys, lease_ms = asked
         now_ms = self._clock.now_ms()
-        space = self._space(epoch, incarnation, handle, now_ms)
-        if space is None:
+        ns = self._ns(epoch, incarnation, handle, now_ms)
+        if ns is None:
             return None
         if len(keys) == 1 and flags & bulk.DESCRIBE:
-            found = self._find(space, keys[0], lease_ms, flags, now_ms)
+            found = self._find(ns, keys[0], lease_ms, flags, now_ms)
             if found is not None:
-                role, (flags, body) = self._plane.role, found
+                role, (flags, body) = self._context.role, found
                 return bulk.pack_plain(
                     _LOOKUP, flags, request_id, role.epoch, role.incarnation, 0, 1, 0, 0, body
                 )
-        return self._desk.found(space, keys, lease_ms, flags, request_id)
+        return self._handler.lookup(ns, keys, lease_ms, flags, request_id)
 
     def _find(
-        self, space: Space, key: bytes, lease_ms: int, flags: int, now_ms: int
+        self, ns: NamespaceHandle, key: bytes, lease_ms: int, flags: int, now_ms: int
     ) -> tuple[int, bytes] | None:
         """Return the response flags and body for one resident block, or None."""
-        role = self._plane.role
+        role = self._context.role
         slot = slot_of(key)
         if role.shards[slot] != role.shard or role.behind_since_ms:
             return None
-        found = self._engine.find(space.namespace, space.fingerprint_digest, key, lease_ms, now_ms)
+        found = self._engine.find(ns.namespace, ns.fingerprint_digest, key, lease_ms, now_ms)
         if found is None:
             return None
         span, until_ms = found
         left_ms = until_ms - now_ms if until_ms else 0
         body = fast_requests.pack_present(role.shard, span[1], span[4], left_ms, until_ms)
-        board = self._plane.board
-        if flags & bulk.LOCATE and board is not None and self._desk.views is not None:
-            place = place_of(board, span)
+        board = self._context.board
+        if flags & bulk.LOCATE and board is not None and self._handler.views is not None:
+            place = pack_location(board, span)
             if place:
                 self._engine.count_read(slot)
                 return _LOCATED, body + place

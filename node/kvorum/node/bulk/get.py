@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from kvorum.node.bulk.context import Plane, Space
-from kvorum.node.bulk.outbox import STEP_BYTES, Outgoing, Run
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
+from kvorum.node.bulk.outbox import STEP_BYTES, OutgoingFrame, Run
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -39,7 +39,7 @@ _NEW_PART: Final = partial(tuple.__new__, bulk.Part)
 _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
-class Batch(NamedTuple):
+class GrantedParts(NamedTuple):
     """Consecutive items under one read grant.
 
     Attributes:
@@ -53,65 +53,65 @@ class Batch(NamedTuple):
     parts: list[bulk.Part]
 
 
-_NEW_BATCH: Final = partial(tuple.__new__, Batch)
+_NEW_BATCH: Final = partial(tuple.__new__, GrantedParts)
 
 
-class Read:
+class BatchRead:
     """Obtains read grants for the items of one GET, VIEW or REPORT."""
 
-    def __init__(self, plane: Plane, space: Space, reading: bulk.Reading) -> None:
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading) -> None:
         self.items = reading.items
-        self._plane = plane
-        self._space = space
-        self._lease_broken = reading.lease_incarnation not in (0, plane.role.incarnation)
+        self._context = context
+        self._ns = ns
+        self._lease_broken = reading.lease_incarnation not in (0, context.role.incarnation)
 
-    def guess(self, items_max: int) -> int:
+    def estimate_count(self, items_max: int) -> int:
         """Estimate how many items fill one response frame, from the last part's size."""
-        return max(1, min(items_max, _BYTES // self._space.part_bytes))
+        return max(1, min(items_max, _BYTES // self._ns.part_bytes))
 
-    def begin(self, start: int, count: int, bytes_max: int) -> Generator[Step, None, Batch]:
+    def begin(self, start: int, count: int, bytes_max: int) -> Generator[Step, None, GrantedParts]:
         """Grant up to `count` items of about `bytes_max` in total, promoting cold blocks.
 
         Raises:
             KvorumError: the engine or the grant limit rejects the read, or a frame range is
                 invalid.
         """
-        plane = self._plane
+        context = self._context
         asked = self.items[start : start + count]
-        grant_id, answers = self._ask(asked)
+        grant_id, answers = self._request(asked)
         cold = [answer.key for answer in answers if type(answer) is Cold]
-        if cold and plane.promote is not None:
-            self._give_up(grant_id)
-            yield from _promoted(plane, self._space, cold)
-            grant_id, answers = self._ask(asked)
-        kept = _kept(answers, bytes_max)
+        if cold and context.promote is not None:
+            self._end_read(grant_id)
+            yield from _promote(context, self._ns, cold)
+            grant_id, answers = self._request(asked)
+        kept = _count_fitting(answers, bytes_max)
         if kept < len(asked):  # larger than estimated
-            self._give_up(grant_id)
+            self._end_read(grant_id)
             asked = asked[:kept]
-            grant_id, answers = self._ask(asked)
+            grant_id, answers = self._request(asked)
         granted = sum([answer.size for answer in answers if type(answer) is PartSpan])
         try:
-            plane.granted.check_for(self._space.namespace.tenant, granted)
+            context.granted.check_for(self._ns.namespace.tenant, granted)
             parts = [
                 self._part(start + index, item, answer)
                 for index, (item, answer) in enumerate(zip(asked, answers, strict=True))
             ]
         except BaseException:
-            self._give_up(grant_id)
+            self._end_read(grant_id)
             raise
-        plane.begin_read(self._space.namespace.tenant, grant_id, granted)
-        return Batch(grant_id, granted, parts)
+        context.begin_read(self._ns.namespace.tenant, grant_id, granted)
+        return GrantedParts(grant_id, granted, parts)
 
-    def _give_up(self, grant_id: int) -> None:
+    def _end_read(self, grant_id: int) -> None:
         if grant_id:
-            self._plane.driver.tell(EndRead(grant_id))
+            self._context.driver.tell(EndRead(grant_id))
 
-    def _ask(self, asked: Sequence[bulk.GetItem]) -> tuple[int, list[PartSpan | Miss | Cold]]:
-        owns = self._plane.role.owns
+    def _request(self, asked: Sequence[bulk.GetItem]) -> tuple[int, list[PartSpan | Miss | Cold]]:
+        owns = self._context.role.owns
         ours = [item[:3] for item in asked if owns(item[3])]
-        event = BeginReadBatch(self._space.namespace, self._space.fingerprint_digest, ours)
+        event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours)
         try:
-            grant_id, answers = self._plane.driver.tell(event)
+            grant_id, answers = self._context.driver.tell(event)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
@@ -124,7 +124,7 @@ class Read:
     def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
         if type(answer) is PartSpan:
             offset, size, sizes, checksums, group, codec = answer
-            self._space.part_bytes = size
+            self._ns.part_bytes = size
             if item.frame_begin or item.frame_end:
                 return _range(index, item, answer)
             return bulk.Part(0, codec, group, offset, size, sizes, checksums)
@@ -134,7 +134,7 @@ class Read:
         return bulk.Part(int(miss))
 
 
-def _kept(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
+def _count_fitting(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
     """Return how many leading answers fit in `bytes_max`; at least 1."""
     size = 0
     for index, answer in enumerate(answers):
@@ -145,13 +145,13 @@ def _kept(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
     return len(answers)
 
 
-def _promoted(plane: Plane, space: Space, keys: Sequence[bytes]) -> Job:
+def _promote(context: ServerContext, ns: NamespaceHandle, keys: Sequence[bytes]) -> Job:
     """Wait for the promotion of cold blocks; those that fail become misses."""
-    if plane.promote is None:
+    if context.promote is None:
         return
-    work = plane.promote(space.namespace, list(dict.fromkeys(keys)))
-    task = asyncio.ensure_future(work, loop=plane.loop)
-    plane.keep(task)
+    work = context.promote(ns.namespace, list(dict.fromkeys(keys)))
+    task = asyncio.ensure_future(work, loop=context.loop)
+    context.track(task)
     yield task
     error = task.exception() if not task.cancelled() else None
     if error is not None and not isinstance(error, KvorumError):
@@ -175,16 +175,16 @@ def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
     return bulk.Part(0, span.codec, span.group, offset, sum(sizes), sizes, checksums)
 
 
-def get(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Job:
+def get(context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int) -> Job:
     """Serve GET in frames of up to 64 items and about 8 MiB, each with its own grant."""
-    read = Read(plane, space, reading)
+    read = BatchRead(context, ns, reading)
     start, total = 0, len(read.items)
     while start < total:
-        batch = yield from read.begin(start, read.guess(_ITEMS), _BYTES)
+        batch = yield from read.begin(start, read.estimate_count(_ITEMS), _BYTES)
         parts = batch.parts
         end = start + len(parts)
         head = reply(
-            plane.role,
+            context.role,
             _GET,
             request_id,
             bulk.pack_parts(bulk.Parts(start, 0, 0, 0, 0, parts)),
@@ -192,83 +192,93 @@ def get(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> J
             count=len(parts),
             payload_bytes=sum([part.size for part in parts]),
         )
-        plane.counters.items_read += len(parts)
+        context.counters.items_read += len(parts)
         start = end
-        yield Outgoing(head, _runs(parts), batch.grant_id, batch.granted, is_last=end == total)
+        yield OutgoingFrame(head, _runs(parts), batch.grant_id, batch.granted, is_last=end == total)
 
 
-def begin_one(plane: Plane, space: Space, reading: bulk.Reading) -> Batch | None:
+def begin_one(
+    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading
+) -> GrantedParts | None:
     """Fast path of `BatchRead.begin` for one whole part; raises as it does.
 
     Returns None, without side effects, for a frame range, a cold block, a foreign slot or a stale
     lease.
     """
     key, part, group, slot, begin, end = reading.items[0]
-    role = plane.role
+    role = context.role
     is_plain = not begin and not end and role.shards[slot] == role.shard
     if not is_plain or reading.lease_incarnation not in (0, role.incarnation):
         return None
-    driver, item = plane.driver, (key, part, group)
-    digest, now_ms = space.fingerprint_digest, driver.clock.now_ms()
-    granted = driver.engine.read(space.namespace, digest, item, now_ms)
+    driver, item = context.driver, (key, part, group)
+    digest, now_ms = ns.fingerprint_digest, driver.clock.now_ms()
+    granted = driver.engine.read(ns.namespace, digest, item, now_ms)
     if granted is None:
-        grant_id, (answer,) = driver.tell(BeginReadBatch(space.namespace, digest, (item,)))
+        grant_id, (answer,) = driver.tell(BeginReadBatch(ns.namespace, digest, (item,)))
         if type(answer) is not PartSpan:
-            return Batch(0, 0, [bulk.Part(int(answer))]) if isinstance(answer, Miss) else None
+            return (
+                GrantedParts(0, 0, [bulk.Part(int(answer))]) if isinstance(answer, Miss) else None
+            )
         granted = grant_id, answer
     grant_id, (offset, size, sizes, checksums, group, codec) = granted
     try:
-        plane.granted.check_for(space.namespace.tenant, size)
+        context.granted.check_for(ns.namespace.tenant, size)
     except KvorumError:
-        plane.driver.tell(EndRead(grant_id))
+        context.driver.tell(EndRead(grant_id))
         raise
-    plane.begin_read(space.namespace.tenant, grant_id, size)
-    space.part_bytes = size
+    context.begin_read(ns.namespace.tenant, grant_id, size)
+    ns.part_bytes = size
     made = _NEW_PART((0, codec, group, offset, size, sizes, checksums))
     return _NEW_BATCH((grant_id, size, [made]))
 
 
-def get_one(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Outgoing | None:
+def get_one(
+    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int
+) -> OutgoingFrame | None:
     """Return the response to a single-part GET, or None if `begin_one` does not apply."""
-    batch = begin_one(plane, space, reading)
+    batch = begin_one(context, ns, reading)
     if batch is None:
         return None
     grant_id, granted, parts = batch
     body = fast_requests.pack_part(parts[0]) or bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
-    head = reply(plane.role, _GET, request_id, body, count=1, payload_bytes=granted)
-    plane.counters.items_read += 1
+    head = reply(context.role, _GET, request_id, body, count=1, payload_bytes=granted)
+    context.counters.items_read += 1
     runs = ((parts[0].offset, granted),) if granted else ()
-    return Outgoing(head, runs, grant_id, granted)
+    return OutgoingFrame(head, runs, grant_id, granted)
 
 
-def report(plane: Plane, space: Space, reading: bulk.Reading, request_id: int) -> Job:
+def report(
+    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int
+) -> Job:
     """Serve REPORT: verify each whole part and drop those that are corrupt."""
     whole = [item._replace(frame_begin=0, frame_end=0) for item in reading.items]
-    read = Read(plane, space, reading._replace(items=whole))
+    read = BatchRead(context, ns, reading._replace(items=whole))
     dropped = []
     for index, item in enumerate(whole):
         batch = yield from read.begin(index, 1, _BYTES)
         part = batch.parts[0]
         try:
-            is_wrong = not part.miss and not (yield from _intact(plane, part))
+            is_wrong = not part.miss and not (yield from _verify(context, part))
             if is_wrong:
-                plane.counters.reports_confirmed += 1
-                event = CorruptPart(space.namespace, item.key, item.part, part.group, part.offset)
-                is_wrong = plane.driver.tell(event)
+                context.counters.reports_confirmed += 1
+                event = CorruptPart(ns.namespace, item.key, item.part, part.group, part.offset)
+                is_wrong = context.driver.tell(event)
         finally:
             if batch.grant_id:
-                plane.end_read(batch.grant_id, batch.granted)
-        plane.counters.reports += 1
+                context.end_read(batch.grant_id, batch.granted)
+        context.counters.reports += 1
         dropped.append(is_wrong)
     body = bulk.pack_verdicts(dropped)
-    yield Outgoing(reply(plane.role, bulk.Opcode.REPORT, request_id, body, count=len(dropped)))
+    yield OutgoingFrame(
+        reply(context.role, bulk.Opcode.REPORT, request_id, body, count=len(dropped))
+    )
 
 
-def _intact(plane: Plane, part: bulk.Part) -> Generator[Step, None, bool]:
+def _verify(context: ServerContext, part: bulk.Part) -> Generator[Step, None, bool]:
     """Return whether a part in the arena matches its checksums."""
     sums, end = FrameSums(part.frame_sizes), part.offset + part.size
     for at in range(part.offset, end, STEP_BYTES):
-        sums.update(plane.arena.view(at, min(STEP_BYTES, end - at)))
+        sums.update(context.arena.view(at, min(STEP_BYTES, end - at)))
         if end - at >= STEP_BYTES:
             yield None
     return sums.packed == part.frame_crc32c

@@ -18,23 +18,23 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
-from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.put import Put, Single, Writing
+from kvorum.node.bulk.outbox import OutgoingFrame
+from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, SinglePutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
-from kvorum.node.bulk.shm import places_of, read_only
-from kvorum.node.bulk.staging import Staging, commit, commit_one
-from kvorum.node.bulk.strong_put import Handing, hand_over
-from kvorum.node.bulk.view import Views, view, view_one
+from kvorum.node.bulk.shm import pack_locations, read_only
+from kvorum.node.bulk.staging import StagingBuffer, commit, commit_one
+from kvorum.node.bulk.strong_put import StrongPutForwarder, forward_commit
+from kvorum.node.bulk.view import ViewLeases, view, view_one
 from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
-Answer: TypeAlias = "bytes | Outgoing | Job | Put | Single | None"
+Response: TypeAlias = "bytes | Outgoing | Job | Put | Single | None"
 """A response, a job that produces one, a receiver for the payload, or None for no response."""
 
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Answer]"
@@ -47,7 +47,7 @@ _MODES: Final = tuple(LookupMode)
 _PUT: Final = int(bulk.Opcode.PUT)
 
 
-class Desk:
+class RequestHandler:
     """Serves the requests of one connection.
 
     Attributes:
@@ -58,17 +58,22 @@ class Desk:
     """
 
     def __init__(
-        self, plane: Plane, handing: Handing | None, may_begin: Callable[[], bool], *, shares: bool
+        self,
+        context: ServerContext,
+        forwarder: StrongPutForwarder | None,
+        may_begin: Callable[[], bool],
+        *,
+        shares: bool,
     ) -> None:
         self.session: Session | None = None
-        self._is_gone = False
-        self._plane = plane
-        self._handing = handing
+        self._closed = False
+        self._context = context
+        self._forwarder = forwarder
         self.may_begin = may_begin
-        board = plane.board if shares else None
-        self.views = None if board is None else Views(plane, board)
-        self._staging: Staging | None = None
-        self.spaces: dict[int, Space] = {}
+        board = context.board if shares else None
+        self.views = None if board is None else ViewLeases(context, board)
+        self._staging: StagingBuffer | None = None
+        self.handles: dict[int, NamespaceHandle] = {}
         serve: dict[int, _Serve] = {
             bulk.Opcode.AUTH: self._auth,
             bulk.Opcode.OPEN: self._open,
@@ -84,7 +89,7 @@ class Desk:
         }
         self._serve = {int(opcode): one for opcode, one in serve.items()}
 
-    def handle(self, header: bulk.Header, body: memoryview) -> Answer:
+    def handle(self, header: bulk.Header, body: memoryview) -> Response:
         """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
         serve = self._serve.get(header.opcode)
         if serve is None or header.flags & bulk.REPLY:
@@ -93,7 +98,7 @@ class Desk:
                 field="header.opcode",
                 limit=f"version {bulk.VERSION}",
             )
-        self._plane.role.check(header.epoch, header.incarnation)
+        self._context.role.check(header.epoch, header.incarnation)
         if header.payload_bytes and header.opcode != _PUT:
             bulk.check_payload(header, 0)
         return serve(header, body)
@@ -101,7 +106,7 @@ class Desk:
     def is_tight(self) -> bool:
         """Whether the tenant or the node is within one response frame of its grant limit."""
         tenant = "" if self.session is None else self.session.tenant
-        return self._plane.granted.is_tight(tenant, limits.BULK_REPLY_BYTES)
+        return self._context.granted.is_tight(tenant, limits.BULK_REPLY_BYTES)
 
     def close(self) -> None:
         """Release everything that the client held."""
@@ -110,14 +115,14 @@ class Desk:
         if self._staging is not None:
             self._staging.close()
             self._staging = None
-        if self.session is not None and not self._is_gone:
-            self._plane.tenants.leave(self.session.tenant)
-        self._is_gone = True
+        if self.session is not None and not self._closed:
+            self._context.tenants.leave(self.session.tenant)
+        self._closed = True
 
-    def _auth(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _auth(self, header: bulk.Header, body: memoryview) -> Response:
         auth = bulk.parse_auth(body)
-        plane, role, settings = self._plane, self._plane.role, self._plane.settings
-        session = plane.sessions.find(auth.token)
+        context, role, settings = self._context, self._context.role, self._context.settings
+        session = context.sessions.find(auth.token)
         if session is None:
             raise UnauthenticatedError(
                 "unknown or expired session",
@@ -134,27 +139,27 @@ class Desk:
         if self.session is not None and self.session.tenant != session.tenant:
             raise UnauthenticatedError("session belongs to another tenant", field="session")
         if self.session is None:
-            plane.tenants.enter(session.tenant)
+            context.tenants.enter(session.tenant)
         self.session = session
-        board = plane.board if self.views is not None else None
+        board = context.board if self.views is not None else None
         welcome = bulk.Welcome(
-            session_ms=max(session.expires_ms - plane.driver.clock.now_ms(), 0),
+            session_ms=max(session.expires_ms - context.driver.clock.now_ms(), 0),
             requests_max=settings.requests_max,
             handles_max=settings.handles_max,
             board_slots=0 if board is None else board.size,
-            arena_bytes=0 if board is None else plane.arena.capacity,
+            arena_bytes=0 if board is None else context.arena.capacity,
             stage_bytes_max=0 if board is None else settings.staging_bytes_max,
             part_bytes_max=settings.part_bytes_max,
             node=role.name,
             zone=role.zone,
         )
-        files = () if board is None else (read_only(plane.arena.file), board.descriptor())
+        files = () if board is None else (read_only(context.arena.file), board.descriptor())
         return self._with_files(header, bulk.pack_welcome(welcome), files, bulk.TRAILER | bulk.MODE)
 
-    def _open(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _open(self, header: bulk.Header, body: memoryview) -> Response:
         opening = bulk.parse_open(body)
-        limit = self._plane.settings.handles_max
-        if len(self.spaces) >= limit:
+        limit = self._context.settings.handles_max
+        if len(self.handles) >= limit:
             raise OverloadedError(
                 f"too many open namespaces: {limit}", field="bulk.handles_max", limit=f"{limit}"
             )
@@ -162,17 +167,17 @@ class Desk:
             raise UnauthenticatedError(
                 "connection is not authenticated", field="session", hint="send AUTH first"
             )
-        handle = len(self.spaces) + 1
+        handle = len(self.handles) + 1
         namespace = NamespaceId(self.session.tenant, opening.name)
-        self.spaces[handle] = Space(namespace, opening.fingerprint_digest)
-        return reply(self._plane.role, header.opcode, header.request_id, handle=handle)
+        self.handles[handle] = NamespaceHandle(namespace, opening.fingerprint_digest)
+        return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
-    def _lookup(self, header: bulk.Header, body: memoryview) -> Answer:
-        space = self._space(header)
+    def _lookup(self, header: bulk.Header, body: memoryview) -> Response:
+        ns = self._ns(header)
         keys, lease_ms = bulk.parse_lookup(header, body)
         count, flags = header.count, header.flags
         serve = partial(
-            self.found, space, keys[:count], lease_ms, flags, header.request_id, keys[count:]
+            self.lookup, ns, keys[:count], lease_ms, flags, header.request_id, keys[count:]
         )
         if not (flags & bulk.QUIET and flags & bulk.MODE):
             return serve()
@@ -180,9 +185,9 @@ class Desk:
             serve()
         return None
 
-    def found(
+    def lookup(
         self,
-        space: Space,
+        ns: NamespaceHandle,
         keys: tuple[bytes, ...],
         lease_ms: int,
         flags: int,
@@ -190,11 +195,11 @@ class Desk:
         successors: tuple[bytes, ...] = (),
     ) -> bytes:
         """Return the response to a LOOKUP; raise `KvorumError` to reject it."""
-        driver, role = self._plane.driver, self._plane.role
+        driver, role = self._context.driver, self._context.role
         mode = _MODES[(flags & bulk.MODE) >> bulk.MODE_SHIFT]
         describe = flags & bulk.DESCRIBE if mode <= LookupMode.PEEK else 0
         locate = bool(describe and flags & bulk.LOCATE and self.views is not None)
-        segment = space.segment_blocks or self._segment_blocks(space)
+        segment = ns.segment_blocks or self._segment_blocks(ns)
         count, mine = len(keys), role.shard
         if count <= segment:  # a single segment has a single shard
             shards = [role.shards[slot_of(keys[0])]] * count
@@ -204,8 +209,8 @@ class Desk:
             owned = tuple([shard == mine for shard in shards])
         found = driver.tell(
             Lookup(
-                space.namespace,
-                space.fingerprint_digest,
+                ns.namespace,
+                ns.fingerprint_digest,
                 keys,
                 owned,
                 lease_ms,
@@ -220,7 +225,7 @@ class Desk:
             left_ms = max(until_ms - driver.clock.now_ms(), 0)
         states = _states(found, shards, owned) if describe else []
         told = bulk.pack_found(bulk.Found(found.present, left_ms, until_ms, states))
-        places = places_of(self._plane.board, found.spans) if found.spans else b""
+        places = pack_locations(self._context.board, found.spans) if found.spans else b""
         if places:
             told, describe = told + places, describe | bulk.LOCATE
         return reply(
@@ -233,108 +238,110 @@ class Desk:
             staleness_ms=role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0,
         )
 
-    def _segment_blocks(self, space: Space) -> int:
+    def _segment_blocks(self, ns: NamespaceHandle) -> int:
         """Return the blocks per segment, caching it in the handle if the fingerprint matches."""
-        record = self._plane.driver.namespace(space.namespace)
+        record = self._context.driver.namespace(ns.namespace)
         segment = blocks_per_segment(record.fingerprint.block_tokens)
-        if record.fingerprint.digest() == space.fingerprint_digest:
-            space.segment_blocks = segment
-            space.namespace = record.id  # the engine's dict lookup then matches by identity
+        if record.fingerprint.digest() == ns.fingerprint_digest:
+            ns.segment_blocks = segment
+            ns.namespace = record.id  # the engine's dict lookup then matches by identity
         return segment
 
-    def _get(self, header: bulk.Header, body: memoryview) -> Answer:
-        space = self._space(header)
+    def _get(self, header: bulk.Header, body: memoryview) -> Response:
+        ns = self._ns(header)
         if header.count == 1 and self.may_begin():
             one = fast_requests.read_one(body)
-            answer = None if one is None else get_one(self._plane, space, one, header.request_id)
+            answer = None if one is None else get_one(self._context, ns, one, header.request_id)
             if answer is not None:
                 return answer
-        return get(self._plane, space, bulk.parse_read(header, body), header.request_id)
+        return get(self._context, ns, bulk.parse_read(header, body), header.request_id)
 
-    def _report(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _report(self, header: bulk.Header, body: memoryview) -> Response:
         reading = bulk.parse_read(header, body)
-        return report(self._plane, self._space(header), reading, header.request_id)
+        return report(self._context, self._ns(header), reading, header.request_id)
 
-    def _view(self, header: bulk.Header, body: memoryview) -> Answer:
-        views, plane, number = self.views, self._plane, header.request_id
+    def _view(self, header: bulk.Header, body: memoryview) -> Response:
+        views, context, number = self.views, self._context, header.request_id
         if views is None:
-            raise _no_sharing("VIEW")
-        space = self._space(header)
+            raise _no_shared_memory("VIEW")
+        ns = self._ns(header)
         if header.count == 1 and self.may_begin():
             one = fast_requests.read_one(body)
-            answer = None if one is None else view_one(plane, views, space, one, number)
+            answer = None if one is None else view_one(context, views, ns, one, number)
             if answer is not None:
                 return answer
-        return view(plane, views, space, bulk.parse_read(header, body), number)
+        return view(context, views, ns, bulk.parse_read(header, body), number)
 
-    def _release(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _release(self, header: bulk.Header, body: memoryview) -> Response:
         if self.views is None:
-            raise _no_sharing("RELEASE")
+            raise _no_shared_memory("RELEASE")
         for lease in bulk.parse_release(header, body):
             self.views.release(lease)
         return None
 
-    def _put(self, header: bulk.Header, body: memoryview) -> Answer:
-        space = self._space(header)
+    def _put(self, header: bulk.Header, body: memoryview) -> Response:
+        ns = self._ns(header)
         storing = _storing(header, body)
         if header.flags & bulk.TRAILER:
             bulk.check_payload(header, storing.size + _trailer_bytes(storing))
-            return Single(self._plane, space, storing, is_trailed=True)
+            return SinglePutReceiver(self._context, ns, storing, has_trailer=True)
         bulk.check_payload(header, storing.size)
         if header.count == 1:
-            return Single(self._plane, space, storing)
-        return Put(Writing(self._plane, space, storing), storing.size, self._plane.scratch)
+            return SinglePutReceiver(self._context, ns, storing)
+        return BatchPutReceiver(
+            BatchWrite(self._context, ns, storing), storing.size, self._context.scratch
+        )
 
-    def _stage(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _stage(self, header: bulk.Header, body: memoryview) -> Response:
         size = bulk.parse_stage(body)
         if self.views is None:
-            raise _no_sharing("STAGE")
+            raise _no_shared_memory("STAGE")
         if self._staging is not None:
             self._staging.close()
             self._staging = None
-        self._staging = Staging(self._plane, size)
+        self._staging = StagingBuffer(self._context, size)
         return self._with_files(header, bulk.pack_stage(size), (self._staging.descriptor(),))
 
-    def _commit(self, header: bulk.Header, body: memoryview) -> Answer:
-        space = self._space(header)
+    def _commit(self, header: bulk.Header, body: memoryview) -> Response:
+        ns = self._ns(header)
         storing = _storing(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
                 "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
             )
-        plane, number = self._plane, header.request_id
-        if self._handing is not None and self._is_strong(space):
-            return hand_over(plane, self._handing, self._staging, space, storing, header)
+        context, number = self._context, header.request_id
+        if self._forwarder is not None and self._is_strong(ns):
+            return forward_commit(context, self._forwarder, self._staging, ns, storing, header)
         if header.count == 1 and self.may_begin():
-            answer = commit_one(plane, self._staging, space, storing, number)
+            answer = commit_one(context, self._staging, ns, storing, number)
             if answer is not None:
                 return answer
-        return commit(plane, self._staging, Writing(plane, space, storing), number)
+        return commit(context, self._staging, BatchWrite(context, ns, storing), number)
 
-    def _is_strong(self, space: Space) -> bool:
-        record = self._plane.driver.engine.namespace(space.namespace)
+    def _is_strong(self, ns: NamespaceHandle) -> bool:
+        record = self._context.driver.engine.namespace(ns.namespace)
         return record is not None and record.policy.tier != EVENTUAL
 
-    def _ping(self, header: bulk.Header, body: memoryview) -> Answer:
+    def _ping(self, header: bulk.Header, body: memoryview) -> Response:
         data = bytes(body[:_PING_BYTES_MAX])
-        return reply(self._plane.role, header.opcode, header.request_id, data)
+        return reply(self._context.role, header.opcode, header.request_id, data)
 
-    def _space(self, header: bulk.Header) -> Space:
-        space = self.spaces.get(header.handle)
-        if space is None:
+    def _ns(self, header: bulk.Header) -> NamespaceHandle:
+        ns = self.handles.get(header.handle)
+        if ns is None:
             raise InvalidArgumentError(
                 f"unknown namespace handle {header.handle}",
                 field="header.handle",
                 hint="use a handle returned by OPEN",
             )
-        return space
+        return ns
 
     def _with_files(
         self, header: bulk.Header, body: bytes, files: tuple[int, ...], flags: int = 0
-    ) -> Outgoing:
+    ) -> OutgoingFrame:
         flags |= bulk.FDS if files else 0
-        head = reply(self._plane.role, header.opcode, header.request_id, body, flags=flags)
-        return Outgoing(head, files=files)
+        head = reply(self._context.role, header.opcode, header.request_id, body, flags=flags)
+        return OutgoingFrame(head, files=files)
 
 
 def _states(
@@ -372,7 +379,7 @@ def _trailer_bytes(storing: bulk.Storing) -> int:
     return len(first.frame_crc32c)
 
 
-def _no_sharing(verb: str) -> InvalidArgumentError:
+def _no_shared_memory(verb: str) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"{verb} requires shared memory, which this connection does not have",
         field="header.opcode",

@@ -15,7 +15,7 @@ _NAME: Final = "granted_bytes_max"
 
 
 @dataclass(slots=True)
-class Bound:
+class ByteLimit:
     """A limit on bytes held at one time; `name` is the setting reported in errors."""
 
     name: str
@@ -36,7 +36,7 @@ class Bound:
             )
 
 
-class Tenants:
+class TenantConnections:
     """Counts authenticated connections per tenant, so that no tenant takes all of them."""
 
     def __init__(self, connections_max: int) -> None:
@@ -62,7 +62,7 @@ class Tenants:
             del self._connections[tenant]
 
 
-class Granted(Bound):
+class GrantLimit(ByteLimit):
     """Limits the arena bytes held by reads, writes and views, in total and per tenant."""
 
     __slots__ = ("_of_tenant", "tenant_limit")
@@ -89,12 +89,12 @@ class Granted(Bound):
         of_tenant = self._of_tenant.get(tenant, 0)
         return self.held + size > self.limit or of_tenant + size > self.tenant_limit
 
-    def take(self, tenant: str, size: int) -> None:
+    def acquire(self, tenant: str, size: int) -> None:
         """Charge bytes to a tenant."""
         self.held += size
         self._of_tenant[tenant] = self._of_tenant.get(tenant, 0) + size
 
-    def give(self, tenant: str, size: int) -> None:
+    def release(self, tenant: str, size: int) -> None:
         """Release bytes charged to a tenant."""
         self.held -= size
         left = self._of_tenant.get(tenant, 0) - size

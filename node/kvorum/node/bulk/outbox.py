@@ -11,17 +11,17 @@ from typing import Final
 from kvorum.core.errors import KvorumError
 from kvorum.node.bulk.channel import Channel
 
-LENT_BYTES_MAX: Final = 64 << 20
+PINNED_BYTES_MAX: Final = 64 << 20
 STEP_BYTES: Final = 1 << 20
-LINGERING_BYTES_MAX: Final = 32 << 20
-TAKEN_BYTES_S_MIN: Final = 256 << 10
+UNACKED_BYTES_MAX: Final = 32 << 20
+READ_BYTES_PER_S_MIN: Final = 256 << 10
 """Minimum read rate; a client that trickles would otherwise hold memory indefinitely."""
 
 Run = tuple[int, int]
 """Offset and size of bytes in the arena."""
 
 
-class Loans:
+class SendfilePins:
     """Keeps acknowledged `sendfile` bytes valid until the peer has probably read them.
 
     Loopback TCP acknowledges bytes while the receive queue still refers to the arena. Reusing that
@@ -30,22 +30,22 @@ class Loans:
     """
 
     def __init__(
-        self, let_go: Callable[[int, int], None], limit: int, end_read: Callable[[int], None]
+        self, uncharge: Callable[[int, int], None], limit: int, end_read: Callable[[int], None]
     ) -> None:
         self.held = 0
-        self._let_go = let_go
+        self._uncharge = uncharge
         self._limit = limit
         self._end_read = end_read
 
-    def take(self, grant_id: int, size: int) -> bool:
+    def pin(self, grant_id: int, size: int) -> bool:
         """Move a grant from the grant limit to the pins; return False if they are full."""
         if self.held + size > self._limit:
             return False
-        self._let_go(grant_id, size)
+        self._uncharge(grant_id, size)
         self.held += size
         return True
 
-    def end(self, grant_id: int, size: int) -> None:
+    def unpin(self, grant_id: int, size: int) -> None:
         """Unpin a grant and end its read."""
         self.held -= size
         self._end_read(grant_id)
@@ -97,7 +97,7 @@ class Counters:
         self.errors[error.code.name] += 1
 
 
-class Outgoing:
+class OutgoingFrame:
     """A frame to send: header and body, arena ranges, descriptors and its read grant.
 
     `is_last` marks the final frame of a request.
@@ -138,38 +138,38 @@ class Outbox:
         channel: Channel,
         end_read: Callable[[int, int], None],
         counters: Counters,
-        loans: Loans | None = None,
+        pins: SendfilePins | None = None,
     ) -> None:
         self.waiting_bytes = 0
-        self.lingering_bytes = 0
+        self.unacked_bytes = 0
         self._channel = channel
         self._end_read = end_read
         self._counters = counters
-        self.frames: deque[Outgoing] = deque()
+        self.frames: deque[OutgoingFrame] = deque()
         self._sent = 0
         self._arrived = 0
-        self._lingering: deque[tuple[int, int, int]] = deque()
-        self._loans = loans
-        self._lent: deque[tuple[int, int]] = deque()
-        self._lent_long = 0
-        self._heard = self._lent_heard = 0
-        self.hears = False
+        self._unacked: deque[tuple[int, int, int]] = deque()
+        self._pins = pins
+        self._pinned: deque[tuple[int, int]] = deque()
+        self._pinned_old = 0
+        self._read_up_to = self._pinned_read = 0
+        self.needs_reap = False
         self._seen = (False, 0)
         self._seen_s = 0.0
         self._front: object = None
         self._front_s = 0.0
 
     @property
-    def lingers(self) -> bool:
+    def has_unacked(self) -> bool:
         """Whether any sent frame may be undelivered."""
-        return bool(self._lingering)
+        return bool(self._unacked)
 
-    def push(self, frame: Outgoing) -> None:
+    def push(self, frame: OutgoingFrame) -> None:
         """Queue a frame."""
         self.frames.append(frame)
         self.waiting_bytes += len(frame.head)
 
-    def say(self, head: bytes) -> None:
+    def send_now(self, head: bytes) -> None:
         """Send a frame without payload, immediately if the queue is empty; may raise `OSError`."""
         if not self.frames:
             try:
@@ -182,7 +182,7 @@ class Outbox:
                 self._counters.frames_out += 1
                 return
             head = head[count:]
-        self.push(Outgoing(head))
+        self.push(OutgoingFrame(head))
 
     def send(self, budget: int) -> int:
         """Send about `budget` bytes and return the unused budget.
@@ -219,46 +219,46 @@ class Outbox:
                 raise BlockingIOError
         return budget
 
-    def holds_enough(self, is_tight: Callable[[], bool]) -> bool:
+    def is_congested(self, is_tight: Callable[[], bool]) -> bool:
         """Return whether new reads must wait: too much is undelivered, or grants are scarce."""
-        if not self.lingering_bytes:
+        if not self.unacked_bytes:
             return False
-        return self.lingering_bytes > LINGERING_BYTES_MAX or is_tight()
+        return self.unacked_bytes > UNACKED_BYTES_MAX or is_tight()
 
     @property
-    def lends(self) -> bool:
+    def has_pins(self) -> bool:
         """Whether any delivered bytes are still pinned."""
-        return bool(self._lent)
+        return bool(self._pinned)
 
-    def hear(self) -> None:
+    def on_peer_frame(self) -> None:
         """Record a frame from the peer, which implies that it has read earlier responses.
 
         The grants are released by `reap`, after the response is sent.
         """
-        self._heard, self._lent_heard = self._sent, len(self._lent)
-        self.hears = True
+        self._read_up_to, self._pinned_read = self._sent, len(self._pinned)
+        self.needs_reap = True
 
-    def settle(self) -> bool:
+    def reap(self) -> bool:
         """End or pin the grants of delivered frames; return whether there was progress."""
-        self.hears = False
-        if self._lent_heard:
-            self._end_loans(self._lent_heard)
-        if not self._lingering:
+        self.needs_reap = False
+        if self._pinned_read:
+            self._unpin(self._pinned_read)
+        if not self._unacked:
             return False
         before, self._arrived = self._arrived, self._sent - self._channel.in_flight()
-        while self._lingering and self._lingering[0][0] <= self._arrived:
-            sent, grant_id, size = self._lingering.popleft()
-            self.lingering_bytes -= size
-            if sent <= self._heard or self._loans is None or not self._loans.take(grant_id, size):
+        while self._unacked and self._unacked[0][0] <= self._arrived:
+            sent, grant_id, size = self._unacked.popleft()
+            self.unacked_bytes -= size
+            if sent <= self._read_up_to or self._pins is None or not self._pins.pin(grant_id, size):
                 self._end_read(grant_id, size)
             else:
-                self._lent.append((grant_id, size))
+                self._pinned.append((grant_id, size))
         return self._arrived > before
 
     def expire(self) -> None:
         """Release the pins that existed at the previous call; called a few times per second."""
-        self._end_loans(self._lent_long)
-        self._lent_long = len(self._lent)
+        self._unpin(self._pinned_old)
+        self._pinned_old = len(self._pinned)
 
     def is_stuck(self, now_s: float, stall_s: float) -> bool:
         """Return whether the peer has stopped reading or reads too slowly; call periodically.
@@ -266,23 +266,23 @@ class Outbox:
         Incoming frames do not count as progress, or a client could hold memory indefinitely.
         """
         seen = (bool(self.frames), self._sent if self.frames else self._arrived)
-        if seen != self._seen or not (self.frames or self._lingering):
+        if seen != self._seen or not (self.frames or self._unacked):
             self._seen, self._seen_s = seen, now_s
         return now_s - self._seen_s > stall_s or self._is_slow(now_s, stall_s)
 
     def _is_slow(self, now_s: float, stall_s: float) -> bool:
         granted = 0
         front: object = None
-        if self._lingering:
-            front = self._lingering[0]
-            granted = self._lingering[0][2]
+        if self._unacked:
+            front = self._unacked[0]
+            granted = self._unacked[0][2]
         elif self.frames:
             front = self.frames[0]
             granted = self.frames[0].granted
         if front is not self._front:
             self._front, self._front_s = front, now_s
         is_held = front is not None and granted > 0
-        return is_held and now_s - self._front_s > stall_s + granted / TAKEN_BYTES_S_MIN
+        return is_held and now_s - self._front_s > stall_s + granted / READ_BYTES_PER_S_MIN
 
     def close(self) -> None:
         """End all reads, delivered or not."""
@@ -290,28 +290,28 @@ class Outbox:
             self._close_files(frame)
             if frame.grant_id:
                 self._end_read(frame.grant_id, frame.granted)
-        for _, grant_id, size in self._lingering:
+        for _, grant_id, size in self._unacked:
             self._end_read(grant_id, size)
-        self._end_loans(len(self._lent))
+        self._unpin(len(self._pinned))
         self.frames.clear()
-        self._lingering.clear()
-        self.waiting_bytes = self.lingering_bytes = 0
+        self._unacked.clear()
+        self.waiting_bytes = self.unacked_bytes = 0
 
-    def _end_loans(self, count: int) -> None:
-        if self._loans is not None:
+    def _unpin(self, count: int) -> None:
+        if self._pins is not None:
             for _ in range(count):
-                self._loans.end(*self._lent.popleft())
-            self._lent_long = max(self._lent_long - count, 0)
-            self._lent_heard = max(self._lent_heard - count, 0)
+                self._pins.unpin(*self._pinned.popleft())
+            self._pinned_old = max(self._pinned_old - count, 0)
+            self._pinned_read = max(self._pinned_read - count, 0)
 
-    def _end(self, frame: Outgoing) -> None:
+    def _end(self, frame: OutgoingFrame) -> None:
         self._counters.frames_out += 1
         if frame.grant_id:
-            self._lingering.append((self._sent, frame.grant_id, frame.granted))
-            self.lingering_bytes += frame.granted
+            self._unacked.append((self._sent, frame.grant_id, frame.granted))
+            self.unacked_bytes += frame.granted
 
     @staticmethod
-    def _close_files(frame: Outgoing) -> None:
+    def _close_files(frame: OutgoingFrame) -> None:
         for fd in frame.files:
             os.close(fd)
         frame.files = ()

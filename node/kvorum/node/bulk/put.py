@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
-from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     BeginWriteBatch,
@@ -32,7 +32,7 @@ from kvorum.v1 import bulk
 
 WINDOW_BYTES: Final = 4 << 20
 WINDOW_ITEMS: Final = 64
-PREPARED_BYTES_MIN: Final = 256 << 10
+EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
 """Smaller windows evict too few blocks to need `EvictAhead`."""
 
 CONDITIONS: Final = {
@@ -52,18 +52,18 @@ VIEWS_MAX: Final = 1_024
 _CRC: Final = struct.Struct("<I")
 
 
-class Writing:
+class BatchWrite:
     """Reserves and commits the items of one PUT or COMMIT, one window at a time.
 
     Attributes:
         views: the arena buffer of each accepted item in the open window, by item index.
     """
 
-    def __init__(self, plane: Plane, space: Space, storing: bulk.Storing) -> None:
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, storing: bulk.Storing) -> None:
         self.items = storing.items
         self.views: dict[int, memoryview] = {}
-        self._plane = plane
-        self._space = space
+        self._context = context
+        self._ns = ns
         self._storing = storing
         self._results: list[bulk.PutResult | None] = [None] * len(storing.items)
         self._grant_id = 0
@@ -85,21 +85,21 @@ class Writing:
         if len(asked) < end - start:
             size = sum([items[index].size for index in asked])
         try:
-            self._plane.granted.check_for(self._space.namespace.tenant, size)
+            self._context.granted.check_for(self._ns.namespace.tenant, size)
             self._begin(asked)
         except KvorumError as error:
             for index in asked:
                 self.refuse(index, error)
-        return end, self._stretches(start, end)
+        return end, self._ranges(start, end)
 
-    def is_prepared(self, start: int) -> bool:
+    def evict_ahead(self, start: int) -> bool:
         """Evict one step for the window at `start`; return False if the caller must yield first."""
         size, end = self._window(start)
-        if size < PREPARED_BYTES_MIN or self._plane.role.draining:
+        if size < EVICT_AHEAD_BYTES_MIN or self._context.role.draining:
             return True
         parts = [(item.key, item.size) for item in self.items[start:end]]
-        event = EvictAhead(self._space.namespace, parts, self._freed)
-        freed = self._plane.driver.tell(event)
+        event = EvictAhead(self._ns.namespace, parts, self._freed)
+        freed = self._context.driver.tell(event)
         self._freed = freed or 0
         return freed is None
 
@@ -117,12 +117,12 @@ class Writing:
         if checksums != b"".join([self.items[index].frame_crc32c for index in self.views]):
             self._abort_corrupt(checksums)
         if self.views:
-            plane, results, indexes = self._plane, self._results, list(self.views)
+            context, results, indexes = self._context, self._results, list(self.views)
             event = CommitWriteBatch(self._grant_id, [self._positions[index] for index in indexes])
-            replies = plane.driver.tell(event)
+            replies = context.driver.tell(event)
             self.views = {}
             for index, reply in zip(indexes, replies, strict=True):
-                results[index] = result_of(plane, reply)
+                results[index] = result_of(context, reply)
         self.abort()
 
     def _abort_corrupt(self, checksums: bytes) -> None:
@@ -131,8 +131,8 @@ class Writing:
             expected = self.items[index].frame_crc32c
             start, end = end, end + len(expected)
             if checksums[start:end] != expected:
-                self._plane.counters.crc_failures += 1
-                self._plane.driver.tell(
+                self._context.counters.crc_failures += 1
+                self._context.driver.tell(
                     AbortWriteBatch(self._grant_id, [self._positions[index]], True)
                 )
                 del self.views[index]
@@ -141,18 +141,18 @@ class Writing:
     def abort(self) -> None:
         """Close the window and release its uncommitted items."""
         if self.views:
-            self._plane.driver.tell(AbortWriteBatch(self._grant_id))
+            self._context.driver.tell(AbortWriteBatch(self._grant_id))
             self.views = {}
-        self._plane.granted.give(self._space.namespace.tenant, self._granted)
+        self._context.granted.release(self._ns.namespace.tenant, self._granted)
         self._grant_id = self._granted = 0
 
     def results(self) -> list[bulk.PutResult]:
         """Return one result for each item."""
-        return [LOST if result is None else result for result in self._results]
+        return [UNPROCESSED if result is None else result for result in self._results]
 
     def refuse(self, index: int, error: KvorumError) -> None:
         """Record an item's error."""
-        self._results[index] = result_of(self._plane, error)
+        self._results[index] = result_of(self._context, error)
 
     def _window(self, start: int) -> tuple[int, int]:
         """Return the size of the window at `start` and the index after its last item."""
@@ -165,7 +165,7 @@ class Writing:
 
     def _admitted(self, start: int, end: int) -> Sequence[int]:
         """Return the items of a window that pass `check_admission`."""
-        role, limit = self._plane.role, self._plane.settings.part_bytes_max
+        role, limit = self._context.role, self._context.settings.part_bytes_max
         shards, shard, items = role.shards, role.shard, self.items
         if not role.draining:
             for index in range(start, end):
@@ -178,7 +178,7 @@ class Writing:
 
     def _admit(self, index: int) -> bool:
         try:
-            unwelcome(self._plane, index, self.items[index])
+            check_admission(self._context, index, self.items[index])
         except KvorumError as error:
             self.refuse(index, error)
             return False
@@ -189,14 +189,14 @@ class Writing:
             return
         items = self.items
         event = BeginWriteBatch(
-            self._space.namespace,
-            self._space.fingerprint_digest,
+            self._ns.namespace,
+            self._ns.fingerprint_digest,
             self._storing.writer,
             CONDITIONS[self._storing.condition],
             [write_item(items[index]) for index in asked],
         )
-        self._grant_id, answers = self._plane.driver.tell(event)
-        view, granted = self._plane.arena.view, 0
+        self._grant_id, answers = self._context.driver.tell(event)
+        view, granted = self._context.arena.view, 0
         self._positions = dict(zip(asked, range(len(asked)), strict=True))
         self._offsets = offsets = {}
         for index, answer in zip(asked, answers, strict=True):
@@ -206,41 +206,41 @@ class Writing:
                 self.views[index] = view(offset, size)
                 granted += size
             else:
-                self._results[index] = result_of(self._plane, answer)
+                self._results[index] = result_of(self._context, answer)
         self._granted = granted
-        self._plane.granted.take(self._space.namespace.tenant, granted)
+        self._context.granted.acquire(self._ns.namespace.tenant, granted)
 
-    def _stretches(self, start: int, end: int) -> list[memoryview | int]:
+    def _ranges(self, start: int, end: int) -> list[memoryview | int]:
         """Return the destinations of a window's payload; see `open`."""
-        stretches: list[memoryview | int] = []
+        ranges: list[memoryview | int] = []
         views, items = self.views, self.items
         if end - start == 1:
             view = views.get(start)
             return [items[start].size if view is None else view]
-        arena, offsets = self._plane.arena.view, self._offsets
-        first = after = unwanted = 0
+        arena, offsets = self._context.arena.view, self._offsets
+        first = after = discarded = 0
         for index in range(start, end):
             size = items[index].size
             if index not in views:
-                unwanted += size
+                discarded += size
                 continue
             offset = offsets[index]
-            if offset != after or unwanted:
+            if offset != after or discarded:
                 if after > first:
-                    stretches.append(arena(first, after - first))
-                if unwanted:
-                    stretches.append(unwanted)
-                    unwanted = 0
+                    ranges.append(arena(first, after - first))
+                if discarded:
+                    ranges.append(discarded)
+                    discarded = 0
                 first = offset
             after = offset + size
         if after > first:
-            stretches.append(arena(first, after - first))
-        if unwanted:
-            stretches.append(unwanted)
-        return stretches
+            ranges.append(arena(first, after - first))
+        if discarded:
+            ranges.append(discarded)
+        return ranges
 
 
-LOST: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
+UNPROCESSED: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
 
 
 def write_item(item: bulk.PutItem) -> WriteItem:
@@ -248,7 +248,7 @@ def write_item(item: bulk.PutItem) -> WriteItem:
     return _NEW_ITEM(item[:_WRITE_FIELDS])
 
 
-def unwelcome(plane: Plane, index: int, item: bulk.PutItem) -> None:
+def check_admission(context: ServerContext, index: int, item: bulk.PutItem) -> None:
     """Check that this node accepts writes of an item.
 
     Raises:
@@ -256,7 +256,7 @@ def unwelcome(plane: Plane, index: int, item: bulk.PutItem) -> None:
         NotOwnerError: another shard owns the slot.
         TooLargeError: the part exceeds `part_bytes_max`.
     """
-    role, limit = plane.role, plane.settings.part_bytes_max
+    role, limit = context.role, context.settings.part_bytes_max
     if role.draining:
         raise role.drained()
     if not role.owns(item.slot):
@@ -280,18 +280,18 @@ def _checksum_error(index: int, expected: bytes | bytearray, actual: bytes) -> C
     )
 
 
-def result_of(plane: Plane, answer: WriteReply | KvorumError) -> bulk.PutResult:
+def result_of(context: ServerContext, answer: WriteReply | KvorumError) -> bulk.PutResult:
     """Count an item's outcome and convert it to its wire form."""
     if isinstance(answer, KvorumError):
-        plane.counters.failed(answer)
+        context.counters.failed(answer)
         return bulk.PutResult(bulk.REFUSED, answer)
     outcome, group, replicas = answer
-    plane.counters.items_stored += 1
-    zones = () if outcome is _STAGED else (plane.role.zone,)
+    context.counters.items_stored += 1
+    zones = () if outcome is _STAGED else (context.role.zone,)
     return _NEW_RESULT((outcome._value_, None, _TIER_EVENTUAL, group, zones, replicas))
 
 
-class Single:
+class SinglePutReceiver:
     """The `PayloadReceiver` for a PUT of one item, which skips the windowing.
 
     With `has_trailer`, the checksums follow the payload and replace those in the header.
@@ -302,12 +302,12 @@ class Single:
 
     __slots__ = (
         "_at",
+        "_context",
         "_freed",
         "_grant_id",
         "_item",
-        "_plane",
+        "_ns",
         "_result",
-        "_space",
         "_storing",
         "_sums",
         "_trailer",
@@ -317,11 +317,16 @@ class Single:
     )
 
     def __init__(
-        self, plane: Plane, space: Space, storing: bulk.Storing, *, is_trailed: bool = False
+        self,
+        context: ServerContext,
+        ns: NamespaceHandle,
+        storing: bulk.Storing,
+        *,
+        has_trailer: bool = False,
     ) -> None:
         self.failure: KvorumError | None = None
-        self._plane = plane
-        self._space = space
+        self._context = context
+        self._ns = ns
         self._storing = storing
         self._item = item = storing.items[0]
         self._view: memoryview | None = None
@@ -330,18 +335,18 @@ class Single:
         self._freed = 0
         self._at = 0
         self._sums = FrameSums(item.frame_sizes)
-        self._trailer = bytearray(len(item.frame_crc32c) if is_trailed else 0)
+        self._trailer = bytearray(len(item.frame_crc32c) if has_trailer else 0)
         self.left = storing.size + len(self._trailer)
 
     def targets(self, size: int) -> list[memoryview]:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         view = self._view
         if view is None and self._result is None and self.failure is None:
-            if not self._is_prepared():
+            if not self._evict_ahead():
                 return []
             view = self._open()
         if view is None:
-            return [self._plane.scratch[: min(size, self.left)]]
+            return [self._context.scratch[: min(size, self.left)]]
         start, end = self._at, self._at + size
         if end <= len(view) or not self._trailer:
             return [view[start:end]]
@@ -349,7 +354,7 @@ class Single:
         return [view[start:], trailer] if start < len(view) else [trailer]
 
     def arrived(self, count: int) -> None:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         self.left -= count
         view = self._view
         if view is None:
@@ -360,7 +365,7 @@ class Single:
             return  # the expected checksums have not arrived yet
         wanted = self._trailer or self._item.frame_crc32c
         if not wanted.startswith(self._sums.packed):
-            self._damaged(wanted)
+            self._reject_corrupt(wanted)
         elif not self.left:
             self._commit()
 
@@ -370,79 +375,79 @@ class Single:
         return self._result is not None
 
     def abort(self) -> None:
-        """See `Incoming`."""
-        self._give_back(is_corrupt=False)
+        """See `PayloadReceiver`."""
+        self._release(is_corrupt=False)
 
-    def give_up(self, error: KvorumError) -> None:
+    def fail(self, error: KvorumError) -> None:
         """Release the memory and discard the remaining payload."""
         self.failure = error
-        self._give_back(is_corrupt=False)
+        self._release(is_corrupt=False)
 
     def results(self) -> list[bulk.PutResult]:
         """Return the item's result once the payload is complete."""
-        return [LOST if self._result is None else self._result]
+        return [UNPROCESSED if self._result is None else self._result]
 
-    def _is_prepared(self) -> bool:
+    def _evict_ahead(self) -> bool:
         """See `BatchWrite.evict_ahead`."""
-        plane, item = self._plane, self._item
-        if item.size < PREPARED_BYTES_MIN or plane.role.draining:
+        context, item = self._context, self._item
+        if item.size < EVICT_AHEAD_BYTES_MIN or context.role.draining:
             return True
-        event = EvictAhead(self._space.namespace, ((item.key, item.size),), self._freed)
-        freed = plane.driver.tell(event)
+        event = EvictAhead(self._ns.namespace, ((item.key, item.size),), self._freed)
+        freed = context.driver.tell(event)
         self._freed = freed or 0
         return freed is None
 
     def _open(self) -> memoryview | None:
         """Reserve memory and return its buffer; None if the payload is to be discarded."""
-        plane, space, item, storing = self._plane, self._space, self._item, self._storing
+        context, ns, item, storing = self._context, self._ns, self._item, self._storing
         grant_id = 0
         answer: WriteSpan | WriteReply | KvorumError
         try:
-            unwelcome(plane, 0, item)
-            plane.granted.check_for(space.namespace.tenant, item.size)
+            check_admission(context, 0, item)
+            context.granted.check_for(ns.namespace.tenant, item.size)
             event = BeginWriteBatch(
-                space.namespace,
-                space.fingerprint_digest,
+                ns.namespace,
+                ns.fingerprint_digest,
                 storing.writer,
                 CONDITIONS[storing.condition],
                 (write_item(item),),
             )
-            grant_id, (answer,) = plane.driver.tell(event)
+            grant_id, (answer,) = context.driver.tell(event)
         except KvorumError as error:
             answer = error
         if not isinstance(answer, WriteSpan):
             self._end(answer)
             return None
         self._grant_id = grant_id
-        plane.granted.take(space.namespace.tenant, item.size)
-        self._view = view = plane.arena.view(*answer)
+        context.granted.acquire(ns.namespace.tenant, item.size)
+        self._view = view = context.arena.view(*answer)
         return view
 
     def _commit(self) -> None:
-        plane = self._plane
-        (answer,) = plane.driver.tell(
+        context = self._context
+        (answer,) = context.driver.tell(
             CommitWriteBatch(self._grant_id, _FIRST, bytes(self._trailer))
         )
         self._view = None
-        plane.granted.give(self._space.namespace.tenant, self._item.size)
+        context.granted.release(self._ns.namespace.tenant, self._item.size)
         self._end(answer)
 
-    def _damaged(self, wanted: bytes | bytearray) -> None:
-        self._plane.counters.crc_failures += 1
-        self._give_back(is_corrupt=True)
+    def _reject_corrupt(self, wanted: bytes | bytearray) -> None:
+        self._context.counters.crc_failures += 1
+        self._release(is_corrupt=True)
         self._end(_checksum_error(0, wanted, self._sums.packed))
 
-    def _give_back(self, *, is_corrupt: bool) -> None:
+    def _release(self, *, is_corrupt: bool) -> None:
         if self._view is not None:
             self._view = None
-            self._plane.granted.give(self._space.namespace.tenant, self._item.size)
-            self._plane.driver.tell(AbortWriteBatch(self._grant_id, None, is_corrupt))
+            self._context.granted.release(self._ns.namespace.tenant, self._item.size)
+            self._context.driver.tell(AbortWriteBatch(self._grant_id, None, is_corrupt))
 
     def _end(self, answer: WriteReply | KvorumError) -> None:
-        self._result = result_of(self._plane, answer)
+        self._result = result_of(self._context, answer)
 
 
-class Incoming(Protocol):
+class PayloadReceiver(Protocol):
     """Consumes the payload of one frame; `left` is the number of bytes outstanding."""
 
     left: int
@@ -460,7 +465,7 @@ class Incoming(Protocol):
         ...
 
 
-class Drain:
+class DiscardReceiver:
     """The `PayloadReceiver` for a rejected request."""
 
     def __init__(self, size: int, scratch: memoryview) -> None:
@@ -468,18 +473,18 @@ class Drain:
         self._scratch = scratch
 
     def targets(self, size: int) -> list[memoryview]:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         return [self._scratch[: min(size, self.left)]]
 
     def arrived(self, count: int) -> None:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         self.left -= count
 
     def abort(self) -> None:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
 
 
-class Put:
+class BatchPutReceiver:
     """The `PayloadReceiver` for a PUT of several items.
 
     Attributes:
@@ -488,39 +493,39 @@ class Put:
 
     __slots__ = (
         "_item",
-        "_rested",
+        "_ranges",
         "_scratch",
-        "_stretches",
         "_sums",
         "_window_end",
-        "_writing",
+        "_write",
+        "_yielded",
         "failure",
         "left",
     )
 
-    def __init__(self, writing: Writing, size: int, scratch: memoryview) -> None:
+    def __init__(self, write: BatchWrite, size: int, scratch: memoryview) -> None:
         self.left = size
         self.failure: KvorumError | None = None
-        self._writing = writing
+        self._write = write
         self._scratch = scratch
         self._item = 0
         self._sums = FrameSums(())
         self._window_end = 0
-        self._rested = False
-        self._stretches: deque[memoryview | int] = deque()
+        self._yielded = False
+        self._ranges: deque[memoryview | int] = deque()
 
     def targets(self, size: int) -> list[memoryview]:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         if self.failure is not None:
             return [self._scratch[: min(size, self.left)]]
         if self._item == self._window_end:
             if not self._may_open():
                 return []
-            self._window_end, stretches = self._writing.open(self._item)
-            self._stretches.extend(stretches)
-            self._sums = self._writing.new_sums()
+            self._window_end, ranges = self._write.open(self._item)
+            self._ranges.extend(ranges)
+            self._sums = self._write.new_sums()
         views: list[memoryview] = []
-        for stretch in self._stretches:
+        for stretch in self._ranges:
             if isinstance(stretch, int):
                 views.append(self._scratch[: min(stretch, size)])
                 break  # the scratch buffer may be shorter than the gap
@@ -532,61 +537,61 @@ class Put:
         return views
 
     def arrived(self, count: int) -> None:
-        """See `Incoming`."""
+        """See `PayloadReceiver`."""
         self.left -= count
         if self.failure is not None:
             return
-        stretches = self._stretches
+        ranges = self._ranges
         while count:
-            first = stretches.popleft()
+            first = ranges.popleft()
             length = first if isinstance(first, int) else len(first)
             if not isinstance(first, int):
                 self._sums.update(first[:count])
             if length > count:
-                stretches.appendleft(first - count if isinstance(first, int) else first[count:])
+                ranges.appendleft(first - count if isinstance(first, int) else first[count:])
                 return
             count -= length
-        if not stretches:
-            self._writing.commit(self._sums.packed)
+        if not ranges:
+            self._write.commit(self._sums.packed)
             self._item = self._window_end
 
     def abort(self) -> None:
-        """See `Incoming`."""
-        self._writing.abort()
+        """See `PayloadReceiver`."""
+        self._write.abort()
 
     def results(self) -> list[bulk.PutResult]:
         """Return each item's result once the payload is complete."""
-        return self._writing.results()
+        return self._write.results()
 
-    def give_up(self, error: KvorumError) -> None:
+    def fail(self, error: KvorumError) -> None:
         """Release uncommitted memory and discard the remaining payload."""
         self.failure = error
-        self._writing.abort()
+        self._write.abort()
 
     def _may_open(self) -> bool:
         """Return whether the next window may be opened in this turn.
 
         Committing one window and opening the next are both slow, so a turn is yielded in between.
         """
-        if self._item and not self._rested:
-            self._rested = True
+        if self._item and not self._yielded:
+            self._yielded = True
             return False
-        if not self._writing.is_prepared(self._item):
+        if not self._write.evict_ahead(self._item):
             return False
-        self._rested = False
+        self._yielded = False
         return True
 
 
-def fill(incoming: Incoming, data: memoryview) -> int:
+def fill(receiver: PayloadReceiver, data: memoryview) -> int:
     """Copy buffered payload to a receiver; return the bytes consumed, fewer if it must yield."""
     done = 0
-    wanted = min(len(data), incoming.left)
+    wanted = min(len(data), receiver.left)
     while done < wanted:
-        targets = incoming.targets(wanted - done)
+        targets = receiver.targets(wanted - done)
         if not targets:
             break
         copied = _copy(targets, data[done:wanted])
-        incoming.arrived(copied)
+        receiver.arrived(copied)
         done += copied
     return done
 

@@ -145,7 +145,9 @@ def reply(  # noqa: PLR0913  # the header's fields
     )
 
 
-def refusal(role: Role, request_id: int, error: KvorumError, *, is_fatal: bool = False) -> bytes:
+def error_frame(
+    role: Role, request_id: int, error: KvorumError, *, is_fatal: bool = False
+) -> bytes:
     """Return an error frame; `is_fatal` ends the connection instead of one request."""
     flags = bulk.FATAL if is_fatal else 0
     return reply(

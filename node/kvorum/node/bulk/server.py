@@ -19,17 +19,17 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
 from kvorum.node.bulk.connection import Connection
-from kvorum.node.bulk.context import Plane, Promote
-from kvorum.node.bulk.limits import RETRY_AFTER_S, Bound, Granted
-from kvorum.node.bulk.role import Role, refusal
+from kvorum.node.bulk.context import Promote, ServerContext
+from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
+from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.bulk.strong_put import Handing
+from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.driver import Driver
 
 _PREFIX: Final = "kvorum-"
-_FOLDERS_MAX: Final = 1_024
+_DIRECTORIES_MAX: Final = 1_024
 """Socket directories examined for cleanup per start."""
 _CONNECT_S: Final = 1.0
 _LOG: Final = logging.getLogger(__name__)
@@ -38,22 +38,22 @@ SWEEP_S: Final = 0.25
 LEDGER_ENTRIES: Final = 1 << 16
 UNIX_SEND_BYTES: Final = 2 << 20
 _BACKLOG: Final = 512
-_MOVERS_MAX: Final = 4
+_COPY_THREADS_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 107
 _CREDENTIALS: Final = struct.Struct("3i")
 _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
-def private_folder(node: str) -> str:
+def private_directory(node: str) -> str:
     """Create a private socket directory, and remove those left by killed nodes named `node`."""
     root = Path(tempfile.gettempdir())
-    for folder in sorted(root.glob(f"{_PREFIX}*"))[:_FOLDERS_MAX]:
-        if _is_left(folder, node):
+    for folder in sorted(root.glob(f"{_PREFIX}*"))[:_DIRECTORIES_MAX]:
+        if _is_stale(folder, node):
             shutil.rmtree(folder, ignore_errors=True)
     return tempfile.mkdtemp(prefix=_PREFIX)  # 0700
 
 
-def _is_left(folder: Path, node: str) -> bool:
+def _is_stale(folder: Path, node: str) -> bool:
     """Whether a directory holds only sockets of this node, none of which has a listener."""
     try:
         found = list(folder.iterdir())
@@ -115,9 +115,9 @@ class BulkServer:
         self._role = role
         self._settings = settings
         self._promote = promote
-        self.handing: Handing | None = None
-        self._plane: Plane | None = None
-        self._context: ssl.SSLContext | None = None
+        self.forwarder: StrongPutForwarder | None = None
+        self._context: ServerContext | None = None
+        self._tls: ssl.SSLContext | None = None
         self._listeners: list[socket.socket] = []
         self._folder: str = ""
         self._path: str = ""
@@ -132,7 +132,7 @@ class BulkServer:
         """
         settings = self._settings
         loop = asyncio.get_running_loop()
-        self._plane = Plane(
+        self._context = ServerContext(
             loop=loop,
             driver=self._driver,
             arena=self._arena,
@@ -140,17 +140,17 @@ class BulkServer:
             role=self._role,
             settings=settings,
             board=self._board() if settings.unix else None,
-            movers=ThreadPoolExecutor(
-                min(_MOVERS_MAX, os.cpu_count() or 1), thread_name_prefix="kvorum-mover"
+            copy_pool=ThreadPoolExecutor(
+                min(_COPY_THREADS_MAX, os.cpu_count() or 1), thread_name_prefix="kvorum-mover"
             ),
             promote=self._promote,
-            granted=Granted(min(settings.granted_bytes_max, self._arena.capacity // 2)),
-            staged=Bound("staging_bytes_max", settings.staging_bytes_max),
+            granted=GrantLimit(min(settings.granted_bytes_max, self._arena.capacity // 2)),
+            staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
         )
         field = "bulk.tls_cert"
         try:
             if settings.tls:
-                self._context = server_context(settings.tls_cert, settings.tls_key, settings.tls_ca)
+                self._tls = server_context(settings.tls_cert, settings.tls_key, settings.tls_ca)
             field = "bulk.host"
             address = self._listen_tcp() if settings.host else ""
             field = "bulk.unix_dir"
@@ -175,10 +175,10 @@ class BulkServer:
 
     async def close(self) -> None:
         """Stop listening and close all connections; return when nothing uses the arena."""
-        plane = self._plane
+        context = self._context
         for listener in self._listeners:
-            if plane is not None:
-                plane.loop.remove_reader(listener.fileno())
+            if context is not None:
+                context.loop.remove_reader(listener.fileno())
             listener.close()
         self._listeners.clear()
         for connection in list(self._connections):
@@ -186,15 +186,15 @@ class BulkServer:
         if self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None
-        if plane is not None:
-            if plane.late:
-                await asyncio.wait(plane.late, timeout=self._settings.stall_s)
-            plane.movers.shutdown(wait=True)
+        if context is not None:
+            if context.background:
+                await asyncio.wait(context.background, timeout=self._settings.stall_s)
+            context.copy_pool.shutdown(wait=True)
             await asyncio.sleep(0)  # run the done callbacks of background work
-            if plane.board is not None:
+            if context.board is not None:
                 self._driver.engine.publish([1])
-                plane.board.close()
-            self._plane = None
+                context.board.close()
+            self._context = None
         self._remove_socket()
 
     def _remove_socket(self) -> None:
@@ -205,17 +205,17 @@ class BulkServer:
 
     def status(self) -> dict[str, int | dict[str, int]]:
         """Return counters and gauges by name; each error count also appears as `errors_<code>`."""
-        plane = self._plane
-        if plane is None:
+        context = self._context
+        if context is None:
             return {}
-        errors = {f"errors_{name.lower()}": n for name, n in plane.counters.errors.items()}
+        errors = {f"errors_{name.lower()}": n for name, n in context.counters.errors.items()}
         return (
-            plane.counters.as_dict()
+            context.counters.as_dict()
             | errors
             | {
-                "granted_bytes": plane.granted.held,
-                "staged_bytes": plane.staged.held,
-                "views": 0 if plane.board is None else plane.board.in_use,
+                "granted_bytes": context.granted.held,
+                "staged_bytes": context.staged.held,
+                "views": 0 if context.board is None else context.board.in_use,
                 "sessions": len(self._sessions),
             }
         )
@@ -234,7 +234,7 @@ class BulkServer:
     def _listen_unix(self) -> str:
         folder, name = self._settings.unix_dir, self._role.name[:40]
         if not folder:
-            folder = self._folder = private_folder(name)
+            folder = self._folder = private_directory(name)
         path = str(Path(folder) / f"{name}-{os.getpid()}.sock")
         if len(path.encode()) > _PATH_BYTES_MAX:
             raise InvalidArgumentError(
@@ -252,38 +252,38 @@ class BulkServer:
         return path
 
     def _accept(self, listener: socket.socket) -> None:
-        plane = self._plane
-        if plane is None:
+        context = self._context
+        if context is None:
             return
         try:
             connection, _ = listener.accept()
         except OSError as error:
             if error.errno in _NO_DESCRIPTORS:
                 _LOG.warning("cannot accept a connection: %s", error)
-                self._pause(plane, listener)
+                self._pause(context, listener)
             return  # other errors mean that the client already left
         connection.setblocking(False)
         try:
-            self._take(plane, connection)
+            self._set_up(context, connection)
         except OSError as error:
             _LOG.debug("connection lost during setup: %s", error)
             connection.close()
 
-    def _pause(self, plane: Plane, listener: socket.socket) -> None:
+    def _pause(self, context: ServerContext, listener: socket.socket) -> None:
         """Stop accepting briefly, because the listener would stay readable and spin the loop."""
-        plane.loop.remove_reader(listener.fileno())
+        context.loop.remove_reader(listener.fileno())
 
         def go_on() -> None:
             if listener in self._listeners:
-                plane.loop.add_reader(listener.fileno(), self._accept, listener)
+                context.loop.add_reader(listener.fileno(), self._accept, listener)
 
-        plane.loop.call_later(SWEEP_S, go_on)
+        context.loop.call_later(SWEEP_S, go_on)
 
-    def _take(self, plane: Plane, connection: socket.socket) -> None:
+    def _set_up(self, context: ServerContext, connection: socket.socket) -> None:
         limit = self._settings.connections_max
         if len(self._connections) >= limit:
-            plane.counters.refused += 1
-            self._turn_away(plane, connection, limit)
+            context.counters.refused += 1
+            self._reject(context, connection, limit)
             return
         is_unix = connection.family == socket.AF_UNIX
         if is_unix:
@@ -294,19 +294,19 @@ class BulkServer:
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         channel: Channel
-        if self._context is not None and not is_unix:
-            channel = TlsChannel(connection, self._arena, self._context)
+        if self._tls is not None and not is_unix:
+            channel = TlsChannel(connection, self._arena, self._tls)
         elif is_unix:
             copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
             channel = PlainChannel(connection, self._arena, copies=copies)
         else:
-            copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_near(connection)
+            copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_local(connection)
             channel = PlainChannel(connection, self._arena, copies=copies)
-        plane.counters.accepted += 1
-        plane.counters.connections += 1
-        self._connections.add(Connection(plane, channel, self.handing, self._closed))
+        context.counters.accepted += 1
+        context.counters.connections += 1
+        self._connections.add(Connection(context, channel, self.forwarder, self._closed))
         if self._sweep is None:
-            self._sweep = plane.loop.call_later(SWEEP_S, self._look)
+            self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
 
     def _is_multi_tenant(self) -> bool:
         """Return whether the arena can hold blocks of more than one tenant.
@@ -317,42 +317,42 @@ class BulkServer:
         owners = {record.id.tenant for record in self._driver.engine.namespaces()}
         return len(owners.union(self._settings.tenants)) > 1
 
-    def _turn_away(self, plane: Plane, connection: socket.socket, limit: int) -> None:
+    def _reject(self, context: ServerContext, connection: socket.socket, limit: int) -> None:
         error = OverloadedError(
             f"too many connections: {limit}",
             field="bulk.connections_max",
             limit=f"{limit} connections",
             retry_after_s=RETRY_AFTER_S,
         )
-        plane.counters.failed(error)
+        context.counters.failed(error)
         with connection:
-            if self._context is None or connection.family == socket.AF_UNIX:
-                connection.send(refusal(self._role, 0, error, is_fatal=True))
+            if self._tls is None or connection.family == socket.AF_UNIX:
+                connection.send(error_frame(self._role, 0, error, is_fatal=True))
 
     def _closed(self, connection: Connection) -> None:
         self._connections.discard(connection)
-        if self._plane is not None:
-            self._plane.counters.connections -= 1
+        if self._context is not None:
+            self._context.counters.connections -= 1
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         """Check every connection's timeouts; the timer runs only while there are connections."""
         self._sweep = None
-        plane = self._plane
-        if plane is None or not self._connections:
+        context = self._context
+        if context is None or not self._connections:
             return
-        now_s, now_ms = plane.loop.time(), plane.driver.clock.now_ms()
-        before = plane.counters.cut_off
+        now_s, now_ms = context.loop.time(), context.driver.clock.now_ms()
+        before = context.counters.cut_off
         for connection in list(self._connections):
             connection.check(now_s, now_ms)
-        if plane.counters.cut_off > before:  # one log line per sweep
+        if context.counters.cut_off > before:  # one log line per sweep
             _LOG.info(
                 "dropped stalled or unauthenticated connections: count=%d",
-                plane.counters.cut_off - before,
+                context.counters.cut_off - before,
             )
-        self._sweep = plane.loop.call_later(SWEEP_S, self._look)
+        self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
 
 
-def _is_near(connection: socket.socket) -> bool:
+def _is_local(connection: socket.socket) -> bool:
     """Whether a TCP peer is on this machine.
 
     `send` is then a fifth faster than `sendfile` for 1 MiB, because the reader copies concurrently

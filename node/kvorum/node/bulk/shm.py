@@ -82,14 +82,14 @@ class LeaseBoard:
         """Number of slots assigned to views."""
         return self.slots - len(self._free)
 
-    def take(self) -> tuple[int, int] | None:
+    def acquire(self) -> tuple[int, int] | None:
         """Allocate a slot; return it with its generation, or None if all are in use."""
         if not self._free:
             return None
         slot = self._free.pop()
         return slot, self._words[slot]
 
-    def end(self, slot: int) -> None:
+    def release(self, slot: int) -> None:
         """Invalidate a slot's view and free the slot."""
         self._words[slot] = self._words[slot] % (_END - 1) + 1  # never 0: that means no view
         self._free.append(slot)
@@ -110,7 +110,7 @@ class LeaseBoard:
         os.close(self._fd)
 
 
-def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
+def pack_location(board: LeaseBoard, span: PartSpan) -> bytes:
     """`pack_locations` for one block, whose location always fits."""
     offset, _, sizes, checksums, _, codec = span
     frame_bytes, frames = equal_size(sizes), len(sizes)
@@ -119,7 +119,7 @@ def place_of(board: LeaseBoard, span: PartSpan) -> bytes:
     return fast_requests.pack_place(codec, frames, frame_bytes, *board.entry(offset), checksums)
 
 
-def places_of(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes:
+def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes:
     """Return the locations section of a LOOKUP response.
 
     It is empty without a board, if the blocks differ in shape or codec, or if it would be too

@@ -16,11 +16,11 @@ import numpy.typing as npt
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import Outgoing
-from kvorum.node.bulk.put import Single, Writing
+from kvorum.node.bulk.outbox import OutgoingFrame
+from kvorum.node.bulk.put import BatchWrite, SinglePutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
@@ -35,7 +35,7 @@ _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = "list[tuple[memoryview, memoryview]]"
 
 
-class Staging:
+class StagingBuffer:
     """One connection's shared-memory write buffer.
 
     Attributes:
@@ -47,8 +47,8 @@ class Staging:
         InvalidArgumentError: `size` alone exceeds the limit, or cannot be allocated.
     """
 
-    def __init__(self, plane: Plane, size: int) -> None:
-        staged = plane.staged
+    def __init__(self, context: ServerContext, size: int) -> None:
+        staged = context.staged
         if size > staged.limit:
             raise InvalidArgumentError(
                 f"staging buffer is too large: {size} bytes",
@@ -69,7 +69,7 @@ class Staging:
         self._copies = 0
         self._is_closed = False
         self._is_counted = True
-        self._plane = plane
+        self._context = context
         self._fd, self._octets = shared_file("kvorum-staging", size, writable=True)
         staged.held += size
 
@@ -88,12 +88,12 @@ class Staging:
             )
         return self._octets[item.offset : end]
 
-    def keep(self) -> None:
+    def retain(self) -> None:
         """Count the buffer's memory until `release`, even if it is closed or replaced."""
         self._copies += 1
         if not self._is_counted:
             self._is_counted = True
-            self._plane.staged.held += self.size
+            self._context.staged.held += self.size
 
     def release(self) -> None:
         """Undo one `retain`."""
@@ -110,18 +110,22 @@ class Staging:
     def _uncount(self) -> None:
         if self._is_closed and not self._copies and self._is_counted:
             self._is_counted = False
-            self._plane.staged.held -= self.size
+            self._context.staged.held -= self.size
 
 
 def commit_one(
-    plane: Plane, staging: Staging, space: Space, storing: bulk.Storing, request_id: int
+    context: ServerContext,
+    staging: StagingBuffer,
+    ns: NamespaceHandle,
+    storing: bulk.Storing,
+    request_id: int,
 ) -> bytes | None:
     """Serve a single-item COMMIT inline; None if it is too large or needs `EvictAhead`."""
     (item,) = storing.items
     source = staging.view(0, item)
     if item.size > INLINE_BYTES:
         return None
-    store = Single(plane, space, storing)
+    store = SinglePutReceiver(context, ns, storing)
     if not store.targets(item.size):
         return None
     try:
@@ -134,61 +138,67 @@ def commit_one(
         store.abort()
         raise
     (result,) = store.results()
-    return reply(plane.role, _COMMIT, request_id, fast_requests.pack_result(result), count=1)
+    return reply(context.role, _COMMIT, request_id, fast_requests.pack_result(result), count=1)
 
 
-def commit(plane: Plane, staging: Staging, writing: Writing, request_id: int) -> Job:
+def commit(
+    context: ServerContext, staging: StagingBuffer, write: BatchWrite, request_id: int
+) -> Job:
     """Serve COMMIT: copy, verify and store each window.
 
     Pipelined commits run in order: a block that overtook its predecessor would be an orphan, which
     a full arena evicts first.
     """
-    sources = [staging.view(index, item) for index, item in enumerate(writing.items)]
-    previous, ended = staging.last_commit, plane.loop.create_future()
+    sources = [staging.view(index, item) for index, item in enumerate(write.items)]
+    previous, ended = staging.last_commit, context.loop.create_future()
     staging.last_commit = ended
-    staging.keep()
+    staging.retain()
     try:
         if previous is not None and not previous.done():
             yield previous
         start = 0
-        while start < len(writing.items):
-            while not writing.is_prepared(start):
+        while start < len(write.items):
+            while not write.evict_ahead(start):
                 yield None
-            end, _ = writing.open(start)
-            copies = [(sources[index], target) for index, target in writing.views.items()]
-            sums = writing.new_sums()
+            end, _ = write.open(start)
+            copies = [(sources[index], target) for index, target in write.views.items()]
+            sums = write.new_sums()
             if sum([len(target) for _, target in copies]) <= INLINE_BYTES:
                 _copy(copies, sums)
             else:
-                yield from _copy_aside(plane, staging, writing, copies, sums)
-            writing.commit(sums.packed)
+                yield from _copy_in_thread(context, staging, write, copies, sums)
+            write.commit(sums.packed)
             yield None
             start = end
     except GeneratorExit:
         raise  # `_copy_in_thread` aborts once its copy has finished
     except BaseException:
-        writing.abort()
+        write.abort()
         raise
     finally:
         staging.release()
         ended.set_result(None)
-    results = writing.results()
+    results = write.results()
     body = bulk.pack_results(results)
-    yield Outgoing(reply(plane.role, _COMMIT, request_id, body, count=len(results)))
+    yield OutgoingFrame(reply(context.role, _COMMIT, request_id, body, count=len(results)))
 
 
-def _copy_aside(
-    plane: Plane, staging: Staging, writing: Writing, copies: _Copies, sums: FrameSums
+def _copy_in_thread(
+    context: ServerContext,
+    staging: StagingBuffer,
+    write: BatchWrite,
+    copies: _Copies,
+    sums: FrameSums,
 ) -> Job:
     """Copy in a thread, keeping both buffers alive even if the connection closes."""
-    staging.keep()
-    task = plane.loop.run_in_executor(plane.movers, _copy, copies, sums)
-    plane.keep(task)
+    staging.retain()
+    task = context.loop.run_in_executor(context.copy_pool, _copy, copies, sums)
+    context.track(task)
     task.add_done_callback(lambda _: staging.release())
     try:
         yield task
     except GeneratorExit:
-        task.add_done_callback(lambda _: writing.abort())
+        task.add_done_callback(lambda _: write.abort())
         raise
     task.result()
 

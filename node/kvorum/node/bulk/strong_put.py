@@ -13,44 +13,51 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import OverloadedError, TooLargeError
-from kvorum.node.bulk.context import Plane, Space
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import Outgoing
+from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
-from kvorum.node.bulk.staging import Staging
+from kvorum.node.bulk.staging import StagingBuffer
 from kvorum.node.handover import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 
-HANDED_MAX: Final = 256
+FORWARDED_MAX: Final = 256
 """Forwarded writes that may await a response."""
 
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Results: TypeAlias = "asyncio.Future[Sequence[bulk.PutResult]]"
 
 
-class _Store(NamedTuple):
+class _Pending(NamedTuple):
     """A forwarded write and the number of bytes that the control process copies for it."""
 
     done: _Results
     size: int
 
 
-class Handing:
+class StrongPutForwarder:
     """Tracks writes forwarded to the control process.
 
     `fd_socket` carries descriptors. `send` transmits a write, or the id of a closed buffer.
     """
 
-    def __init__(self, aside: socket.socket, tell: Callable[[ForwardedPut | int], None]) -> None:
-        aside.setblocking(False)
-        self._aside = aside
-        self._tell = tell
-        self._waiting: dict[int, _Store] = {}
+    def __init__(
+        self, fd_socket: socket.socket, send: Callable[[ForwardedPut | int], None]
+    ) -> None:
+        fd_socket.setblocking(False)
+        self._fd_socket = fd_socket
+        self._send = send
+        self._waiting: dict[int, _Pending] = {}
         self._bytes = self._stores = self._areas = 0
 
-    def hand(
-        self, staging: Staging, space: Space, storing: bulk.Storing, left_s: float, bytes_max: int
+    def forward(
+        self,
+        staging: StagingBuffer,
+        ns: NamespaceHandle,
+        storing: bulk.Storing,
+        left_s: float,
+        bytes_max: int,
     ) -> _Results:
         """Forward a write with timeout `left_s`; return a future of its item results.
 
@@ -65,23 +72,23 @@ class Handing:
                 field="items",
                 limit=f"{staging.size} bytes",
             )
-        if len(self._waiting) >= HANDED_MAX:
-            raise _too_many(f"{HANDED_MAX} writes")
+        if len(self._waiting) >= FORWARDED_MAX:
+            raise _too_many(f"{FORWARDED_MAX} writes")
         if self._bytes + size > bytes_max:
             raise _too_many(f"{bytes_max} bytes")
         if not staging.number:
-            self._show(staging)
+            self._send_descriptor(staging)
         self._stores += 1
         number = self._stores
         done: _Results = asyncio.get_running_loop().create_future()
-        self._waiting[number] = _Store(done, size)
+        self._waiting[number] = _Pending(done, size)
         self._bytes += size
-        self._tell(
+        self._send(
             ForwardedPut(
                 number,
                 staging.number,
-                space.namespace,
-                space.fingerprint_digest,
+                ns.namespace,
+                ns.fingerprint_digest,
                 storing.writer,
                 storing.condition,
                 tuple(storing.items),
@@ -90,21 +97,21 @@ class Handing:
         )
         return done
 
-    def _show(self, staging: Staging) -> None:
+    def _send_descriptor(self, staging: StagingBuffer) -> None:
         """Send a buffer's descriptor to the control process, and report its close later."""
         number = self._areas + 1
         descriptor = staging.descriptor()
         try:
-            socket.send_fds(self._aside, [AREA.pack(number)], [descriptor])
+            socket.send_fds(self._fd_socket, [AREA.pack(number)], [descriptor])
         except BlockingIOError as error:
-            raise _too_many(f"{HANDED_MAX} writes") from error
+            raise _too_many(f"{FORWARDED_MAX} writes") from error
         finally:
             # The receiver gets its own duplicate.
             os.close(descriptor)
         self._areas = staging.number = number
-        staging.on_close = lambda: self._tell(number)
+        staging.on_close = lambda: self._send(number)
 
-    def answered(self, told: ForwardedPutResult) -> None:
+    def complete(self, told: ForwardedPutResult) -> None:
         """Resolve a forwarded write with the control process's response."""
         store = self._waiting.pop(told.number, None)
         if store is None:
@@ -114,24 +121,24 @@ class Handing:
             store.done.set_result(told.results)
 
 
-def hand_over(
-    plane: Plane,
-    handing: Handing,
-    staging: Staging,
-    space: Space,
+def forward_commit(
+    context: ServerContext,
+    forwarder: StrongPutForwarder,
+    staging: StagingBuffer,
+    ns: NamespaceHandle,
     storing: bulk.Storing,
     header: bulk.Header,
 ) -> Job:
     """Serve a strong-tier COMMIT by forwarding it."""
     for index, item in enumerate(storing.items):
         staging.view(index, item)  # bounds check
-    limit_s = plane.settings.call_s_max
+    limit_s = context.settings.call_s_max
     left_s = min(header.deadline_ms / 1000, limit_s) if header.deadline_ms else limit_s
-    done = handing.hand(staging, space, storing, left_s, plane.staged.limit)
+    done = forwarder.forward(staging, ns, storing, left_s, context.staged.limit)
     yield done
     results = done.result()
     body = bulk.pack_results(results)
-    yield Outgoing(reply(plane.role, _COMMIT, header.request_id, body, count=len(results)))
+    yield OutgoingFrame(reply(context.role, _COMMIT, header.request_id, body, count=len(results)))
 
 
 def _too_many(limit: str) -> OverloadedError:

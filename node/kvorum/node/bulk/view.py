@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import OverloadedError
-from kvorum.node.bulk.context import Plane, Space
-from kvorum.node.bulk.get import Batch, Job, Read, begin_one
-from kvorum.node.bulk.limits import RETRY_AFTER_S, Bound
-from kvorum.node.bulk.outbox import Outgoing
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
+from kvorum.node.bulk.get import BatchRead, GrantedParts, Job, begin_one
+from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
+from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.v1 import bulk
@@ -35,20 +35,20 @@ class _View(NamedTuple):
     ends_ms: int
 
 
-class Views:
+class ViewLeases:
     """The open views of one connection."""
 
-    def __init__(self, plane: Plane, board: LeaseBoard) -> None:
-        self._plane = plane
+    def __init__(self, context: ServerContext, board: LeaseBoard) -> None:
+        self._context = context
         self._board = board
         self._views: dict[int, _View] = {}
         # Prevents a client that never releases its views from starving the others.
-        self._share = Bound("granted_bytes_max", plane.granted.limit // SHARES)
+        self._share = ByteLimit("granted_bytes_max", context.granted.limit // SHARES)
 
     def __len__(self) -> int:
         return len(self._views)
 
-    def open(self, batch: Batch, lease_ms: int) -> tuple[int, int, int, int]:
+    def open(self, batch: GrantedParts, lease_ms: int) -> tuple[int, int, int, int]:
         """Turn a grant into a view; return (slot, generation, lease_ms, Unix expiry in ms).
 
         Raises:
@@ -59,11 +59,11 @@ class Views:
         try:
             self._share.check(batch.granted)
         except OverloadedError:
-            self._plane.end_read(batch.grant_id, batch.granted)
+            self._context.end_read(batch.grant_id, batch.granted)
             raise
-        taken = self._board.take()
+        taken = self._board.acquire()
         if taken is None:
-            self._plane.end_read(batch.grant_id, batch.granted)
+            self._context.end_read(batch.grant_id, batch.granted)
             raise OverloadedError(
                 f"too many open views: {self._board.slots}",
                 field="bulk.board_slots",
@@ -71,7 +71,7 @@ class Views:
                 retry_after_s=RETRY_AFTER_S,
             )
         slot, generation = taken
-        ends_ms = self._plane.driver.clock.now_ms() + lease_ms
+        ends_ms = self._context.driver.clock.now_ms() + lease_ms
         self._share.held += batch.granted
         self._views[slot] = _View(generation, batch.grant_id, batch.granted, ends_ms)
         return slot, generation, lease_ms, ends_ms
@@ -87,7 +87,7 @@ class Views:
         over = [slot for slot, view in self._views.items() if now_ms >= view.ends_ms]
         for slot in over:
             self._end(slot)
-        self._plane.counters.lease_expiries += len(over)
+        self._context.counters.lease_expiries += len(over)
 
     def close(self) -> None:
         """End all views."""
@@ -97,40 +97,50 @@ class Views:
     def _end(self, slot: int) -> None:
         view = self._views.pop(slot)
         self._share.held -= view.granted
-        self._board.end(slot)  # invalidate before releasing the memory
-        self._plane.end_read(view.grant_id, view.granted)
+        self._board.release(slot)  # invalidate before releasing the memory
+        self._context.end_read(view.grant_id, view.granted)
 
 
 def view_one(
-    plane: Plane, views: Views, space: Space, reading: bulk.Reading, request_id: int
+    context: ServerContext,
+    views: ViewLeases,
+    ns: NamespaceHandle,
+    reading: bulk.Reading,
+    request_id: int,
 ) -> bytes | None:
     """Return the response to a single-part VIEW, or None if `begin_one` does not apply."""
-    batch = begin_one(plane, space, reading)
+    batch = begin_one(context, ns, reading)
     if batch is None:
         return None
     lease = views.open(batch, reading.view_ms or _LEASE_MS_DEFAULT)
-    plane.counters.items_read += 1
+    context.counters.items_read += 1
     parts = batch.parts
     body = fast_requests.pack_part(parts[0], lease) or bulk.pack_parts(bulk.Parts(0, *lease, parts))
-    return reply(plane.role, _VIEW, request_id, body, count=1)
+    return reply(context.role, _VIEW, request_id, body, count=1)
 
 
-def view(plane: Plane, views: Views, space: Space, reading: bulk.Reading, request_id: int) -> Job:
+def view(
+    context: ServerContext,
+    views: ViewLeases,
+    ns: NamespaceHandle,
+    reading: bulk.Reading,
+    request_id: int,
+) -> Job:
     """Serve VIEW in frames of up to 256 locations, each frame with its own lease."""
-    read = Read(plane, space, reading)
+    read = BatchRead(context, ns, reading)
     start, total = 0, len(read.items)
     while start < total:
         batch = yield from read.begin(start, VIEW_ITEMS, VIEW_BYTES)
         lease = views.open(batch, reading.view_ms or _LEASE_MS_DEFAULT)
         end = start + len(batch.parts)
         head = reply(
-            plane.role,
+            context.role,
             _VIEW,
             request_id,
             bulk.pack_parts(bulk.Parts(start, *lease, batch.parts)),
             is_last=end == total,
             count=len(batch.parts),
         )
-        plane.counters.items_read += len(batch.parts)
+        context.counters.items_read += len(batch.parts)
         start = end
-        yield Outgoing(head, is_last=end == total)
+        yield OutgoingFrame(head, is_last=end == total)

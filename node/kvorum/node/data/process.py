@@ -17,7 +17,7 @@ from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.node.bulk.strong_put import Handing
+from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.clock import Clock
 from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.data.scrubber import Scrubber
@@ -116,7 +116,7 @@ class DataProcess:
         self._is_recalled = False
         self._warming = Warming(self._driver, offload=settings.offload)
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
-        self._handing = None if aside is None else Handing(aside, self._hand)
+        self._handing = None if aside is None else StrongPutForwarder(aside, self._hand)
         self._bulk = self._bulk_server(arena) if settings.bulk else None
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
@@ -201,7 +201,7 @@ class DataProcess:
 
     def _handed(self, told: ForwardedPutResult) -> None:
         if self._handing is not None:
-            self._handing.answered(told)
+            self._handing.complete(told)
 
     async def _fetch_cold(self, asked: FetchCold) -> None:
         if self._tiers is not None:  # without a cold tier nothing is cold
@@ -325,7 +325,7 @@ class DataProcess:
         bulk = bulk_settings(self._settings, unix=is_sealed)
         promote = None if self._tiers is None else self._tiers.promote
         server = BulkServer(self._driver, arena, self._sessions, self._role, bulk, promote)
-        server.handing = self._handing
+        server.forwarder = self._handing
         return server
 
     async def _tick(self) -> None:

@@ -257,7 +257,7 @@ class Rig:
 
 @asynccontextmanager
 async def running(
-    memory: int = 16 * MIB, promote: Any = None, handing: Any = None, **settings: Any
+    memory: int = 16 * MIB, promote: Any = None, forwarder: Any = None, **settings: Any
 ) -> AsyncIterator[Rig]:
     """Run a server with one session and one namespace."""
     made = stand(memory)
@@ -266,7 +266,7 @@ async def running(
     owners = shards_of([0] * limits.SLOTS)
     role = Role("rig-a-0", "a", 0, 7, DIGEST, owners)
     server = BulkServer(made.driver, made.arena, sessions, role, BulkSettings(**settings), promote)
-    server.handing = handing
+    server.forwarder = forwarder
     rig = Rig(made, sessions, role, server, await server.start())
     try:
         yield rig

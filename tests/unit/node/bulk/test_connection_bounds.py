@@ -11,7 +11,7 @@ import struct
 import pytest
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.outbox import LINGERING_BYTES_MAX
+from kvorum.node.bulk.outbox import UNACKED_BYTES_MAX
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, item, running, wanted
 
@@ -78,7 +78,7 @@ async def test_a_reader_that_stops_holds_little_and_is_cut_off(where: str) -> No
             return rig.server.status()["cut_off"] == 1
 
         await rig.until(is_cut_off)
-        assert 0 < max(held) <= LINGERING_BYTES_MAX + 16 * MIB  # type: ignore[type-var,operator]
+        assert 0 < max(held) <= UNACKED_BYTES_MAX + 16 * MIB  # type: ignore[type-var,operator]
         await rig.settled()
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.bulk.fast_path import Prompt
-from kvorum.node.bulk.outbox import Outgoing
+from kvorum.node.bulk.fast_path import FastPath
+from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
 
@@ -30,18 +30,18 @@ async def both_ways(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, *asked: Any
 ) -> tuple[bytes, bytes, int]:
     """Return the answer of the short way and that of the long one, and how often it was short."""
-    found, taken = Prompt._find, []
+    found, taken = FastPath._find, []
 
-    def counted(self: Prompt, *args: Any) -> tuple[int, bytes] | None:
+    def counted(self: FastPath, *args: Any) -> tuple[int, bytes] | None:
         made = found(self, *args)
         taken.append(made is not None)
         return made
 
-    monkeypatch.setattr(Prompt, "_find", counted)
+    monkeypatch.setattr(FastPath, "_find", counted)
     short = await rig.call(answer, *asked)
-    monkeypatch.setattr(Prompt, "_find", lambda *_: None)
+    monkeypatch.setattr(FastPath, "_find", lambda *_: None)
     long = await rig.call(answer, *asked)
-    monkeypatch.setattr(Prompt, "_find", found)
+    monkeypatch.setattr(FastPath, "_find", found)
     return short, long, sum(taken)
 
 
@@ -81,16 +81,16 @@ async def test_a_get_of_one_part_is_answered_with_the_same_bytes_either_way(
         one = item(data, 2_000, 4_000)
         await rig.call(client.put, one, payload=data)
         taken = []
-        read = Prompt._read
+        read = FastPath._read
 
-        def counted(self: Prompt, frame: memoryview) -> Outgoing | None:
+        def counted(self: FastPath, frame: memoryview) -> OutgoingFrame | None:
             answer = read(self, frame)
             taken.append(answer is not None)
             return answer
 
         answers = []
         for way in (counted, lambda *_: None):
-            monkeypatch.setattr(Prompt, "_read", way)
+            monkeypatch.setattr(FastPath, "_read", way)
             answers.append(
                 [
                     await rig.call(client.get, wanted(one)),

@@ -62,11 +62,11 @@ class ColdEngine:
         self.promoted: list[list[bytes]] = []
         self.error: Exception | None = None
         self.comes_back = True
-        self._tell: Any = rig.stand.driver.tell
+        self._send: Any = rig.stand.driver.tell
         monkeypatch.setattr(Driver, "tell", lambda _, event: self.tell(event))
 
     def tell(self, event: object) -> object:
-        reply = self._tell(event)
+        reply = self._send(event)
         if isinstance(event, BeginReadBatch):
             assert isinstance(reply, ReadBatch)
             answers = [

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.bulk.limits import Granted
+from kvorum.node.bulk.limits import GrantLimit
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import item, refused, running, wanted
@@ -18,9 +18,9 @@ OTHER = b"o" * 32
 
 
 def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None:
-    granted = Granted(800)
+    granted = GrantLimit(800)
     granted.check_for("a", 5_000)
-    granted.take("a", 600)
+    granted.acquire("a", 600)
     granted.check_for("a", 100)
     with pytest.raises(OverloadedError) as caught:
         granted.check_for("a", 101)
@@ -29,12 +29,12 @@ def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None
     assert (granted.is_tight("a", 100), granted.is_tight("a", 101)) == (False, True)
     assert (granted.is_tight("b", 200), granted.is_tight("b", 201)) == (False, True)
     granted.check_for("b", 200)
-    granted.take("b", 200)
+    granted.acquire("b", 200)
     with pytest.raises(OverloadedError, match="800 bytes"):
         granted.check_for("a", 1)
-    granted.give("a", 600)
+    granted.release("a", 600)
     granted.check_for("a", 600)
-    granted.give("b", 200)
+    granted.release("b", 200)
     assert (granted.held, granted._of_tenant) == (0, {})
 
 

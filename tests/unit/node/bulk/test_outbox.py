@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Sequence
 
-from kvorum.node.bulk.outbox import TAKEN_BYTES_S_MIN, Counters, Outbox, Outgoing
+from kvorum.node.bulk.outbox import READ_BYTES_PER_S_MIN, Counters, Outbox, OutgoingFrame
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import item, running, wanted
 
@@ -19,15 +19,15 @@ class Kernel:
     shares = True
 
     def __init__(self) -> None:
-        self.room = 0
+        self.free_space = 0
         self.flying = 0
         self.taken: list[object] = []
 
     def _take(self, wanted: int) -> int:
-        count = min(wanted, self.room)
+        count = min(wanted, self.free_space)
         if not count:
             raise BlockingIOError
-        self.room -= count
+        self.free_space -= count
         self.flying += count
         return count
 
@@ -59,23 +59,23 @@ def send(box: Outbox, budget: int = 1_000) -> int | None:
 def test_frames_leave_in_pieces_and_their_reads_end_in_order_when_they_arrived() -> None:
     kernel, ended = Kernel(), list[int]()
     box = outbox(kernel, ended)
-    box.push(Outgoing(b"head", [(100, 10), (500, 20)], 1, 30))
-    box.push(Outgoing(b"next", [(900, 5)], 2, 5))
-    kernel.room = 9
+    box.push(OutgoingFrame(b"head", [(100, 10), (500, 20)], 1, 30))
+    box.push(OutgoingFrame(b"next", [(900, 5)], 2, 5))
+    kernel.free_space = 9
     assert send(box) is None
-    kernel.room = 100
+    kernel.free_space = 100
     assert send(box) == 1_000 - 30
     assert kernel.taken == [
         (b"head", (), True), (100, 5), (105, 5), (500, 20), (b"next", (), True), (900, 5),
     ]  # fmt: skip
-    assert (ended, box.lingering_bytes) == ([], 35)
+    assert (ended, box.unacked_bytes) == ([], 35)
     kernel.flying = 10
-    assert box.settle()
-    assert (ended, box.lingering_bytes) == ([], 35)
+    assert box.reap()
+    assert (ended, box.unacked_bytes) == ([], 35)
     kernel.flying = 9
-    assert box.settle()
-    assert not box.settle()
-    assert (ended, box.lingering_bytes) == ([1], 5)
+    assert box.reap()
+    assert not box.reap()
+    assert (ended, box.unacked_bytes) == ([1], 5)
     box.close()
     assert ended == [1, 2]
 
@@ -83,8 +83,8 @@ def test_frames_leave_in_pieces_and_their_reads_end_in_order_when_they_arrived()
 def test_a_turn_sends_its_budget_of_arena_bytes_and_what_announces_them() -> None:
     kernel, ended = Kernel(), list[int]()
     box = outbox(kernel, ended)
-    box.push(Outgoing(b"head", [(0, 1_000)], 1, 1_000))
-    kernel.room = 10_000
+    box.push(OutgoingFrame(b"head", [(0, 1_000)], 1, 1_000))
+    kernel.free_space = 10_000
     assert send(box, 100) == 0
     assert kernel.taken == [(b"head", (), True), (0, 100)]
     box.close()
@@ -94,10 +94,10 @@ def test_a_turn_sends_its_budget_of_arena_bytes_and_what_announces_them() -> Non
 def test_a_short_answer_waits_behind_others_or_for_what_the_kernel_did_not_take() -> None:
     kernel = Kernel()
     box = outbox(kernel, [])
-    kernel.room = 3
-    box.say(b"hello")
-    box.say(b"world")
-    kernel.room = 100
+    kernel.free_space = 3
+    box.send_now(b"hello")
+    box.send_now(b"world")
+    kernel.free_space = 100
     assert send(box) is not None
     assert [taken[0] for taken in kernel.taken] == [b"hel", b"lo", b"world"]  # type: ignore[index]
     assert box.waiting_bytes == 0
@@ -122,13 +122,13 @@ def test_a_reader_that_takes_a_byte_now_and_then_is_stuck_in_the_end() -> None:
     """Goal: a trickle holds memory no longer than ten seconds and what its bytes may take."""
     kernel = Kernel()
     box = outbox(kernel, [])
-    size = 2 * TAKEN_BYTES_S_MIN
-    box.push(Outgoing(b"head", [(0, size)], 1, size))
-    kernel.room = 4
+    size = 2 * READ_BYTES_PER_S_MIN
+    box.push(OutgoingFrame(b"head", [(0, size)], 1, size))
+    kernel.free_space = 4
     stuck = []
     for second in range(30):
         send(box)
-        kernel.room = 1
+        kernel.free_space = 1
         stuck.append(box.is_stuck(float(second), 10.0))
     assert stuck.index(True) == 10 + 2 + 1
     box.close()
@@ -138,9 +138,9 @@ def test_a_reader_that_takes_its_time_frame_by_frame_is_not_stuck() -> None:
     kernel = Kernel()
     box = outbox(kernel, [])
     for second in range(100):
-        box.push(Outgoing(b"head", [(0, 100)], second + 1, 100))
-        kernel.room = 10_000
+        box.push(OutgoingFrame(b"head", [(0, 100)], second + 1, 100))
+        kernel.free_space = 10_000
         send(box)
         assert not box.is_stuck(float(second), 10.0)
         kernel.flying = 0
-        box.settle()
+        box.reap()

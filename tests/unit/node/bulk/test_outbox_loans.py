@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvorum.node.bulk.limits import Bound
-from kvorum.node.bulk.outbox import Counters, Loans, Outbox, Outgoing
+from kvorum.node.bulk.limits import ByteLimit
+from kvorum.node.bulk.outbox import Counters, Outbox, OutgoingFrame, SendfilePins
 from tests.unit.node.bulk.test_outbox import Kernel
 
 
@@ -12,22 +12,22 @@ class Stand:
 
     def __init__(self) -> None:
         self.kernel = Kernel()
-        self.kernel.room = 1_000
-        self.granted = Bound("granted", 100)
+        self.kernel.free_space = 1_000
+        self.granted = ByteLimit("granted", 100)
         self.ended: list[int] = []
-        self.loans = Loans(self._let_go, 50, self.ended.append)
-        self.box = Outbox(self.kernel, self._end, Counters(), self.loans)  # type: ignore[arg-type]
+        self.pins = SendfilePins(self._uncharge, 50, self.ended.append)
+        self.box = Outbox(self.kernel, self._end, Counters(), self.pins)  # type: ignore[arg-type]
 
-    def _let_go(self, grant_id: int, size: int) -> None:  # noqa: ARG002  # there is one reader
+    def _uncharge(self, grant_id: int, size: int) -> None:  # noqa: ARG002  # there is one reader
         self.granted.held -= size
 
     def _end(self, grant_id: int, size: int) -> None:
-        self._let_go(grant_id, size)
+        self._uncharge(grant_id, size)
         self.ended.append(grant_id)
 
     def send(self, grant_id: int, size: int) -> None:
         self.granted.held += size
-        self.box.push(Outgoing(b"head", [(0, size)], grant_id, size))
+        self.box.push(OutgoingFrame(b"head", [(0, size)], grant_id, size))
         self.box.send(1_000)
 
 
@@ -35,22 +35,22 @@ def test_what_arrived_is_lent_until_the_peer_is_heard() -> None:
     stand = Stand()
     stand.send(1, 30)
     stand.kernel.flying = 0
-    stand.box.settle()
-    assert (stand.ended, stand.granted.held, stand.loans.held) == ([], 0, 30)
-    stand.box.hear()
-    stand.box.settle()
-    assert (stand.ended, stand.loans.held) == ([1], 0)
+    stand.box.reap()
+    assert (stand.ended, stand.granted.held, stand.pins.held) == ([], 0, 30)
+    stand.box.on_peer_frame()
+    stand.box.reap()
+    assert (stand.ended, stand.pins.held) == ([1], 0)
 
 
 def test_what_has_not_arrived_does_not_end_though_the_peer_is_heard() -> None:
     stand = Stand()
     stand.send(1, 30)
-    stand.box.hear()
-    stand.box.settle()
+    stand.box.on_peer_frame()
+    stand.box.reap()
     assert (stand.ended, stand.granted.held) == ([], 30)
     stand.kernel.flying = 0
-    stand.box.hear()
-    stand.box.settle()
+    stand.box.on_peer_frame()
+    stand.box.reap()
     assert stand.ended == [1]
 
 
@@ -59,18 +59,18 @@ def test_a_loan_ends_at_the_second_look_and_a_bound_ends_it_at_once() -> None:
     stand.send(1, 30)
     stand.send(2, 30)
     stand.kernel.flying = 0
-    stand.box.settle()
-    assert (stand.ended, stand.loans.held, stand.granted.held) == ([2], 30, 0)
+    stand.box.reap()
+    assert (stand.ended, stand.pins.held, stand.granted.held) == ([2], 30, 0)
     stand.box.expire()
     assert stand.ended == [2]
     stand.box.expire()
-    assert (stand.ended, stand.loans.held) == ([2, 1], 0)
+    assert (stand.ended, stand.pins.held) == ([2, 1], 0)
 
 
 def test_the_end_of_the_connection_ends_loans() -> None:
     stand = Stand()
     stand.send(1, 30)
     stand.kernel.flying = 0
-    stand.box.settle()
+    stand.box.reap()
     stand.box.close()
-    assert (stand.ended, stand.loans.held, stand.box.lends) == ([1], 0, False)
+    assert (stand.ended, stand.pins.held, stand.box.has_pins) == ([1], 0, False)

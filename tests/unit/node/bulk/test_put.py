@@ -14,8 +14,8 @@ from kvorum.core.errors import (
     NotOwnerError,
     OverloadedError,
 )
-from kvorum.node.bulk.context import Space
-from kvorum.node.bulk.put import Put, Single, Writing, fill
+from kvorum.node.bulk.context import NamespaceHandle
+from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, SinglePutReceiver, fill
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
 from tests.unit.node.stand import OPAQUE, SPACE
@@ -23,7 +23,9 @@ from tests.unit.node.stand import OPAQUE, SPACE
 DATA = random.Random(11).randbytes(2 * MIB)
 
 
-def feed(incoming: Put | Single, data: bytes, draw: random.Random) -> list[bulk.PutResult]:
+def feed(
+    incoming: BatchPutReceiver | SinglePutReceiver, data: bytes, draw: random.Random
+) -> list[bulk.PutResult]:
     """Let bytes arrive in pieces of any size, as a connection does."""
     at = 0
     while incoming.left:
@@ -35,13 +37,13 @@ def feed(incoming: Put | Single, data: bytes, draw: random.Random) -> list[bulk.
     return incoming.results()
 
 
-def made(rig: Rig, one: bulk.PutItem) -> tuple[Single, Put]:
+def made(rig: Rig, one: bulk.PutItem) -> tuple[SinglePutReceiver, BatchPutReceiver]:
     """Return both ways to store an item in the same place."""
-    plane = rig.server._plane
-    assert plane is not None
-    space, storing = Space(SPACE, OPAQUE.digest()), bulk.Storing(1, "w", [one], one.size)
-    general = Put(Writing(plane, space, storing), one.size, plane.scratch)
-    return Single(plane, space, storing), general
+    context = rig.server._context
+    assert context is not None
+    space, storing = NamespaceHandle(SPACE, OPAQUE.digest()), bulk.Storing(1, "w", [one], one.size)
+    general = BatchPutReceiver(BatchWrite(context, space, storing), one.size, context.scratch)
+    return SinglePutReceiver(context, space, storing), general
 
 
 @pytest.mark.parametrize("flaw", [None, 0, 9_999, 10_000, 59_999])
@@ -75,11 +77,11 @@ async def test_what_is_refused_is_drained_and_the_connection_goes_on() -> None:
         rig.role.shards[one.slot] = 3
         assert refused(await rig.call(client.put, one, payload=DATA)) == [NotOwnerError]
         rig.role.shards[one.slot] = 0
-        plane = rig.server._plane
-        assert plane is not None
-        plane.granted.held += 2 * MIB
+        context = rig.server._context
+        assert context is not None
+        context.granted.held += 2 * MIB
         assert refused(await rig.call(client.put, one, payload=DATA)) == [OverloadedError]
-        plane.granted.held -= 2 * MIB
+        context.granted.held -= 2 * MIB
         assert refused(await rig.call(client.put, one, payload=DATA)) == [None]
         again = await rig.call(client.put, one, payload=DATA)
         assert (refused(again), again[0].outcome) == ([None], 2)
@@ -94,7 +96,7 @@ async def test_a_store_that_is_given_up_gives_its_memory_back_at_once() -> None:
         view[:] = DATA[:100]
         straight.arrived(100)
         assert rig.server.status()["granted_bytes"] == len(DATA)
-        straight.give_up(OverloadedError("enough"))
+        straight.fail(OverloadedError("enough"))
         assert rig.server.status()["granted_bytes"] == 0
         assert rig.stand.open_grants == 0
         while straight.left:
@@ -110,15 +112,17 @@ def blank(one: bulk.PutItem) -> bulk.PutItem:
 async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: int) -> None:
     """Goal: a wrong bit in the 60 bytes, or in the two checksums behind them, names its frame."""
     async with running() as rig:
-        plane, draw = rig.server._plane, random.Random(6)
-        assert plane is not None
+        context, draw = rig.server._context, random.Random(6)
+        assert context is not None
         for _ in range(60):
             one = item(DATA[:60], 20, 40)
             sent = bytearray(DATA[:60] + one.frame_crc32c)
             if flaw is not None:
                 sent[flaw] ^= 1
             storing = bulk.Storing(1, "w", [blank(one)], one.size)
-            store = Single(plane, Space(SPACE, OPAQUE.digest()), storing, is_trailed=True)
+            store = SinglePutReceiver(
+                context, NamespaceHandle(SPACE, OPAQUE.digest()), storing, has_trailer=True
+            )
             while store.left:
                 fill(store, memoryview(sent)[-store.left :][: draw.randint(1, 30)])
             (result,) = store.results()

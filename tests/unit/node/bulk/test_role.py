@@ -13,7 +13,7 @@ from kvorum.core.errors import (
     MapMismatchError,
     NamespaceNotFoundError,
 )
-from kvorum.node.bulk.role import Role, epoch_of, refusal, shards_of
+from kvorum.node.bulk.role import Role, epoch_of, error_frame, shards_of
 from kvorum.v1 import bulk
 
 DIGEST = bytes(range(1, 33))
@@ -50,7 +50,7 @@ def test_a_node_just_born_does_not_say_that_there_is_no_namespace() -> None:
     told = born.told(missing)
     assert (told.code, told.field, told.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
     assert born.told(full) is full
-    frame = bytes(refusal(born, 5, missing))
+    frame = bytes(error_frame(born, 5, missing))
     assert bulk.parse_error(frame[bulk.HEADER_BYTES :]).code == ErrorCode.UNAVAILABLE
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.bulk.server import private_folder
+from kvorum.node.bulk.server import private_directory
 
 
 def bound(folder: Path, name: str) -> socket.socket:
@@ -30,7 +30,7 @@ def test_only_folders_that_nobody_serves_any_more_are_removed(
     (tmp_path / "kvorum-empty").mkdir()  # of a node that is starting
     with bound(tmp_path / "kvorum-live", "node-a-0-15.sock") as live:
         live.listen(1)
-        made = Path(private_folder("node-a-0"))
+        made = Path(private_directory("node-a-0"))
     assert made.stat().st_mode & 0o777 == 0o700
     left = {folder.name for folder in tmp_path.iterdir()} - {made.name}
     assert left == {"kvorum-other", "strange", "kvorum-mixed", "kvorum-empty", "kvorum-live"}

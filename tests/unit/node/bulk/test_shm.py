@@ -15,34 +15,34 @@ def test_a_slot_changes_when_its_view_ends_for_whoever_has_mapped_it() -> None:
     board = LeaseBoard(4)
     fd = board.descriptor()
     shared = mmap.mmap(fd, 16, prot=mmap.PROT_READ)
-    taken = board.take()
+    taken = board.acquire()
     assert taken is not None
     slot, generation = taken
     assert generation
     assert struct.unpack_from("<I", shared, 4 * slot) == (generation,)
-    board.end(slot)
+    board.release(slot)
     assert struct.unpack_from("<I", shared, 4 * slot) == (generation + 1,)
-    assert board.take() == (slot, generation + 1)
+    assert board.acquire() == (slot, generation + 1)
     os.close(fd)
     board.close()
 
 
 def test_slots_are_bounded() -> None:
     board = LeaseBoard(2)
-    assert {board.take(), board.take()} == {(0, 1), (1, 1)}
-    assert board.take() is None
+    assert {board.acquire(), board.acquire()} == {(0, 1), (1, 1)}
+    assert board.acquire() is None
     assert board.in_use == 2
-    board.end(1)
-    assert board.take() == (1, 2)
+    board.release(1)
+    assert board.acquire() == (1, 2)
     board.close()
 
 
 def test_a_generation_is_never_0_even_after_the_last() -> None:
     board = LeaseBoard(1)
     board._words[0] = 2**32 - 1
-    assert board.take() == (0, 2**32 - 1)
-    board.end(0)
-    assert board.take() == (0, 1)
+    assert board.acquire() == (0, 2**32 - 1)
+    board.release(0)
+    assert board.acquire() == (0, 1)
     board.close()
 
 

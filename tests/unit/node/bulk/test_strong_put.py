@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeError
 from kvorum.node.bulk import strong_put
-from kvorum.node.bulk.strong_put import Handing
+from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.client import Areas
@@ -33,7 +33,7 @@ class Control:
         self.areas = Areas()
         self.areas.open(near)
         self.told: asyncio.Queue[ForwardedPut | int] = asyncio.Queue()
-        self.handing = Handing(far, self.told.put_nowait)
+        self.forwarder = StrongPutForwarder(far, self.told.put_nowait)
         self.far = far
 
     async def store(self) -> ForwardedPut:
@@ -46,7 +46,7 @@ class Control:
 @asynccontextmanager
 async def strong(**settings: Any) -> AsyncIterator[tuple[Rig, Control, Client]]:
     control = Control()
-    async with running(handing=control.handing, **settings) as rig:
+    async with running(forwarder=control.forwarder, **settings) as rig:
         space = NamespaceId(SPACE.tenant, "strong")
         rig.stand.driver.tell(ApplyNamespace(NamespaceRecord(space, OPAQUE, Policy(2, tier=2), 1)))
         client = await rig.client("unix", opened=False)
@@ -72,7 +72,7 @@ async def test_a_store_is_carried_out_where_its_bytes_can_be_read() -> None:
             with pytest.raises(TypeError):
                 found[0] = 1
             assert (told.namespace.name, told.fingerprint_digest) == ("strong", OPAQUE.digest())
-            control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
+            control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
             assert await asking == [STORED]
             shown.add(told.area)
         client.close()
@@ -89,11 +89,11 @@ async def test_a_store_goes_on_without_its_client() -> None:
         assert await control.told.get() == told.area
         control.areas.forget(told.area)
         assert len(found) == len(DATA)  # whoever reads keeps it
-        control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
+        control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
 
 
 async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strong_put, "HANDED_MAX", 1)
+    monkeypatch.setattr(strong_put, "FORWARDED_MAX", 1)
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
         body = bulk.pack_put([item(DATA)], "rig")
@@ -101,7 +101,7 @@ async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
         told = await control.store()
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
-        control.handing.answered(ForwardedPutResult(told.number, (STORED,)))
+        control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
         assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
 
 
@@ -119,10 +119,10 @@ async def test_no_more_bytes_are_under_way_than_may_be_staged() -> None:
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
         for one in told:
-            control.handing.answered(ForwardedPutResult(one.number, (STORED,)))
+            control.forwarder.complete(ForwardedPutResult(one.number, (STORED,)))
             assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
         asking = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
-        control.handing.answered(ForwardedPutResult((await control.store()).number, (STORED,)))
+        control.forwarder.complete(ForwardedPutResult((await control.store()).number, (STORED,)))
         assert await asking == [STORED]
 
 

@@ -78,7 +78,7 @@ async def test_the_board_changes_before_the_memory_goes(monkeypatch: pytest.Monk
         one = item(DATA[:5_000])
         await rig.call(client.put, one, payload=DATA[:5_000])
         shown = await rig.call(client.view, wanted(one), view_ms=1_000)
-        assert rig.server._plane is not None
+        assert rig.server._context is not None
         seen = []
         tell = rig.stand.driver.tell
 
