@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
-Step: TypeAlias = "Outgoing | asyncio.Future[Any] | None"
+Step: TypeAlias = "OutgoingFrame | asyncio.Future[Any] | None"
 Job: TypeAlias = "Generator[Step, None, None]"
 
 _ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX

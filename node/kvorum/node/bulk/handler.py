@@ -34,10 +34,10 @@ from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
-Response: TypeAlias = "bytes | Outgoing | Job | Put | Single | None"
+Response: TypeAlias = "bytes | OutgoingFrame | Job | BatchPutReceiver | SinglePutReceiver | None"
 """A response, a job that produces one, a receiver for the payload, or None for no response."""
 
-_Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Answer]"
+_Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
 
 _ELSEWHERE: Final = int(Miss.STALE_EPOCH)
 _PING_BYTES_MAX: Final = 64

@@ -1,6 +1,5 @@
-"""The data process of a node: engine, arena and everything that moves bytes, without gRPC.
+"""A node's data process: the engine, the arena, the bulk plane and the tiers, without gRPC.
 
-It is a process of its own because Python code that runs beside the movers takes their rate away:
-one busy thread measured twentyfold. `main` is its program; the control process starts it, see
-`kvorum.node.data_launcher`.
+It is a separate process because of the GIL: one busy Python thread cut transfer throughput
+twentyfold. The control process starts it; see `kvorum.node.data_launcher`.
 """

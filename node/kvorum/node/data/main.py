@@ -1,8 +1,7 @@
-"""The data process's program: started by the control process, and never without it.
+"""Entry point of the data process.
 
-The control process says when to end, by closing the connection; signals that a terminal or an
-operator sends to both processes mean the control process alone, which drains first. Should it die,
-the kernel ends this process, too.
+It exits when the control process closes the IPC connection, and the kernel kills it if that process
+dies. Termination signals are ignored, so that the control process can drain first.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, cast
 
-import numpy.ma  # noqa: F401  # or the first `np.unique` does it, and stops the loop for 15 ms
+import numpy.ma  # noqa: F401  # otherwise the first `np.unique` imports it, a 15 ms stall
 
 from kvorum.core.errors import InternalError, KvorumError
 from kvorum.node import runtime
@@ -32,7 +31,7 @@ from kvorum.node.ipc.messages import NUMBERS, Answer, Boot, request_shape
 _LOG: Final = logging.getLogger(__name__)
 
 BOOT_S: Final = 60.0
-"""Seconds that the control process may take to say the settings: it maps the arena meanwhile."""
+"""Timeout for the `Boot` request; the control process maps the arena meanwhile."""
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
@@ -41,11 +40,9 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Serve until the control process ends the connection; return the exit status.
+    """Serve until the IPC connection closes; return the exit status.
 
-    Args:
-        arguments: descriptors of the port, of the arena's memory file, and of the socket beside the
-            port that carries descriptors.
+    `arguments` are the descriptors of the IPC socket, the arena file and the descriptor socket.
     """
     _outlive_signals()
     _die_with_parent()
@@ -54,7 +51,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         identity, settings = _boot(connection)
     except (KvorumError, OSError, EOFError):
-        return 1  # the control process is gone, or says nothing
+        return 1  # the control process exited or timed out
     logging.basicConfig(format=LOG_FORMAT, level=settings.log_level)
     boot = (NUMBERS[Boot], identity)
     clock = Clock(time.time_ns, time.monotonic_ns)
@@ -64,7 +61,7 @@ def main(arguments: Sequence[str]) -> int:
         _spare_the_collector()
         runtime.run(process.serve(connection, boot))
     except KvorumError as error:
-        # Before the port serves; after it, nothing raises these.
+        # Only startup raises these, so report the error as the reply to `Boot`.
         with contextlib.suppress(OSError):
             connection.sendall(frame(Answer.ERROR, identity, ERROR.encode(error)))
         return 1
@@ -75,31 +72,30 @@ def _boot(connection: socket.socket) -> tuple[int, DataSettings]:
     connection.settimeout(BOOT_S)
     number, identity, body = receive_frame(connection)
     if number != NUMBERS[Boot]:
-        raise InternalError("the first request brings no settings")
+        raise InternalError(f"expected Boot as the first request, got request type {number}")
     connection.setblocking(False)
     return identity, cast("Boot", request_shape(number).decode(body)).settings
 
 
 def _spare_the_collector() -> None:
-    """Let the garbage collector pass over all that is there now, and stays to the end.
+    """Exclude long-lived objects, including the index columns, from garbage collection.
 
-    Among it are the columns of the index, however long they grow. At 300,000 keys a full collection
-    stopped the loop for 33 ms before, and for 2 ms since.
+    At 300,000 keys this cuts a full collection from 33 ms to 2 ms.
     """
     gc.collect()
     gc.freeze()
 
 
 def _outlive_signals() -> None:
-    """Ignore what ends processes; blocked until now, so that there was no gap."""
+    """Ignore termination signals, which the launcher blocked until now."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
 
 def _die_with_parent() -> None:
-    """Have the kernel kill this process when its parent dies: it may be too busy to notice."""
+    """Have the kernel kill this process when its parent dies, even if the loop is busy."""
     if not sys.platform.startswith("linux"):
         return
-    # A parent that is gone already will not be noticed this way; the connection's end tells.
+    # A parent that has already died is detected by the closed connection instead.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

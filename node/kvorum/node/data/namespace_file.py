@@ -1,8 +1,7 @@
-"""NamespaceFile: the namespaces that a node with a cold tier knows, deleted ones included.
+"""Persists the namespace records of a node with a cold tier, including tombstones.
 
-Cold blocks come back after a restart if the namespace that they are of still is the one that was
-created then. A node that remembers its namespaces can tell without its peers, and one that
-remembers what was deleted takes no block of it back, even if all others forgot.
+After a restart the node can then restore cold blocks without its peers, and never restores those of
+a deleted namespace.
 """
 
 from __future__ import annotations
@@ -24,40 +23,32 @@ _SHAPE: Final = Shape(tuple[NamespaceRecord, ...])
 
 
 class NamespaceFile:
-    """A file in the folder of the cold tier. All of it is replaced at every change.
-
-    Args:
-        folder: of the cold tier.
-    """
+    """A checksummed file in the cold tier's directory, replaced on every change."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "namespaces"
         self._saved: tuple[NamespaceRecord, ...] = ()
 
     def read(self) -> tuple[NamespaceRecord, ...]:
-        """Return what the process before knew; nothing if there is no file or it is damaged."""
+        """Return the saved records; none if the file is missing or corrupt."""
         try:
             body = read_checksummed(self._path, _MAGIC)
             if body is None:
                 return ()
             records: tuple[NamespaceRecord, ...] = _SHAPE.decode(body)
         except (OSError, InternalError) as error:
-            _LOG.warning("namespaces are not known again: %s", error)
+            _LOG.warning("cannot read saved namespaces: %s", error)
             return ()
         self._saved = records
         return records
 
     def write(self, records: Sequence[NamespaceRecord]) -> None:
-        """Replace the file durably, unless it says the same already. Blocks.
-
-        Raises:
-            ColdStoreError: the disk refuses.
-        """
+        """Durably replace the file if the records changed. Blocks; may raise `ColdStoreError`."""
         wanted = tuple(records)
         if wanted == self._saved:
             return
         try:
             write_checksummed(self._path, _MAGIC, _SHAPE.encode(wanted))
         except OSError as error:
-            raise disk_error(error, "write the namespaces") from error
+            raise disk_error(error, "save the namespaces") from error
         self._saved = wanted

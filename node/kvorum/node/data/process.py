@@ -1,4 +1,4 @@
-"""DataProcess: the parts of the data process, put together, and their life from start to end."""
+"""Builds the components of the data process, runs them and handles its IPC requests."""
 
 from __future__ import annotations
 
@@ -64,21 +64,17 @@ _LOG: Final = logging.getLogger(__name__)
 TICK_S: Final = 0.25
 
 SETTLE_S: Final = 2.0
-"""Seconds that making a delete durable may take before its caller is told so."""
+"""Timeout for making a delete durable."""
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 
 
 class DataProcess:
-    """Engine, bulk plane and tiers of one node, at the service of its control process.
+    """The engine, bulk plane and tiers of one node.
 
-    Args:
-        settings: what the control process said.
-        arena: the memory that both processes share.
-        clock: time.
-        aside: carries descriptors to the control process.
+    `fd_socket` carries staging descriptors to the control process.
 
     Raises:
-        InvalidArgumentError: the settings cannot be followed.
+        InvalidArgumentError: the settings are invalid.
     """
 
     def __init__(
@@ -120,15 +116,12 @@ class DataProcess:
         self._bulk = self._bulk_server(arena) if settings.bulk else None
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
-        """Serve until the control process ends the connection.
+        """Start all components and serve until the IPC connection closes.
 
-        Args:
-            connection: the port.
-            boot: number and identity of the request that brought the settings, answered when all
-                parts have started.
+        `boot` is the type number and id of the `Boot` request, which is answered after startup.
 
         Raises:
-            KvorumError: a part cannot start.
+            KvorumError: a component cannot start.
         """
         try:
             endpoints = await self._start()
@@ -136,24 +129,24 @@ class DataProcess:
             loop = asyncio.get_running_loop()
             await loop.create_unix_connection(lambda: port, sock=connection)
             port.answer(*boot, endpoints)
-            _LOG.debug("data process serves: name=%s", self._settings.name)
+            _LOG.debug("data process started: name=%s", self._settings.name)
             await self._work(port)
         finally:
             await self._close()
 
     async def _work(self, port: PortServer) -> None:
-        """Let time pass for the engine until the control process is gone."""
+        """Tick the engine until the IPC connection closes."""
         ticking = asyncio.ensure_future(self._tick())
         try:
             await asyncio.wait((port.closed, ticking), return_when=asyncio.FIRST_COMPLETED)
         finally:
             ticking.cancel()
         if ticking.done() and not ticking.cancelled() and (defect := ticking.exception()):
-            _LOG.critical("the data process failed", exc_info=defect)
+            _LOG.critical("data process failed", exc_info=defect)
             raise defect
 
     async def _start(self) -> Endpoints:
-        """Start what has something to start; return where the bulk plane can be reached."""
+        """Start the components and return the bulk plane's addresses."""
         if self._tiers is not None:
             await self._tiers.start()
         self._deletes.open(self._driver.clock.now_ms())
@@ -167,7 +160,7 @@ class DataProcess:
         return Endpoints(port, reached.unix_path, reached.tls)
 
     async def _close(self) -> None:
-        """End what `_start` started, in the opposite order."""
+        """Stop the components in reverse order."""
         if self._bulk is not None:
             await self._bulk.close()
         await self._scrubber.close()
@@ -196,7 +189,7 @@ class DataProcess:
         }
 
     def _hand(self, told: ForwardedPut | int) -> None:
-        if self._port is not None:  # the bulk plane may serve before the port does
+        if self._port is not None:  # the bulk plane starts before the IPC server
             self._port.hand(told)
 
     def _handed(self, told: ForwardedPutResult) -> None:
@@ -204,11 +197,11 @@ class DataProcess:
             self._handing.complete(told)
 
     async def _fetch_cold(self, asked: FetchCold) -> None:
-        if self._tiers is not None:  # without a cold tier nothing is cold
+        if self._tiers is not None:
             await self._tiers.promote(asked.namespace, asked.keys)
 
     def _snapshot(self, asked: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
-        """Read a block for a peer, also one that went to the cold tier before its turn came."""
+        """Open a snapshot for replication, promoting the block first if it is cold."""
         found = self._driver.snapshot(asked.namespace, asked.key)
         if found is not Miss.OFFLOADED or self._tiers is None:
             return found
@@ -219,24 +212,24 @@ class DataProcess:
         return self._driver.snapshot(asked.namespace, asked.key)
 
     def _recollect(self) -> None:
-        """Take in the namespaces that the process before knew; the cold tier claimed the folder."""
+        """Apply the saved namespaces; the cold tier must already hold the directory lock."""
         for record in () if self._namespaces is None else self._namespaces.read():
             try:
                 self._driver.tell(ApplyNamespace(record))
                 self._recall(record.id)
             except KvorumError as error:
-                _LOG.warning("namespace not known again: name=%s: %s", record.id.name, error)
+                _LOG.warning("cannot restore namespace: name=%s: %s", record.id.name, error)
 
     def _apply_namespace(self, asked: ApplyNamespace) -> bool | Awaitable[bool]:
-        """Take a namespace in at once; answer when it is remembered, if anything can be."""
+        """Apply a namespace immediately; with a cold tier, reply once it is saved."""
         if self._port is None:
-            raise InternalError("a namespace came before the port")
+            raise InternalError("received a namespace before the IPC server started")
         news = self._port.apply_namespace(asked)
         self._recall(asked.record.id)
         return news if self._namespaces is None else self._remember(asked, news=news)
 
     def _recall(self, name: NamespaceId) -> None:
-        """Let the engine know what was deleted of a namespace before the start."""
+        """Load a namespace's persisted tombstones into the engine."""
         record = self._driver.engine.namespace(name)
         if record is None or record.deleted or record.policy.tier != EVENTUAL:
             return
@@ -247,7 +240,7 @@ class DataProcess:
             self._is_recalled = True
 
     async def _remember(self, asked: ApplyNamespace, *, news: bool) -> bool:
-        """Write down what is known; raises if a deletion cannot be, see `NamespaceFile.write`."""
+        """Save all namespaces; a failure raises only if the request was a deletion."""
         if self._namespaces is None:
             return news
         try:
@@ -257,29 +250,29 @@ class DataProcess:
         except ColdStoreError as error:
             if asked.record.deleted:
                 raise
-            _LOG.warning("namespaces are not written down: %s", error)
+            _LOG.warning("cannot save namespaces: %s", error)
         return news
 
     async def _settle(self) -> None:
-        """Wait until no loss of power undoes a delete.
+        """Wait until all deletes so far are durable.
 
         Raises:
-            DeadlineError: it took too long.
-            UnavailableError: the disk refuses.
+            DeadlineError: the sync timed out.
+            UnavailableError: the disk failed.
         """
         if self._tiers is not None:
             await self._tiers.settle()
         settling = asyncio.ensure_future(self._deletes.settle())
-        done, _ = await asyncio.wait({settling}, timeout=SETTLE_S)  # it ends by itself
+        done, _ = await asyncio.wait({settling}, timeout=SETTLE_S)  # continues after a timeout
         if not done:
-            settling.add_done_callback(lambda late: late.exception())  # the next one sees it, too
+            settling.add_done_callback(lambda late: late.exception())  # the next sync reports it
             raise DeadlineError(
-                "the delete is not durable yet", field="state_dir", limit=f"{SETTLE_S} s"
+                "timed out syncing a delete", field="state_dir", limit=f"{SETTLE_S} s"
             )
         settling.result()
 
     def _delete(self, asked: Delete) -> tuple[int, ...] | Awaitable[tuple[int, ...]]:
-        """Delete at once, in the order of requests; answer when no loss of power undoes it."""
+        """Delete immediately, preserving request order; reply once the delete is durable."""
         gone = self._driver.tell(asked)
         is_unsettled = self._tiers is not None and self._tiers.is_unsettled
         if not is_unsettled and not self._deletes.is_unsettled:
@@ -288,16 +281,16 @@ class DataProcess:
 
     def _carry_out(self, effect: Effect) -> None:
         if self._tiers is not None:
-            self._tiers.carry_out(effect)  # a store behind it hears of what is deleted, too
+            self._tiers.carry_out(effect)  # the remote tier needs deletes and overwrites too
         if isinstance(effect, _TOMBSTONES):
             self._note(effect)
             if isinstance(effect, PersistTombstone):
                 return
         if isinstance(effect, DropCold):
             if self._tiers is None:
-                raise InternalError("a block has a cold copy, and there is no cold tier")
+                raise InternalError("received DropCold, but the node has no cold tier")
         elif self._port is not None and self._settings.has_peers:
-            self._port.push(effect)  # before the port, only what the cold tier brings back happens
+            self._port.push(effect)  # earlier effects come only from the cold restore
 
     def _note(self, effect: ReplicateTombstone | PersistTombstone) -> None:
         record = self._driver.engine.namespace(effect.namespace)
@@ -318,10 +311,10 @@ class DataProcess:
         return replace(status, counters={**status.counters, **counts})
 
     def _bulk_server(self, arena: Arena) -> BulkServer:
-        # The control process has mapped the arena, too; nobody else may write to it, ever.
+        # Both processes have mapped the arena, so forbid further writable mappings.
         is_sealed = arena.seal()
         if not is_sealed:
-            _LOG.warning("this kernel cannot seal memory: clients on this machine get none of it")
+            _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)
         promote = None if self._tiers is None else self._tiers.promote
         server = BulkServer(self._driver, arena, self._sessions, self._role, bulk, promote)
@@ -347,7 +340,7 @@ def _owners(runs: Iterable[tuple[int, int]]) -> array[int]:
 
 
 def role_of(settings: DataSettings) -> Role:
-    """Return who this node is, for the bulk plane."""
+    """Return the bulk plane's initial `Role`."""
     return Role(
         name=settings.name,
         zone=settings.zone,
@@ -360,7 +353,7 @@ def role_of(settings: DataSettings) -> Role:
 
 
 def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
-    """Return the bulk plane's settings; `unix` says whether there is a Unix socket."""
+    """Return the bulk plane's settings; `unix` enables the Unix socket."""
     return BulkSettings(
         host=settings.bulk_host,
         port=settings.bulk_port,

@@ -1,8 +1,7 @@
-"""Scrubber: looks at bytes that nobody reads, slowly, so that damage is found before it is needed.
+"""Verifies the arena and the cold tier in the background, at a limited rate.
 
-A block that is read is checked anyhow. One that lies for hours may lose a bit meanwhile, and its
-replica, too: whoever wants it then finds neither. So now and then a pass goes over the arena and
-the cold tier; what is wrong goes, and comes back from a replica (`engine/damage.py`).
+Reads verify their own blocks. Scrubbing finds corruption in idle blocks while a replica is still
+intact; corrupt blocks are dropped and refetched.
 """
 
 from __future__ import annotations
@@ -10,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from typing import Final
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
+from kvorum.core.rate_limiter import RateLimiter
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import Extent
 from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
@@ -22,22 +23,14 @@ from kvorum.node.tiers.host import Tiers
 _LOG: Final = logging.getLogger(__name__)
 
 REST_S: Final = 1_800.0
-"""Seconds from the start, and from the end of a pass, until the next one begins."""
+"""Delay before the first pass and between passes."""
 STEP_BYTES: Final = 1 << 20
-"""What is looked at in one turn of the event loop: a tenth of a millisecond, unless a block has
-more."""
+"""Bytes verified per event-loop turn, about 0.1 ms; a larger block takes one turn."""
 _FAILED_S: Final = 1.0
 
 
 class Scrubber:
-    """Goes over all blocks of a node.
-
-    Args:
-        driver: the engine and the arena.
-        tiers: the cold tier; None if there is none.
-        bytes_per_s: what it looks at in a second; 0 for nothing ever.
-        rest_s: see `REST_S`.
-    """
+    """Periodically verifies all blocks at `bytes_per_s`; 0 disables scrubbing."""
 
     def __init__(
         self, driver: Driver, tiers: Tiers | None, bytes_per_s: int, rest_s: float = REST_S
@@ -50,28 +43,29 @@ class Scrubber:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin, with a rest."""
+        """Start the background task; the first pass begins after `rest_s`."""
         if self._bytes_per_s:
             self._task = asyncio.get_running_loop().create_task(self._run(), name="scrubber")
 
     async def close(self) -> None:
-        """End; what is being looked at is let go first."""
+        """Stop after the current batch."""
         self._closing.set()
         if self._task is not None:
             await self._task
 
     async def pass_once(self) -> int:
-        """Look at every block that is there; return how many were damaged.
+        """Verify every block once and return how many were corrupt.
 
         Raises:
-            KvorumError: the engine is busy.
+            KvorumError: the engine has too many open reads.
         """
         position = wrong = 0
+        limiter = RateLimiter(self._bytes_per_s)
         while not self._closing.is_set():
             scrub = self._driver.tell(BeginScrub(position, STEP_BYTES))
             if scrub.grant_id:
                 damaged = [
-                    at for at, parts in enumerate(scrub.hot) if not all(map(self._is_right, parts))
+                    at for at, parts in enumerate(scrub.hot) if not all(map(self._is_intact, parts))
                 ]
                 self._driver.tell(EndScrub(scrub.grant_id, damaged))
                 wrong += len(damaged)
@@ -79,19 +73,14 @@ class Scrubber:
                 wrong += await self._tiers.scrub(scrub.copies)
             size = sum(part.size for parts in scrub.hot for part in parts)
             size += sum(sum(map(sum, copy.block.frame_sizes)) for copy in scrub.copies)
-            await self._rest(size / self._bytes_per_s)
+            await self._rest(limiter.reserve(size, time.monotonic()))
             position = scrub.position
             if not position:
                 break
         return wrong
 
-    def _is_right(self, part: Extent) -> bool:
-        data, at = self._driver.view(part), 0
-        for size, wanted in zip(part.frame_sizes, part.frame_crc32c, strict=True):
-            if crc32c(data[at : at + size]) != wanted:
-                return False
-            at += size
-        return True
+    def _is_intact(self, part: Extent) -> bool:
+        return frame_checksums(self._driver.view(part), part.frame_sizes) == part.frame_crc32c
 
     async def _run(self) -> None:
         wait_s = self._rest_s
@@ -99,15 +88,15 @@ class Scrubber:
             try:
                 wrong = await self.pass_once()
             except KvorumError as error:
-                _LOG.info("scrubbing waits: %s", error)
+                _LOG.info("scrub postponed: %s", error)
                 wait_s = _FAILED_S
                 continue
             if wrong:
-                _LOG.warning("scrubbing found damaged blocks: count=%d", wrong)
+                _LOG.warning("scrub found corrupt blocks: count=%d", wrong)
             wait_s = self._rest_s
 
     async def _rest(self, seconds: float) -> bool:
-        """Wait; return whether it is time to end."""
+        """Sleep until the timeout or `close`; return whether the scrubber is closing."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._closing.wait(), seconds)
         return self._closing.is_set()

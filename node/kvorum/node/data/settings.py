@@ -1,4 +1,4 @@
-"""DataSettings: what the data process is told at its start, in the first message of the port."""
+"""The settings that the control process sends to the data process at startup."""
 
 from __future__ import annotations
 
@@ -7,40 +7,40 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataSettings:
-    """What the data process is told at its start; checked already, see `NodeConfig`.
+    """The data process's part of `NodeConfig`, already validated.
 
     Attributes:
-        name: the member that this node is.
+        name: this node's member name.
         zone: its zone.
         shard: its shard.
-        has_peers: whether the cluster has other members, who may have to hear of stores.
-        incarnation: the node's birth number.
-        map_digest: digest of the cluster file, 32 bytes.
-        slots: who owns the slots, from the first on: runs of (slots, shard).
-        capacity_bytes: bytes of the arena.
-        part_bytes_max: bytes of the largest part that a store may bring.
-        index_bytes_max: bytes for what describes blocks; 0 for the engine's default.
+        has_peers: whether the cluster has other members to replicate to.
+        incarnation: identifies this start of the node.
+        map_digest: the 32-byte digest of the cluster file.
+        slots: slot owners as (slot count, shard) runs, starting at slot 0.
+        capacity_bytes: size of the arena.
+        part_bytes_max: size of the largest part that may be written.
+        index_bytes_max: memory for block metadata; 0 for the engine's default.
         pinned_bytes_max: arena bytes that pins may hold; 0 for the engine's default.
         eviction: name of the eviction policy.
-        bulk: whether there is a bulk plane.
-        bulk_host: host to serve it on.
-        bulk_port: its port; 0 draws one.
-        unix_dir: folder of its Unix socket; empty for a private temporary one.
-        staging_bytes_max: bytes of all staging areas of local clients together.
-        tls_cert: path of the certificate chain; empty for no TLS.
-        tls_key: path of its private key.
-        tls_ca: path of the authority whose certificates clients must show.
+        bulk: whether to run the bulk plane.
+        bulk_host: its listen address.
+        bulk_port: its TCP port; 0 lets the system choose.
+        unix_dir: directory of its Unix socket; empty for a private temporary one.
+        staging_bytes_max: total size of local clients' staging buffers.
+        tls_cert: path of the certificate chain; empty disables TLS.
+        tls_key: path of the private key.
+        tls_ca: path of the CA that must have signed client certificates.
         tenants: names of the cluster's tenants.
         share_arena_across_tenants: whether local clients may map an arena of several tenants.
-        poll_s: for how long the bulk plane looks for the next request before it sleeps.
-        state_dir: folder of what must outlive the node.
-        cold_dir: folder of the cold tier; empty for none.
-        cold_bytes_max: bytes that it may hold.
-        restore_after_s: how long cold blocks of an earlier process stay away after the start.
-        cold_store: URL of the object store or Redis behind it; empty for none.
-        offload: name of the offload engine for compression.
-        scrub_bytes_per_s: how fast blocks are looked at that nobody reads; 0 for not at all.
-        log_level: least level that is logged.
+        poll_s: seconds that the bulk plane busy-polls after a request.
+        state_dir: directory of the node's persistent state.
+        cold_dir: directory of the cold tier; empty disables it.
+        cold_bytes_max: disk quota of the cold tier.
+        restore_after_s: delay before cold blocks are restored after startup.
+        cold_store: URL of the remote store; empty for none.
+        offload: name of the compression offload engine.
+        scrub_bytes_per_s: scrub rate; 0 disables scrubbing.
+        log_level: minimum level that is logged.
     """
 
     name: str
@@ -78,13 +78,7 @@ class DataSettings:
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """Where the bulk plane can be reached; empty for a way that there is not.
-
-    Attributes:
-        port: TCP port; 0 for none.
-        unix_path: path of the Unix socket.
-        tls: whether TCP is wrapped in TLS.
-    """
+    """Addresses of the bulk plane; `port` is 0 without TCP, `unix_path` empty without a socket."""
 
     port: int = 0
     unix_path: str = ""

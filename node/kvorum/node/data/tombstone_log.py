@@ -1,14 +1,10 @@
-"""TombstoneLog: deletes on disk, so that no peer brings a deleted block back after a restart.
+"""Persists deletes, so that peers cannot resurrect deleted blocks after a restart.
 
-Two files at most, `deletes.N` and the one after it. Each begins with what is left of those before
-them: for each slot the time of its latest delete. Then come the deletes, as they happen. All
-records have one size, little-endian:
-
-    namespace 16 | key 64 | slot 2 | hybrid time 8 | noted, Unix milliseconds 8 | CRC-32C 4
-
-where the namespace is a digest of tenant, name and creation, zero in the first kind. A record is
-written with one call when its delete is carried out, so that a killed process leaves it behind;
-`settle` is there against the loss of power.
+Two files are kept, `deletes.N` and its successor. Each starts with per-slot *watermarks*, the
+latest timestamps of the discarded deletes, followed by deletes in order. Records are little-endian:
+    namespace 16 | key 64 | slot 2 | HLC timestamp 8 | recorded, Unix ms 8 | CRC-32C 4
+The namespace is a digest of tenant, name and creation number, and zero in a watermark. An append
+survives a process crash; `sync` makes it survive a power loss.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from kvorum.node.storage.record_log import RecordLog, read_log
 _LOG: Final = logging.getLogger(__name__)
 
 RECORDS_MAX: Final = 65_536
-"""Deletes a file; as many as the engine remembers, so that two files have all of those."""
+"""Deletes per file: the engine's tombstone limit, so that two files cover all of them."""
 
 _BODY: Final = struct.Struct("<16s64sHQQ")
 _NO_SPACE: Final = bytes(16)
@@ -41,25 +37,17 @@ _NO_KEY: Final = bytes(limits.KEY_BYTES)
 
 
 class TombstoneLog:
-    """The deletes of one node.
-
-    Attributes:
-        forgotten: the latest delete, in hybrid time, of each slot of which there is no record more.
-
-    Args:
-        folder: the node's `state_dir`.
-        records_max: deletes a file.
-    """
+    """The delete log in a node's `state_dir`; `forgotten` holds the watermark of each slot."""
 
     def __init__(self, folder: Path, records_max: int = RECORDS_MAX) -> None:
         self.forgotten: dict[int, int] = {}
         self._folder = folder
         self._records_max = records_max
-        self._latest: dict[int, dict[int, int]] = {}  # by file: the latest delete of each slot
+        self._latest: dict[int, dict[int, int]] = {}  # per file, the latest delete of each slot
         self._recalled: dict[bytes, list[Tombstone]] = {}
-        self._owed: dict[int, int] = {}  # what the disk refused, or may have lost
+        self._owed: dict[int, int] = {}  # watermarks for deletes that may not be on disk
         self._log: RecordLog | None = None
-        self._length = self._count = 0  # in the current file: all records, and deletes
+        self._length = self._count = 0  # all records, and deletes, in the current file
         self._number = 0
         self._unsynced: set[int] = set()
         self._named: tuple[NamespaceRecord | None, bytes] = (None, _NO_SPACE)
@@ -68,17 +56,17 @@ class TombstoneLog:
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the loss of power now might undo a delete."""
+        """Whether a power loss could undo a delete."""
         return bool(self._unsynced or self._owed) or self._syncing.locked()
 
     def open(self, now_ms: int) -> None:
-        """Read what earlier processes left, and go on behind it.
+        """Load the existing files and continue appending to the newest.
 
-        If a record is damaged that others follow, any slot may have had a delete: the time of
-        the latest is `now_ms` for all of them.
+        A corrupt record before the end could be any delete, so all watermarks are raised to
+        `now_ms`.
 
         Raises:
-            InvalidArgumentError: the folder cannot be used.
+            InvalidArgumentError: the directory is unusable.
         """
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -88,25 +76,25 @@ class TombstoneLog:
                 self._begin()
         except OSError as error:
             raise InvalidArgumentError(
-                f"{self._folder} cannot be used: {error.strerror}",
+                f"cannot use {self._folder}: {error.strerror}",
                 field="state_dir",
-                limit="a folder that can be written to",
+                hint="state_dir must be a writable directory",
             ) from error
 
     def recall(self, record: NamespaceRecord) -> list[Tombstone]:
-        """Return, once, the deletes of a namespace from before the start, the earliest first."""
+        """Return a namespace's deletes from before the restart, oldest first; only once."""
         return self._recalled.pop(_name(record), [])
 
     def note(self, record: NamespaceRecord, one: Tombstone) -> None:
-        """Write a delete down. What the disk refuses is tried again by `settle`."""
+        """Append a delete; if that fails, `sync` persists a watermark instead."""
         try:
             if self._count >= self._records_max:
                 self._begin()
-            if self._named[0] is not record:  # many deletes in a row are of one namespace
+            if self._named[0] is not record:  # consecutive deletes usually share a namespace
                 self._named = (record, _name(record))
             self._write(self._named[1], one)
         except OSError as error:
-            _LOG.warning("a delete is not written down: %s", error)
+            _LOG.warning("cannot append to the tombstone log: %s", error)
             _merge(self._owed, {one.slot: one.clock})
             return
         self._count += 1
@@ -114,11 +102,7 @@ class TombstoneLog:
         latest[one.slot] = max(one.clock, latest.get(one.slot, 0))
 
     async def settle(self) -> None:
-        """Wait until no loss of power undoes a delete that was noted so far.
-
-        Raises:
-            UnavailableError: the disk refuses.
-        """
+        """Wait until all deletes so far are durable; raise `UnavailableError` on disk failure."""
         async with self._syncing:
             unsynced: set[int] = set()
             gone: list[Path] = []
@@ -130,18 +114,19 @@ class TombstoneLog:
                 if unsynced:
                     paths = [*map(self._path, unsynced), self._folder]
                     await asyncio.to_thread(sync_existing, paths)
-                while gone:  # what is left of them is in a file that is durable now
+                while gone:  # their watermarks are durable now
                     gone[-1].unlink(missing_ok=True)
                     gone.pop()
             except OSError as error:
-                # The kernel may have dropped what it could not write, and says so only once.
+                # After a failed fsync the kernel may have dropped the pages, and reports that only
+                # once.
                 _merge(self._owed, self.forgotten)
                 for number in unsynced:
                     _merge(self._owed, self._latest.get(number, {}))
                 self._unsynced |= unsynced
                 self._gone += gone
                 raise UnavailableError(
-                    f"the delete is not durable: {errno_name(error)}", field="state_dir"
+                    f"cannot sync the tombstone log: {errno_name(error)}", field="state_dir"
                 ) from error
 
     def close(self) -> None:
@@ -150,10 +135,8 @@ class TombstoneLog:
             self._log.close()
             self._log = None
 
-    # ------------------------------------------------------------ inside
-
     def _begin(self) -> None:
-        """Begin another file; of all but the one before it only the latest times are kept."""
+        """Start a new file, reducing all but the previous one to watermarks."""
         numbers = sorted(self._latest)
         forgotten = dict(self.forgotten)
         for known in (self._owed, *(self._latest[old] for old in numbers[:-1])):
@@ -178,7 +161,7 @@ class TombstoneLog:
 
     def _write(self, space: bytes, one: Tombstone) -> None:
         if self._log is None:
-            raise OSError(errno.EBADF, "the tombstone log is closed")
+            raise OSError(errno.EBADF, "tombstone log is closed")
         try:
             self._log.append((space, *one))
         except OSError:
@@ -188,16 +171,16 @@ class TombstoneLog:
         self._unsynced.add(self._number)
 
     def _read(self, number: int, now_ms: int) -> None:
-        """Take in a file; the youngest one is gone on with."""
+        """Load a file and make it the current one."""
         path = self._path(number)
         latest = self._latest.setdefault(number, {})
         is_damaged, length, count = False, 0, 0
         for end, record in enumerate(read_log(path, _BODY), 1):
             if record is None:
-                is_damaged = True  # or cut off, if nothing follows
+                is_damaged = True  # a torn tail, unless a valid record follows
                 continue
             if is_damaged:
-                _LOG.warning("a delete is damaged: no older block is taken from peers")
+                _LOG.warning("corrupt tombstone log: rejecting older blocks from peers")
                 _merge(self.forgotten, dict.fromkeys(range(limits.SLOTS), now_ms << COUNTER_BITS))
                 is_damaged = False
             length, space, one = end, record[0], Tombstone(*record[1:])

@@ -1,20 +1,9 @@
-"""RemoteDriver: the control process's end of the port. It is an `AsyncDriver`.
+"""The control process's end of the IPC channel: an `AsyncDriver` for the remote engine.
 
-Requests are carried out in the order in which they were sent, each exactly once, whatever becomes
-of whoever waits for the reply: what a reply grants to nobody is given back.
-
-Time is counted in beats of a second, not read from a clock: a node that the system stopped for an
-hour has missed no beat when it goes on, and must not take its other half for dead.
-
-Areas: the memory in which clients stage stores of the strong tier, for the control process.
-
-Each comes once, over a socket beside the port, ahead of the first store that names it. The data
-process made it, so it cannot shrink under a reader; its client may write to it at any time.
-
-Grants: what must be told to the engine when a reply finds nobody who waits for it.
-
-A caller may be cancelled, or out of patience, after its request has left. The engine answers all
-the same, and what it granted would stay granted: nobody would know its number.
+Requests execute exactly once and in order, even if the caller is cancelled or times out. Grants in
+a reply that has no waiter are released automatically.
+Timeouts count one-second ticks instead of reading a clock, so a node that was suspended does not
+consider its data process dead when it resumes.
 """
 
 from __future__ import annotations
@@ -64,62 +53,62 @@ ReplyT = TypeVar("ReplyT")
 
 _LOG: Final = logging.getLogger(__name__)
 
-ENDED: Final = "the data process ended"
+ENDED: Final = "data process exited"
 
 BEAT_S: Final = 1.0
 
 CALL_BEATS: Final = 10
-"""Beats after which a request without a reply fails."""
+"""Ticks after which an unanswered request fails."""
 
 SILENT_BEATS: Final = 20
-"""Beats without a word after which the data process counts as dead."""
+"""Ticks without any message after which the data process counts as dead."""
 
 CALLS_MAX: Final = 8_192
-"""Requests that wait for their reply at once; further ones are refused."""
+"""Limit on outstanding requests."""
 
 QUEUED_BYTES_MAX: Final = 64 << 20
-"""Bytes that wait to be taken by the data process; further requests are refused."""
+"""Limit on unsent request bytes."""
 
 
 class Areas:
-    """See the module."""
+    """Read-only mappings of the staging buffers that clients use for strong-tier writes.
+
+    Each descriptor arrives on a separate socket before the first write that refers to it. A buffer
+    cannot shrink, but its client may modify it at any time.
+    """
 
     def __init__(self) -> None:
         self._aside: socket.socket | None = None
         self._areas: dict[int, memoryview] = {}
 
     def open(self, aside: socket.socket) -> None:
-        """Take areas from a socket from now on."""
+        """Set the socket that carries the descriptors."""
         aside.setblocking(False)
         self._aside = aside
 
     def close(self) -> None:
-        """Let go of all areas."""
+        """Close the socket and drop all mappings."""
         if self._aside is not None:
             self._aside.close()
         self._areas.clear()
 
     def find(self, number: int) -> memoryview:
-        """Return the bytes of an area.
-
-        Raises:
-            InternalError: it never came, or is gone.
-        """
+        """Return a buffer's bytes; raise `InternalError` if it is unknown."""
         while number not in self._areas:
             self._receive(number)
         return self._areas[number]
 
     def forget(self, number: int) -> None:
-        """Let go of an area; whoever reads it keeps its memory."""
+        """Drop a buffer; existing views keep its memory alive."""
         self._areas.pop(number, None)
 
     def _receive(self, wanted: int) -> None:
         if self._aside is None:
-            raise InternalError("there are no staging areas")
+            raise InternalError("descriptor socket is not open")
         try:
             told, descriptors, _, _ = socket.recv_fds(self._aside, AREA.size, 1)
         except BlockingIOError as error:
-            raise InternalError(f"the staging area {wanted} never came") from error
+            raise InternalError(f"staging buffer {wanted} was not received") from error
         for descriptor in descriptors:
             try:
                 (number,) = AREA.unpack(told)
@@ -129,11 +118,11 @@ class Areas:
             finally:
                 os.close(descriptor)
         if not descriptors:
-            raise InternalError("a staging area came without its memory")
+            raise InternalError(f"no descriptor received for staging buffer {wanted}")
 
 
 def undo(request: Event[Any], reply: object) -> Iterable[Event[None]]:
-    """Return the events that give back what `reply` grants; none for most requests."""
+    """Return the events that release the grants in `reply`, if any."""
     give_back = _GRANTING.get(type(request))
     return () if give_back is None else give_back(reply)
 
@@ -163,7 +152,7 @@ _GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
 
 
 class _Call:
-    """A request that is under way."""
+    """An outstanding request."""
 
     __slots__ = ("beat", "future", "number", "request")
 
@@ -177,19 +166,14 @@ class _Call:
 
 
 class RemoteDriver(asyncio.Protocol):
-    """The engine of the data process, as the control process sees it.
+    """The control process's proxy for the engine in the data process.
 
     Attributes:
-        clock: time.
-        on_effect: carries out what the engine asks for.
-        on_lost: told how many effects were let go because this process did not take them.
-        on_handover: carries out stores of the strong tier that clients staged.
-        areas: the staging areas that they lie in.
-        closed: set when the connection ended.
-
-    Args:
-        arena: the bytes that the engine's extents name.
-        clock: time.
+        on_effect: executes engine effects.
+        on_lost: receives the number of effects dropped because this process was too slow.
+        on_handover: executes forwarded strong-tier writes.
+        areas: the staging buffers of those writes.
+        closed: set when the connection ends.
     """
 
     def __init__(self, arena: Arena, clock: Clock) -> None:
@@ -211,21 +195,21 @@ class RemoteDriver(asyncio.Protocol):
         self._all_records: tuple[NamespaceRecord, ...] = ()
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
-        """Tell the engine what happened, and return its reply.
+        """Send an event to the engine and return its reply.
 
         Raises:
-            KvorumError: the engine refuses the event.
-            OverloadedError: too many requests wait for the data process.
-            UnavailableError: it ended, or does not answer.
+            KvorumError: the engine rejects the event.
+            OverloadedError: too many requests are outstanding.
+            UnavailableError: the data process exited or timed out.
         """
         reply: ReplyT = await self._reply(self._ask(event))
         return reply
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
-        """Tell the engine of several things in one go; return the reply or the refusal of each.
+        """Pipeline several events; return the reply or error of each.
 
         Raises:
-            OverloadedError: see `tell`; the engine was told of none of them.
+            OverloadedError: see `tell`; no event was sent.
             UnavailableError: see `tell`.
         """
         if not events:
@@ -243,14 +227,14 @@ class RemoteDriver(asyncio.Protocol):
                 except KvorumError as error:
                     replies.append(error)
         except BaseException:
-            # Nobody will ever hear what came back, or comes.
+            # The caller gets no replies, so release everything that was or will be granted.
             for call in calls:
                 self._abandon(call)
             raise
         return replies
 
     def post(self, event: Event[Any]) -> None:
-        """Tell the engine what happened, and do not wait; a refusal is a defect, and logged."""
+        """Send an event without waiting; a rejection is logged as a bug."""
         if self._transport is not None:
             number = NUMBERS[type(event)]
             self._transport.write(frame(number, 0, request_shape(number).encode(event)))
@@ -260,15 +244,11 @@ class RemoteDriver(asyncio.Protocol):
         return self._arena.view(extent.offset, extent.size)
 
     def span(self, offset: int, size: int) -> memoryview:
-        """Return a run of the arena's bytes, without a copy."""
+        """Return a range of the arena, without a copy."""
         return self._arena.view(offset, size)
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
-        """Return a namespace.
-
-        Raises:
-            NamespaceNotFoundError: there is none of that name, or it was deleted.
-        """
+        """Return a namespace; raise `NamespaceNotFoundError` if it is unknown or deleted."""
         return require_namespace(identity, self._records.get(identity))
 
     def record(self, identity: NamespaceId) -> NamespaceRecord | None:
@@ -280,37 +260,35 @@ class RemoteDriver(asyncio.Protocol):
         return self._all_records
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """Open a read of a whole block for a peer, until `EndRead`; else say why it is not here.
-
-        Raises:
-            OverloadedError: too many reads are open.
-        """
+        """See `Engine.snapshot`; a cold block is promoted first."""
         return await self.tell(TakeSnapshot(namespace, key))
 
     async def status(self) -> EngineStatus:
-        """Return the state and the counts of this moment."""
+        """Return the engine's current status."""
         return await self.tell(GetStatus())
 
     async def watch(self) -> None:
-        """Keep an eye on the data process until cancelled, and on the requests under way.
+        """Ping the data process and time out requests until cancelled.
 
         Raises:
-            UnavailableError: the data process ended, or has been silent for too long.
+            UnavailableError: the data process exited or stopped responding.
         """
         while not await self._pause():
             self._beat += 1
             for call in list(self._calls.values()):
                 if self._beat - call.beat <= CALL_BEATS:
-                    break  # the rest is younger
+                    break  # the remaining calls are newer
                 if not call.future.done():
-                    call.future.set_exception(UnavailableError("the engine does not answer"))
+                    call.future.set_exception(
+                        UnavailableError(f"data process did not respond within {CALL_BEATS} s")
+                    )
             if self._beat - self._heard > SILENT_BEATS:
-                raise UnavailableError(f"the engine has been silent for {SILENT_BEATS} s")
+                raise UnavailableError(f"data process has been silent for {SILENT_BEATS} s")
             self._ping()
         raise UnavailableError(ENDED)
 
     async def _pause(self) -> bool:
-        """Wait for a beat; return whether the connection ended."""
+        """Wait one tick; return whether the connection ended."""
         try:
             async with asyncio.timeout(BEAT_S):
                 await self.closed.wait()
@@ -319,7 +297,7 @@ class RemoteDriver(asyncio.Protocol):
         return True
 
     def _ping(self) -> None:
-        """Make sure that there is something to answer; the answer itself nobody waits for."""
+        """Keep one ping outstanding, so that a healthy data process is never silent."""
         if self._pinged in self._calls or self._transport is None:
             return
         call = self._ask(Ping())
@@ -327,18 +305,18 @@ class RemoteDriver(asyncio.Protocol):
         call.future.cancel()
 
     def close(self) -> None:
-        """End the connection, and with it the data process, when it has taken what was sent."""
+        """Close the connection; the data process exits after handling what was sent."""
         if self._transport is not None:
             self._transport.close()
 
-    # ------------------------------------------------------------ asyncio.Protocol
+    # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Be connected."""
-        self._transport = cast("asyncio.Transport", transport)  # a stream socket's
+        """Store the transport."""
+        self._transport = cast("asyncio.Transport", transport)  # always a stream socket
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002  # asyncio's name
-        """End every request that is under way."""
+        """Fail all outstanding requests."""
         self._transport = None
         self.areas.close()
         calls, self._calls = self._calls, {}
@@ -348,13 +326,13 @@ class RemoteDriver(asyncio.Protocol):
         self.closed.set()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the data process says."""
+        """Dispatch messages from the data process."""
         self._heard = self._beat
         try:
             for kind, identity, body in self._inbox.take(data):
                 self._take(kind, identity, body)
         except InternalError:
-            _LOG.exception("the port speaks gibberish")
+            _LOG.exception("malformed IPC message")
             if self._transport is not None:
                 self._transport.abort()
 
@@ -388,22 +366,22 @@ class RemoteDriver(asyncio.Protocol):
     def _fail(self, identity: int, error: KvorumError) -> None:
         call = self._calls.pop(identity, None)
         if call is None:
-            _LOG.error("the engine refuses what it was told: %s", error)
+            _LOG.error("engine rejected a posted event: %s", error)
         elif not call.future.done():
             call.future.set_exception(error)
 
-    # ------------------------------------------------------------ requests
+    # Requests
 
     def _ask(self, request: Event[Any]) -> _Call:
         self._require_room(1)
         return self._send(request)
 
     def _require_room(self, count: int) -> None:
-        """Check that so many requests may be sent now."""
+        """Raise `OverloadedError` unless `count` more requests may be sent."""
         queued = 0 if self._transport is None else self._transport.get_write_buffer_size()
         if len(self._calls) + count > CALLS_MAX or queued > QUEUED_BYTES_MAX:
             raise OverloadedError(
-                f"{len(self._calls)} requests and {queued} bytes wait for the engine",
+                f"IPC queue is full: {len(self._calls)} requests and {queued} bytes pending",
                 field="port",
                 limit=f"{CALLS_MAX} requests and {QUEUED_BYTES_MAX} bytes",
             )
@@ -420,7 +398,7 @@ class RemoteDriver(asyncio.Protocol):
         transport.write(message)
         return call
 
-    async def _reply(self, call: _Call) -> Any:  # noqa: ANN401  # of the request's type
+    async def _reply(self, call: _Call) -> Any:  # noqa: ANN401  # the request's reply type
         try:
             return await call.future
         except asyncio.CancelledError:
@@ -428,10 +406,10 @@ class RemoteDriver(asyncio.Protocol):
             raise
 
     def _abandon(self, call: _Call) -> None:
-        """Give back what a request that nobody waits for was granted, or will be."""
+        """Release the grants of a request whose caller is gone, now or when the reply arrives."""
         future = call.future
         if not future.done():
-            future.cancel()  # the reply will find nobody
+            future.cancel()  # `_finish` releases the grants
         elif not future.cancelled() and future.exception() is None:
             self._give_back(call, future.result())
 
@@ -441,8 +419,8 @@ class RemoteDriver(asyncio.Protocol):
 
 
 def _refuse(effect: Effect | ForwardedPut) -> None:
-    raise InternalError(f"nobody carries out {type(effect).__name__}")
+    raise InternalError(f"no handler is set for {type(effect).__name__}")
 
 
 def _note_lost(count: int) -> None:
-    _LOG.warning("effects were let go: count=%d", count)
+    _LOG.warning("engine effects dropped: count=%d", count)

@@ -1,14 +1,9 @@
-"""Codec: events and replies as bytes, and back. Both ends are one release, so names travel as is.
+"""Serialisation and framing of IPC messages. Both processes always run the same release.
 
-msgspec reads and writes dataclasses of plain fields by itself. What it cannot tell apart are the
-alternatives of a union, such as `ReadGrant | Miss`, and it knows no exceptions. A `Shape`, made of
-a reply's type once, puts the number of the alternative before it, and the fields of a
-`KvorumError` in its place. Nothing but data travels: no byte of a message names code to be run.
-
-Framing: messages on a stream of bytes: 13 bytes of head, then the body.
-
-The head is the body's length (u32), what the message is (u8: `Answer`, or a request's number) and
-which request it belongs to (u64, 0 for none), little-endian.
+Bodies are MessagePack. msgspec handles plain dataclasses; `Codec` adds tags for unions that it
+cannot distinguish, and encodes `KvorumError`. Messages contain only data, never code references.
+A frame has a 13-byte little-endian header: body length (u32), `MessageKind` or request type number
+(u8), and request id (u64, 0 for none).
 """
 
 from __future__ import annotations
@@ -36,15 +31,11 @@ _LISTS: Final = (list, collections.abc.Sequence)
 _HEAD: Final = Struct("<IBQ")
 
 BODY_BYTES_MAX: Final = 64 << 20
-"""The largest message. The largest that can come from a caller is 1,024 parts of a store, each
-described by as much as fits in a gRPC message of 8 MiB."""
+"""Largest message; must fit the metadata of a 1,024-part write received over gRPC."""
 
 
 class _Coder(NamedTuple):
-    """Turns a value to what msgspec can encode, and back.
-
-    `native` says that msgspec needs no such help with the type.
-    """
+    """Converts a value to and from a form that msgspec supports; `native` if none is needed."""
 
     plain: _Turn
     value: _Turn
@@ -52,40 +43,29 @@ class _Coder(NamedTuple):
 
 
 class Shape:
-    """How values of one type travel.
-
-    Args:
-        kind: the type.
-
-    Raises:
-        TypeError: msgspec cannot carry it.
-    """
+    """Encodes and decodes values of one type; raises `TypeError` for an unsupported type."""
 
     def __init__(self, kind: object) -> None:
         self._coder = _coder(kind)
-        # In one go, without a plain value in between.
+        # Native types decode in one step.
         self._native = msgspec.msgpack.Decoder(kind) if self._coder.native else None
 
     def encode(self, value: object) -> bytes:
-        """Return `value`, of this shape's type, as bytes."""
+        """Serialise `value`."""
         return msgspec.msgpack.encode(value if self._native else self._coder.plain(value))
 
-    def decode(self, data: bytes | memoryview) -> Any:  # noqa: ANN401  # a value of the shape's type
-        """Return the value that `data` holds.
-
-        Raises:
-            InternalError: it holds no value of this shape's type.
-        """
+    def decode(self, data: bytes | memoryview) -> Any:  # noqa: ANN401  # the codec's type
+        """Deserialise `data`; raise `InternalError` if it is malformed."""
         try:
             if self._native is not None:
                 return self._native.decode(data)
             return self._coder.value(msgspec.msgpack.decode(data))
         except (msgspec.DecodeError, LookupError, TypeError, ValueError) as error:
-            raise InternalError(f"a message of the port cannot be read: {error}") from error
+            raise InternalError(f"cannot decode IPC message: {error}") from error
 
 
 def reply_type(request: type) -> object:
-    """Return the type of the replies to a class of events: the `ReplyT` of its `Event[ReplyT]`."""
+    """Return the `ReplyT` of an `Event[ReplyT]` subclass."""
     (reply,) = get_args(vars(request)["__orig_bases__"][0])
     holder = types.SimpleNamespace(__annotations__={"reply": reply})
     return typing.get_type_hints(holder, vars(sys.modules[request.__module__]))["reply"]
@@ -147,7 +127,7 @@ def _fields(
 
 
 def _union(kind: object, args: Sequence[object]) -> _Coder:
-    """Put the number of the alternative before it, unless there is but one beside None."""
+    """Tag each value with the index of its alternative, unless the union is a plain optional."""
     coders = [_coder(one) for one in args]
     if all(coder.native for coder in coders) and _is_told_apart(kind):
         return _native(kind)
@@ -164,7 +144,7 @@ def _union(kind: object, args: Sequence[object]) -> _Coder:
     def tagged(one: object) -> tuple[int, object]:
         number = known.get(type(one))
         if number is None:
-            number = next(n for n, c in enumerate(classes) if isinstance(one, c))  # type: ignore[arg-type]  # classes all
+            number = next(n for n, c in enumerate(classes) if isinstance(one, c))  # type: ignore[arg-type]  # all are classes
             known[type(one)] = number
         return number, coders[number].plain(one)
 
@@ -172,7 +152,7 @@ def _union(kind: object, args: Sequence[object]) -> _Coder:
 
 
 def _is_told_apart(kind: object) -> bool:
-    """Return whether msgspec can tell a union's alternatives apart by how they look."""
+    """Return whether msgspec can distinguish a union's alternatives without a tag."""
     try:
         msgspec.msgpack.Decoder(kind)
     except TypeError:
@@ -198,18 +178,14 @@ def _error(plain: Sequence[Any]) -> KvorumError:
 
 
 ERROR: Final = Shape(KvorumError)
-"""How an error that a request is answered with travels."""
+"""The codec of error replies."""
 
 
 def frame(kind: int, identity: int, body: bytes) -> bytes:
-    """Return a message as it travels.
-
-    Raises:
-        TooLargeError: the body is over `BODY_BYTES_MAX`.
-    """
+    """Prefix a body with its header; raise `TooLargeError` above `BODY_BYTES_MAX`."""
     if len(body) > BODY_BYTES_MAX:
         raise TooLargeError(
-            f"a message of the port has {len(body)} bytes",
+            f"IPC message is too large: {len(body)} bytes",
             field="request",
             limit=f"{BODY_BYTES_MAX} bytes",
         )
@@ -217,16 +193,16 @@ def frame(kind: int, identity: int, body: bytes) -> bytes:
 
 
 def receive_frame(connection: socket.socket) -> tuple[int, int, bytes]:
-    """Wait for one message, and return it: (kind, request, body).
+    """Block for one message and return (kind, request id, body).
 
     Raises:
-        EOFError: the connection ends.
-        InternalError: the message claims to be larger than any is.
-        OSError: the connection breaks, or its timeout passes.
+        EOFError: the connection closed.
+        InternalError: the declared length is too large.
+        OSError: the connection failed or timed out.
     """
     size, kind, identity = _HEAD.unpack(_receive(connection, _HEAD.size))
     if size > BODY_BYTES_MAX:
-        raise InternalError(f"a message of the port claims {size} bytes")
+        raise InternalError(f"IPC message declares {size} bytes, more than {BODY_BYTES_MAX}")
     return kind, identity, _receive(connection, size)
 
 
@@ -235,28 +211,24 @@ def _receive(connection: socket.socket, size: int) -> bytes:
     while len(data) < size:
         piece = connection.recv(size - len(data))
         if not piece:
-            raise EOFError("the connection ended")
+            raise EOFError("IPC connection closed")
         data += piece
     return bytes(data)
 
 
 class Inbox:
-    """Puts messages together from the pieces in which a stream delivers them."""
+    """Splits a byte stream into messages."""
 
     def __init__(self) -> None:
         self._pending = bytearray()
         self._needed = 0
 
     def take(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Take the next bytes; return the messages that are whole now: (kind, request, body).
-
-        Raises:
-            InternalError: a message claims to be larger than any is.
-        """
+        """Add bytes and yield each complete (kind, request id, body); see `receive_frame`."""
         if self._pending:
             self._pending += data
             if len(self._pending) < self._needed:
-                return  # a large message is put together once, not with each of its pieces
+                return  # avoid copying a large message once per chunk
             data = bytes(self._pending)
             self._pending.clear()
         start, end = 0, len(data)
@@ -264,7 +236,9 @@ class Inbox:
         while end - start >= _HEAD.size:
             size, kind, identity = _HEAD.unpack_from(data, start)
             if size > BODY_BYTES_MAX:
-                raise InternalError(f"a message of the port claims {size} bytes")
+                raise InternalError(
+                    f"IPC message declares {size} bytes, more than {BODY_BYTES_MAX}"
+                )
             stop = start + _HEAD.size + size
             if stop > end:
                 self._needed = stop - start

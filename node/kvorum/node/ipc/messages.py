@@ -1,7 +1,4 @@
-"""What travels over the port beside the engine's events, and the number of every kind of message.
-
-Requests go to the data process, as events do: `Event[ReplyT]` says what comes back.
-"""
+"""IPC requests other than engine events, and the type numbers of all messages."""
 
 from __future__ import annotations
 
@@ -29,24 +26,24 @@ from kvorum.node.ipc.codec import Shape, reply_type
 
 @dataclass(frozen=True, slots=True)
 class Boot(Event[Endpoints]):
-    """Start with these settings: the first request, and nothing else is sent before its reply."""
+    """Start the data process. Always the first request; nothing else is sent before its reply."""
 
     settings: DataSettings
 
 
 @dataclass(frozen=True, slots=True)
 class Ping(Event[None]):
-    """Is anybody there?"""
+    """Liveness check."""
 
 
 @dataclass(frozen=True, slots=True)
 class GetStatus(Event[EngineStatus]):
-    """The engine's state; what else the data process counts is among its `counters`."""
+    """Return the engine's status, with the bulk and tier counters added to `counters`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot(Event[Snapshot | Miss]):
-    """See `Engine.snapshot`; a block of which only a cold copy is left is brought back first."""
+    """See `Engine.snapshot`; a cold block is promoted first."""
 
     namespace: NamespaceId
     key: bytes
@@ -54,7 +51,7 @@ class TakeSnapshot(Event[Snapshot | Miss]):
 
 @dataclass(frozen=True, slots=True)
 class FetchCold(Event[None]):
-    """Bring blocks that are cold back into the arena, as far as there is room for them."""
+    """Promote cold blocks into the arena, as far as they fit."""
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]
@@ -62,10 +59,7 @@ class FetchCold(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class OpenSession(Event[None]):
-    """From now until `expires_ms`, Unix milliseconds, whoever shows the token acts for the tenant.
-
-    `digest` is the token's SHA-256. A session that is open already lasts longer.
-    """
+    """Open or renew a bulk session until Unix time `expires_ms`; `digest` is the token hash."""
 
     digest: bytes
     tenant: str
@@ -74,43 +68,43 @@ class OpenSession(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class CloseSession(Event[None]):
-    """Forget a session."""
+    """Close a bulk session."""
 
     digest: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Settle(Event[None]):
-    """Answer once no loss of power brings back what was deleted until now."""
+    """Reply once all deletes so far are durable."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetDraining(Event[None]):
-    """Refuse new work on the bulk plane from now on, or take it again."""
+    """Set whether the bulk plane rejects writes."""
 
     draining: bool
 
 
 @dataclass(frozen=True, slots=True)
 class EndWrites(Event[None]):
-    """Keep nothing from now on, not even what is under way; what was kept before is told first."""
+    """Reject all further commits; effects of earlier writes are sent before the reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetInformed(Event[None]):
-    """The control group was heard: from now on, a namespace that is not known is not there."""
+    """Mark the namespaces as synchronised, which makes "namespace not found" final."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetBehind(Event[None]):
-    """This replica lags behind others since then, Unix milliseconds; 0 if it doesn't."""
+    """Set the Unix time since which this replica lags; 0 if it does not."""
 
     since_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class SetSlots(Event[None]):
-    """The slots have these owners from now on: runs of (slots, shard), from the first slot on."""
+    """Set the slot owners as (slot count, shard) runs, starting at slot 0."""
 
     slots: tuple[tuple[int, int], ...]
 
@@ -123,14 +117,14 @@ class Answer(enum.IntEnum):
     REPLICATE = 2
     TOMBSTONE = 3
     LOST = 4
-    """So many effects, older than those that follow, were let go."""
+    """The number of earlier effects that were dropped."""
     NAMESPACE = 5
-    """A namespace is known, or known otherwise than before."""
+    """A namespace record changed."""
     REFETCH = 6
     HANDOVER = 7
-    """A store of the strong tier."""
+    """A forwarded strong-tier write."""
     AREA_GONE = 8
-    """The staging area of this number is gone."""
+    """A staging buffer was closed."""
     SEGMENT_EVICTED = 9
 
 
@@ -144,7 +138,7 @@ SHAPES: Final = {
     Answer.LOST: Shape(int),
     Answer.NAMESPACE: Shape(NamespaceRecord),
 }
-"""How the messages travel that answer no request."""
+"""Codecs of the messages that are not replies."""
 
 _OWN: Final[tuple[type[Event[Any]], ...]] = (
     Boot,
@@ -171,19 +165,19 @@ def _of_engine() -> list[type[Event[Any]]]:
 
 
 REQUESTS: Final = (*_OWN, *(one for one in _of_engine() if one is not Event))
-"""Every class of requests, by its number."""
+"""Request classes by type number."""
 
 NUMBERS: Final = {request: number for number, request in enumerate(REQUESTS)}
-"""The number of every class of requests."""
+"""Type numbers by request class."""
 
 
 @cache
 def request_shape(number: int) -> Shape:
-    """Return how the requests of a number travel; made when first needed."""
+    """Return the codec of a request type."""
     return Shape(REQUESTS[number])
 
 
 @cache
 def reply_shape(number: int) -> Shape:
-    """Return how the replies to the requests of a number travel."""
+    """Return the codec of a request type's replies."""
     return Shape(reply_type(REQUESTS[number]))

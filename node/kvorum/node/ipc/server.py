@@ -1,10 +1,8 @@
-"""PortServer: the data process's end of the port.
+"""The data process's end of the IPC channel.
 
-Requests are carried out in the order in which they arrive. Effects of the engine, and namespaces
-that changed, go to the control process ahead of the reply to what caused them.
-
-When the control process does not take what is sent, effects wait here, within a bound. Beyond it
-the oldest are let go, and their number is sent in their place.
+Requests execute in arrival order. Effects and namespace changes are sent before the reply to the
+request that caused them. Under backpressure effects are queued up to a limit; beyond it the oldest
+are dropped and only their count is sent.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ from kvorum.node.ipc.messages import (
 )
 
 Handlers: TypeAlias = "Mapping[type[Event[Any]], Callable[[Any], object]]"
-"""What answers the requests of `messages`: returns the reply, or something to wait for it by."""
+"""Handlers by request class; each returns the reply or an awaitable of it."""
 
 _Carried: TypeAlias = "Replicate | ReplicateTombstone | Refetch | SegmentEvicted"
 
@@ -53,29 +51,24 @@ _KINDS: Final[Mapping[type[_Carried], Answer]] = {
 }
 
 EFFECTS_MAX: Final = 65_536
-"""Effects that wait for a control process that does not take them."""
+"""Effects queued under backpressure."""
 
 GATHER_MS: Final = 2
-"""Milliseconds that effects wait for company, unless a message goes the same way before: each wakes
-the control process, which with small stores one by one cost half as much as the stores did."""
+"""How long effects are batched; a wake-up per effect would make small writes 50 % costlier."""
 
 GATHER_MAX: Final = 64
-"""Effects that wait for company."""
+"""Effects per batch."""
 
 _UNSENT_BYTES: Final = 4 << 20
-"""Bytes that may wait in the socket's queue before effects wait here."""
+"""Unsent bytes at which backpressure starts."""
 
 
 class PortServer(asyncio.Protocol):
-    """The engine's driver, at the service of the control process.
+    """Serves the control process's requests with `handlers`, or with the engine by default.
 
     Attributes:
-        closed: done when the connection ended.
-        lost: effects that were let go.
-
-    Args:
-        driver: the engine.
-        handlers: answer the requests that are not the engine's.
+        closed: resolves when the connection ends.
+        lost: number of dropped effects.
     """
 
     def __init__(self, driver: Driver, handlers: Handlers) -> None:
@@ -98,7 +91,7 @@ class PortServer(asyncio.Protocol):
         self._tasks: set[asyncio.Task[None]] = set()
 
     def push(self, effect: _Carried) -> None:
-        """Have the control process carry out what the engine asks for."""
+        """Send an engine effect to the control process."""
         if not self._paused:
             self._send_soon(effect)
             return
@@ -109,25 +102,25 @@ class PortServer(asyncio.Protocol):
         self._waiting.append(_packed(effect))
 
     def hand(self, told: ForwardedPut | int) -> None:
-        """Have the control process carry a store out, or forget a staging area."""
+        """Forward a strong-tier write, or the id of a closed staging buffer."""
         kind = Answer.HANDOVER if isinstance(told, ForwardedPut) else Answer.AREA_GONE
         self._send(frame(kind, 0, SHAPES[kind].encode(told)))
 
     def answer(self, number: int, identity: int, reply: object) -> None:
-        """Answer the request `identity`, one of the class with that number."""
+        """Reply to the request with id `identity` and type `number`."""
         self._send(frame(Answer.REPLY, identity, reply_shape(number).encode(reply)))
 
-    # ------------------------------------------------------------ asyncio.Protocol
+    # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Be connected: say which namespaces are known."""
-        self._transport = cast("asyncio.WriteTransport", transport)  # a stream socket's
+        """Send the known namespaces."""
+        self._transport = cast("asyncio.WriteTransport", transport)  # always a stream socket
         self._transport.set_write_buffer_limits(high=_UNSENT_BYTES)
         for record in self._driver.engine.namespaces():
             self._send_namespace(record)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002  # asyncio's name
-        """Stop: without the control process there is nobody to work for."""
+        """Cancel pending requests and resolve `closed`."""
         self._transport = None
         for task in self._tasks:
             task.cancel()
@@ -135,21 +128,21 @@ class PortServer(asyncio.Protocol):
             self.closed.set_result(None)
 
     def pause_writing(self) -> None:
-        """Keep effects back from now on."""
+        """Start queueing effects."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """Send what was kept back."""
+        """Send the queued effects."""
         self._paused = False
         if self._lost_unsaid:
             lost, self._lost_unsaid = self._lost_unsaid, 0
-            _LOG.warning("effects were let go: count=%d", lost)
+            _LOG.warning("engine effects dropped: count=%d", lost)
             self._send(frame(Answer.LOST, 0, SHAPES[Answer.LOST].encode(lost)))
         while self._waiting and not self._paused:
             self._send(self._waiting.popleft())
 
     def data_received(self, data: bytes) -> None:
-        """Take requests, and answer all that can be answered at once in one go."""
+        """Serve requests, and send all immediate replies in one write."""
         self._taking = True
         try:
             for number, identity, body in self._inbox.take(data):
@@ -158,14 +151,14 @@ class PortServer(asyncio.Protocol):
             self._taking = False
             self._flush()
 
-    # ------------------------------------------------------------ requests
+    # Requests
 
     def _serve(self, number: int, identity: int, body: bytes) -> None:
         try:
             request = request_shape(number).decode(body)
             handler = self._handlers.get(REQUESTS[number], self._driver.tell)
             reply = handler(request)
-        except Exception as error:  # noqa: BLE001  # a defect ends its request, not the node
+        except Exception as error:  # noqa: BLE001  # a bug must not stop the node
             self._answer_error(identity, error)
             return
         if isinstance(reply, Awaitable):
@@ -185,12 +178,12 @@ class PortServer(asyncio.Protocol):
 
     def _answer_error(self, identity: int, error: Exception) -> None:
         if not isinstance(error, KvorumError):
-            _LOG.error("a request failed", exc_info=error)
-            error = InternalError("the node failed; its log says how")
+            _LOG.error("IPC request failed", exc_info=error)
+            error = InternalError("internal error; see the node's log")
         self._send(frame(Answer.ERROR, identity, ERROR.encode(error)))
 
     def apply_namespace(self, event: ApplyNamespace) -> bool:
-        """Have the engine take a namespace in, and tell the control process if it is news."""
+        """Apply a namespace record, and send it to the control process if it changed."""
         news = self._driver.tell(event)
         record = self._driver.engine.namespace(event.record.id)
         if news and record is not None:
@@ -206,10 +199,7 @@ class PortServer(asyncio.Protocol):
             self._flush()
 
     def _send_soon(self, effect: _Carried) -> None:
-        """Send with whatever else comes within a moment.
-
-        It is packed then, too: whoever caused it has had its answer by that time.
-        """
+        """Batch an effect, deferring its encoding until after the client's response."""
         if not self._out and not self._taking:
             asyncio.get_running_loop().call_later(GATHER_MS / 1000, self._flush)
         self._out.append(effect)

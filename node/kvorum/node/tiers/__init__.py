@@ -1,1 +1,5 @@
-"""The colder tiers of a node: segment files on local disk, and stores past the cluster."""
+"""Storage tiers below the arena; see `docs/design/tiers.md`.
+
+`warm` compresses blocks within the arena, `cold` copies them to local disk, and `remote` copies
+those to an object store or Redis. `host` wires the cold and remote tiers to the engine.
+"""

@@ -1,33 +1,24 @@
-"""Errors of cold stores: a full disk, a failing disk and an unreachable store are told apart.
-
-They are kinds of `UnavailableError` and never reach a client: whoever reads a cold block answers
-a failure with a miss, counts it, and the block is fetched elsewhere or computed again.
-"""
+"""Errors of the cold and remote tiers. They never reach a client, which sees a miss instead."""
 
 from __future__ import annotations
 
-import errno
-from typing import Final
-
 from kvorum.core.errors import UnavailableError
-
-_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name
 
 
 class ColdStoreError(UnavailableError):
-    """A cold store cannot be used at present."""
+    """The store is currently unusable."""
 
 
 class ColdSpaceError(ColdStoreError):
-    """A cold store has no room: the disk or its quota is full."""
+    """The disk or the quota is full."""
 
 
 class ColdDiskError(ColdStoreError):
-    """The disk failed, or lost what it held."""
+    """The disk failed or lost data."""
 
 
 def disk_error(error: OSError, action: str) -> ColdStoreError:
-    """Return the typed error for what the kernel said while the tier did `action`."""
-    kind = ColdSpaceError if error.errno in _NO_SPACE else ColdDiskError
-    code = errno.errorcode.get(error.errno or 0, "EIO")
-    return kind(f"cannot {action}: {code}", field="cold_dir")
+    """Translate an `OSError` raised during `action`."""
+    kind = ColdSpaceError if error.errno in NO_SPACE_ERRNOS else ColdDiskError
+    return kind(f"cannot {action}: {errno_name(error)}", field="cold_dir")

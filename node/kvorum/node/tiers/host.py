@@ -1,12 +1,7 @@
-"""Tiers: everything below the arena, as the data process composes it.
+"""Runs the cold and remote tiers in the data process and connects them to the engine.
 
-tiers = build_tiers(driver, settings)        # None if nothing is configured
-await tiers.start()                          # before the engine is told of namespaces
-await tiers.promote(namespace, keys)         # when a read answers Cold
-tiers.carry_out(effect)                      # DropCold
-await tiers.close()
-
-A driver that hears what lookups miss, so that a store behind this node can bring it.
+Start `Tiers` before any namespace is applied, call `promote` when a read returns `Cold`, and pass
+every engine effect to `apply_effect`.
 """
 
 from __future__ import annotations
@@ -19,6 +14,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final, TypeVar
 
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
@@ -55,11 +51,7 @@ _FAILED_S: Final = 2.0
 
 
 class ReadThroughDriver(Driver):
-    """As `Driver`; the first few blocks that a lookup misses are told to `on_missed`.
-
-    Attributes:
-        on_missed: hears of namespace and keys; None while nobody wants to.
-    """
+    """A `Driver` that reports a lookup's first misses to `on_missed`, for remote read-through."""
 
     def __init__(self, engine: Engine, arena: Arena, clock: Clock) -> None:
         super().__init__(engine, arena, clock)
@@ -81,14 +73,7 @@ class ReadThroughDriver(Driver):
 
 
 class Tiers:
-    """The cold tier of one node, and what moves between it and the arena.
-
-    Args:
-        driver: the engine and the arena.
-        segments: bounds of the segment files.
-        settings: bounds of what moves.
-        remote: opens the store past the cluster; None if there is none.
-    """
+    """Owns the segment store and the demotion, promotion and remote-copy tasks."""
 
     def __init__(
         self,
@@ -114,10 +99,10 @@ class Tiers:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Claim the folder and begin. Blocks of earlier processes appear with their namespaces.
+        """Lock the directory and start; existing blocks are restored as their namespaces appear.
 
         Raises:
-            InvalidArgumentError: the folder cannot be used.
+            InvalidArgumentError: the directory is unusable.
         """
         await self._store.start()
         if self._persistence is not None:
@@ -127,14 +112,11 @@ class Tiers:
         self._task = loop.create_task(self._run(), name="tiers")
 
     async def promote(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
-        """Bring cold blocks back into the arena; see `Promotion.promote`."""
+        """Read cold blocks back into the arena; see `Promoter.promote`."""
         await self._promotion.promote(namespace, keys)
 
     async def scrub(self, copies: Sequence[ColdCopy]) -> int:
-        """Look whether copies are what they should be; let those go that are not, and count them.
-
-        Blocks that have nothing else are asked for at a replica, if there are any.
-        """
+        """Verify cold copies and drop those that fail; return how many were corrupt."""
         wrong = 0
         for handle, block in copies:
             parts = [memoryview(bytearray(sum(sizes))) for sizes in block.frame_sizes]
@@ -146,7 +128,7 @@ class Tiers:
         return wrong
 
     def carry_out(self, effect: Effect) -> None:
-        """Take note of what the engine asks for; after this no copy comes back that should not."""
+        """Delete the cold or remote copies that an engine effect makes obsolete."""
         if isinstance(effect, DropCold):
             self._store.drop(effect.handle)
         elif self._persistence is not None and (
@@ -157,27 +139,23 @@ class Tiers:
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the loss of power now might bring a copy back that was let go."""
+        """Whether a power loss could resurrect a dropped copy."""
         return self._store.is_unsettled
 
     async def settle(self) -> None:
-        """Wait until no loss of power brings a copy back that was let go so far.
-
-        Raises:
-            DeadlineError: it took longer than `settle_s_max`.
-        """
+        """Wait until all drops so far are durable; raise `DeadlineError` after `settle_s_max`."""
         limit_s = self._settings.settle_s_max
         settling = asyncio.ensure_future(self._store.settle())
-        done, _ = await asyncio.wait({settling}, timeout=limit_s)  # it ends by itself
+        done, _ = await asyncio.wait({settling}, timeout=limit_s)  # continues after a timeout
         if not done:
             raise DeadlineError(
-                "the deletion is not durable in the cold tier yet",
+                "timed out syncing a delete to the cold tier",
                 field="cold_dir",
                 limit=f"{limit_s} s",
             )
 
     def status(self) -> dict[str, int]:
-        """Return counts by name: what the tier holds, and what happened since the start."""
+        """Return the tiers' gauges and counters by name."""
         catalog = self._store.catalog
         return {
             "records": len(catalog),
@@ -195,10 +173,10 @@ class Tiers:
         }
 
     async def close(self) -> None:
-        """End what is under way, copy what the arena alone holds, and close the files.
+        """Stop, demote the remaining blocks for up to `drain_s`, and close the files.
 
-        Copying takes `drain_s`, or one round where the disk is slower than that; no round begins
-        that would last longer, as the one before did. The rest is lost with the arena: a miss.
+        The first round always completes. Later rounds start only if they are expected to finish in
+        time. Blocks that are not copied are lost with the arena.
         """
         self._closing.set()
         if self._task is not None:
@@ -210,7 +188,7 @@ class Tiers:
             while begun_s + round_s < deadline_s and await self._copying.run_once(is_forced=True):
                 round_s, begun_s = loop.time() - begun_s, loop.time()
         except KvorumError as error:
-            _LOG.warning("not all blocks have a cold copy: %s", error)
+            _LOG.warning("final demotion failed: %s", error)
         await self._promotion.close()
         if self._persistence is not None:
             await self._persistence.close()
@@ -220,20 +198,22 @@ class Tiers:
         self._driver.tell(ForgetCold(handles))
 
     async def _run(self) -> None:
-        wait_s = self._settings.period_s
+        idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
             await self._adopt()
             try:
                 copied = await self._copying.run_once()
-                wait_s = 0.0 if copied else min(2 * wait_s or self._settings.period_s, _IDLE_S_MAX)
+                if copied:
+                    idle.reset()
+                wait_s = 0.0 if copied else idle.next_s()
             except KvorumError as error:
-                _LOG.warning("cold copies fail: %s", error)
+                _LOG.warning("demotion failed: %s", error)
                 wait_s = _FAILED_S
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._closing.wait(), wait_s)
 
     async def _adopt(self) -> None:
-        """Take over blocks of earlier processes whose namespaces have become known."""
+        """Restore the blocks of newly known namespaces, and purge deleted ones remotely."""
         records = self._driver.engine.namespaces()
         is_early = asyncio.get_running_loop().time() < self._restore_from_s
         if records == self._records or is_early:
@@ -261,18 +241,13 @@ def build_tiers(
     cold_store: str = "",
     settings: TieringSettings | None = None,
 ) -> Tiers | None:
-    """Return the tiers of a node; None without a folder for them.
+    """Return a node's tiers, or None if `cold_dir` is empty.
 
-    Args:
-        driver: the engine and the arena; a `ReadThroughDriver` if lookups that miss shall bring
-            blocks back from `cold_store`.
-        cold_dir: folder of the segment files.
-        cold_bytes_max: bytes that they may have.
-        cold_store: URL of the store past the cluster; empty for none.
-        settings: bounds of what moves.
+    `cold_store` is the URL of an optional remote store; reading from it requires a
+    `ReadThroughDriver`.
 
     Raises:
-        InvalidArgumentError: a setting is out of range, or no store has such a URL.
+        InvalidArgumentError: a setting or the URL is invalid.
     """
     if not cold_dir:
         return None

@@ -1,4 +1,4 @@
-"""Settings of the colder tiers: every bound, and how the bounds relate."""
+"""Settings of the cold and remote tiers."""
 
 from __future__ import annotations
 
@@ -10,31 +10,30 @@ from kvorum.core.errors import InvalidArgumentError, shown
 
 _MIB: Final = 1 << 20
 GRANULE_BYTES: Final = 4_096
-"""What records begin at a multiple of, and what direct I/O is aligned to."""
+"""Alignment of records and of direct I/O."""
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
-"""Segments that a quota must have room for: one to write, one to compact, two to keep."""
+"""Segments that the quota must fit: one active, one being compacted and two retained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentSettings:
-    """Bounds of one folder of segment files.
+    """Settings of the cold tier's segment store.
 
     Attributes:
-        folder: where the files lie; made if absent; one node's alone.
-        bytes_max: hard limit of all files together.
-        segment_bytes: size at which a file is closed; 0 for a sixteenth of `bytes_max`, from
-            1 MiB to 64 MiB, more where that made over 2,048 files. A larger block has a file of
-            its own.
-        index_bytes_max: size of its index at which a file is closed, too: blocks may be small.
-        batch_bytes_max: payload that one write takes; at most a segment.
-        batch_records_max: records that one write takes.
+        folder: directory of the segment files, exclusive to one node; created if absent.
+        bytes_max: hard limit on the total file size.
+        segment_bytes: size at which a file is closed. 0 means 1/16 of `bytes_max`, between 1 and 64
+            MiB, or more if that would exceed 2,048 files. A larger block gets its own file.
+        index_bytes_max: index size at which a file is closed, which matters for small blocks.
+        batch_bytes_max: payload per group commit; capped at `segment_bytes`.
+        batch_records_max: records per group commit.
         batch_delay_s: how long a write waits for others to share its `fdatasync`.
-        queue_bytes_max: payload that may wait to be written.
-        threads: threads that read and write; each holds 1 MiB of buffers.
-        compact_below: live share of a file below which its live records are copied.
-        compact_bytes_s: rate of that copying; 0 turns it off.
-        is_direct: whether to bypass the page cache where the file system can.
+        queue_bytes_max: payload that may be queued for writing.
+        threads: I/O threads; each has a 1 MiB buffer.
+        compact_below: live fraction below which a segment is compacted.
+        compact_bytes_s: compaction rate in bytes per second; 0 disables compaction.
+        is_direct: whether to use `O_DIRECT` where the file system supports it.
     """
 
     folder: Path
@@ -60,41 +59,37 @@ class SegmentSettings:
         self.validate()
 
     def validate(self) -> None:
-        """Check every setting and their relations.
-
-        Raises:
-            InvalidArgumentError: names the setting and its limit.
-        """
+        """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""
         for field in fields(self):
             value = getattr(self, field.name)
             if field.type in ("int", "float") and (isinstance(value, bool) or not value >= 0):
-                raise _invalid(field.name, value, "a number from 0")
+                raise invalid_setting(field.name, value, "a non-negative number")
         for name in ("batch_bytes_max", "batch_records_max", "queue_bytes_max", "threads"):
             if not getattr(self, name):
-                raise _invalid(name, 0, "a whole number from 1")
+                raise invalid_setting(name, 0, "a positive integer")
         if self.segment_bytes < 16 * GRANULE_BYTES or self.segment_bytes % GRANULE_BYTES:
             limit = f"a multiple of {GRANULE_BYTES}, at least {16 * GRANULE_BYTES}"
-            raise _invalid("segment_bytes", self.segment_bytes, limit)
+            raise invalid_setting("segment_bytes", self.segment_bytes, limit)
         if self.bytes_max < SEGMENTS_MIN * self.segment_bytes:
-            raise _invalid("bytes_max", self.bytes_max, f"at least {SEGMENTS_MIN} segments")
+            raise invalid_setting("bytes_max", self.bytes_max, f"at least {SEGMENTS_MIN} segments")
         if self.compact_below > 0.9:
-            raise _invalid("compact_below", self.compact_below, "at most 0.9")
+            raise invalid_setting("compact_below", self.compact_below, "at most 0.9")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TieringSettings:
-    """How blocks move between the arena and the colder tiers.
+    """Settings of demotion and promotion.
 
     Attributes:
-        demote_above: used share of the arena from which on cold blocks get copies.
-        demote_bytes_max: payload that one round of copying takes.
-        period_s: how often the arena is looked at.
-        promotions_max: blocks that are promoted at one time; more stay cold.
-        promote_s_max: what one promotion may take.
-        settle_s_max: how long the answer to a delete waits for its tombstones to be durable.
-        restore_after_s: how long blocks of an earlier process stay away after the start, so that
-            peers can say first which of their namespaces were deleted meanwhile.
-        drain_s: how long blocks without a copy are copied when the node ends; 0 for not at all.
+        demote_above: arena usage, 0 to 1, above which the next victims get cold copies.
+        demote_bytes_max: payload per demotion round.
+        period_s: interval between checks of arena usage.
+        promotions_max: concurrent block promotions; further blocks stay cold.
+        promote_s_max: how long a read waits for promotion.
+        settle_s_max: how long a delete waits for its tombstones to be synced.
+        restore_after_s: delay before cold blocks are restored after startup, so that namespace
+            deletions can arrive first.
+        drain_s: time spent demoting the remaining blocks at shutdown; 0 disables it.
     """
 
     demote_above: float = 0.5
@@ -108,33 +103,33 @@ class TieringSettings:
 
     def __post_init__(self) -> None:
         if not 0.0 <= self.demote_above <= 1.0:
-            raise _invalid("demote_above", self.demote_above, "0 to 1")
+            raise invalid_setting("demote_above", self.demote_above, "0 to 1")
         for name in ("drain_s", "restore_after_s"):
             if not 0.0 <= getattr(self, name) <= 120.0:
-                raise _invalid(name, getattr(self, name), "0 to 120")
+                raise invalid_setting(name, getattr(self, name), "0 to 120")
         for name in ("demote_bytes_max", "promotions_max"):
             if getattr(self, name) < 1:
-                raise _invalid(name, getattr(self, name), "a whole number from 1")
+                raise invalid_setting(name, getattr(self, name), "a positive integer")
         for name in ("period_s", "promote_s_max", "settle_s_max"):
             if not 0.0 < getattr(self, name) <= 60.0:
-                raise _invalid(name, getattr(self, name), "above 0, to 60")
+                raise invalid_setting(name, getattr(self, name), "above 0, to 60")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteSettings:
-    """How a store behind a network is used.
+    """Settings of the remote tier.
 
     Attributes:
-        call_s_max: what one call may take, retries included.
-        attempts_max: times that a call is tried within that.
-        backoff_s: wait before the second try; it doubles.
-        queue_bytes_max: payload that may wait to be stored; the oldest is let go beyond.
-        deletes_max: deletes that may wait; see `persistence`.
-        recalls_max: blocks that may wait to be brought back; more are not.
-        batch_items_max: blocks that one call takes.
-        calls_max: calls at one time.
-        breaker_failures: failures in a row after which the store is left alone.
-        breaker_s: for how long; then one call tries it again.
+        call_s_max: timeout of one call, including retries.
+        attempts_max: attempts per call.
+        backoff_s: delay before the first retry; doubles with each further one.
+        queue_bytes_max: payload queued for upload; beyond it the oldest block is skipped.
+        deletes_max: queued deletes; on overflow, older remote blocks are never read back.
+        recalls_max: queued downloads; further ones are skipped.
+        batch_items_max: blocks per batch.
+        calls_max: concurrent calls.
+        breaker_failures: consecutive failures that open the circuit breaker.
+        breaker_s: how long the breaker stays open before a trial call.
     """
 
     call_s_max: float = 5.0
@@ -151,8 +146,11 @@ class RemoteSettings:
     def __post_init__(self) -> None:
         for field in fields(self):
             if not getattr(self, field.name) > 0:
-                raise _invalid(field.name, getattr(self, field.name), "above 0")
+                raise invalid_setting(field.name, getattr(self, field.name), "above 0")
 
 
-def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{name} is {shown(value)}", field=f"tiers.{name}", limit=limit)
+def invalid_setting(name: str, value: object, limit: str) -> InvalidArgumentError:
+    """Return the error for a tier setting that is out of range."""
+    return InvalidArgumentError(
+        f"invalid {name}: {shown(value)}", field=f"tiers.{name}", limit=limit
+    )

@@ -1,10 +1,8 @@
-"""The warm tier: while the arena is full, blocks that wait at its cold end are encoded in place.
+"""The warm tier: compresses the next eviction victims in place while the arena is full.
 
-Namespaces ask for it by their codec policy, `lossless` or `auto`, and blocks that their writers
-left raw are encoded, without loss, in one thread that leaves the interpreter's lock alone most of
-the time. Whether it goes on is measured, for each namespace by itself; see `warmth`.
-
-When encoding blocks in the arena pays. Pure: time and measurements come as arguments.
+It applies to raw blocks of namespaces whose codec policy is `lossless` or `auto`. Encoding is
+lossless and runs in one thread, mostly without the GIL. It pauses for a namespace whose measured
+savings are too small.
 """
 
 from __future__ import annotations
@@ -19,8 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from kvorum.core.backoff import Backoff
 from kvorum.core.codec_policy import CodecPolicy
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, shown
+from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortRecode,
@@ -32,6 +31,7 @@ from kvorum.node.engine.events import (
     Recodable,
     StageRecode,
 )
+from kvorum.node.tiers.settings import invalid_setting
 
 if TYPE_CHECKING:
     from kvorum.core.codecs import FrameShape
@@ -45,18 +45,18 @@ _IDLE_S_MAX: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WarmthSettings:
-    """Bounds of the warm tier.
+    """Settings of the warm tier.
 
     Attributes:
-        start_above: used share of the arena from which on blocks are encoded.
-        stop_below: used share below which that ends again.
-        gain_min: share of its bytes that encoding must save, of a block and of a namespace.
-        sample_bytes: raw bytes after which a namespace is judged.
-        retry_s: for how long one that does not pay is left alone.
-        round_bytes_max: raw bytes that one round encodes.
-        round_blocks_max: blocks that one round encodes.
-        period_s: how often the arena is looked at.
-        rest: rest after each round, in times of what it took.
+        start_above: arena usage, 0 to 1, above which encoding starts.
+        stop_below: arena usage below which it stops.
+        gain_min: fraction of bytes that encoding must save, per block and per namespace.
+        sample_bytes: raw bytes over which a namespace's savings are measured.
+        retry_s: pause for a namespace whose savings are too small.
+        round_bytes_max: raw bytes per round.
+        round_blocks_max: blocks per round.
+        period_s: interval between checks of arena usage.
+        rest: pause after a round, as a multiple of its duration.
     """
 
     start_above: float = 0.90
@@ -71,35 +71,37 @@ class WarmthSettings:
 
     def __post_init__(self) -> None:
         if not 0.0 <= self.stop_below <= self.start_above <= 1.0:
-            raise _invalid("stop_below", self.stop_below, "0 to start_above, which is 1 at most")
+            raise invalid_setting(
+                "stop_below", self.stop_below, "0 to start_above, which is 1 at most"
+            )
         if not 0.0 <= self.gain_min < 1.0:
-            raise _invalid("gain_min", self.gain_min, "0 to below 1")
+            raise invalid_setting("gain_min", self.gain_min, "0 to below 1")
         for name in ("sample_bytes", "round_bytes_max", "round_blocks_max"):
             if getattr(self, name) < 1:
-                raise _invalid(name, getattr(self, name), "a whole number from 1")
+                raise invalid_setting(name, getattr(self, name), "a positive integer")
         for name in ("period_s", "retry_s"):
             if not 0.0 < getattr(self, name) <= 86_400.0:
-                raise _invalid(name, getattr(self, name), "above 0, to a day")
+                raise invalid_setting(name, getattr(self, name), "above 0, at most 86400")
         if not 0.0 <= self.rest <= 100.0:
-            raise _invalid("rest", self.rest, "0 to 100")
+            raise invalid_setting("rest", self.rest, "0 to 100")
 
 
 class Pressure:
-    """Whether the arena is so full that encoding is worth its time, with hysteresis."""
+    """Decides, with hysteresis, whether the arena is full enough to encode."""
 
     def __init__(self, settings: WarmthSettings) -> None:
         self._settings = settings
         self.is_on = False
 
     def update(self, used_share: float) -> bool:
-        """Take in how full the arena is, 0 to 1; return whether to encode."""
+        """Record the arena usage, 0 to 1; return whether to encode."""
         bound = self._settings.stop_below if self.is_on else self._settings.start_above
         self.is_on = used_share > bound
         return self.is_on
 
 
 class Gain:
-    """What encoding saved of one namespace's blocks, and whether that is enough to go on."""
+    """Measures one namespace's compression savings and pauses it if they are too small."""
 
     def __init__(self, settings: WarmthSettings) -> None:
         self._settings = settings
@@ -112,11 +114,11 @@ class Gain:
         return now_s >= self._resting_until_s
 
     def saves(self, raw_bytes: int, encoded_bytes: int) -> bool:
-        """Return whether a block is worth being kept encoded."""
+        """Return whether encoding saved enough to keep the encoded block."""
         return encoded_bytes <= raw_bytes * (1.0 - self._settings.gain_min)
 
     def note(self, now_s: float, raw_bytes: int, encoded_bytes: int) -> None:
-        """Take in what encoding made of a block; after a sample the namespace is judged anew."""
+        """Record a block's sizes, and re-evaluate the namespace after each full sample."""
         self._raw_bytes += raw_bytes
         self._saved_bytes += max(raw_bytes - encoded_bytes, 0)
         if self._raw_bytes < self._settings.sample_bytes:
@@ -126,13 +128,9 @@ class Gain:
         self._raw_bytes = self._saved_bytes = 0
 
 
-def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{name} is {shown(value)}", field=f"tiers.{name}", limit=limit)
-
-
 @dataclass(slots=True)
 class WarmCounters:
-    """What was encoded since the start; blocks, and bytes before encoding and saved by it."""
+    """Block and byte counts since startup; `recoded_bytes` is the size before encoding."""
 
     recoded_blocks: int = 0
     recoded_bytes: int = 0
@@ -150,16 +148,9 @@ class _Space:
 
 
 class Warming:
-    """Encodes blocks in the arena.
+    """Runs the encoding rounds.
 
-    Args:
-        driver: the engine and the arena.
-        settings: bounds.
-        offload: name of the engine that does the zstd step; see docs/offload.md.
-        now_s: seconds of a clock that never runs backwards.
-
-    Attributes:
-        counters: what was encoded.
+    `offload` names the zstd engine (see `docs/guides/offload.md`); `now_s` is a monotonic clock.
     """
 
     def __init__(
@@ -184,11 +175,11 @@ class Warming:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look at the arena."""
+        """Start the background task."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="warming")
 
     async def close(self) -> None:
-        """End; a round that is under way is finished."""
+        """Stop after the current round."""
         self._closing.set()
         if self._task is not None:
             await self._task
@@ -198,12 +189,12 @@ class Warming:
             self._step.close()
 
     def status(self) -> dict[str, int]:
-        """Return counts by name."""
+        """Return the counters by name."""
         step = {} if self._step is None else self._step.counts()
         return {**asdict(self.counters), **{f"offload_{name}": n for name, n in step.items()}}
 
     async def run_once(self) -> int:
-        """Encode some blocks if the arena is full enough and it pays; return how many."""
+        """Run one round if the arena is full enough; return the number of blocks encoded."""
         self._learn()
         now_s = self._now_s()
         worth = [name for name, one in self._spaces.items() if one.gain.is_worth(now_s)]
@@ -225,10 +216,8 @@ class Warming:
                 self._driver.tell(AbortRecode(one.id))
         return recoded
 
-    # ------------------------------------------------------------ inside
-
     def _learn(self) -> None:
-        """Take note of which namespaces want their blocks encoded, and can have it."""
+        """Update the set of namespaces whose policy and layout allow encoding."""
         records = self._driver.engine.namespaces()
         if records == self._records:
             return
@@ -238,7 +227,7 @@ class Warming:
             if record.deleted or record.policy.codec not in _POLICIES:
                 continue
             if self._coding is None:
-                # Codecs take memory that a node without such a namespace need not have.
+                # Imported lazily, because the codecs use memory that most nodes do not need.
                 self._coding = importlib.import_module("kvorum.node.tiers.warm_codec")
                 self._step = self._coding.step_of(self._offload)
             shape = self._coding.shape_of(record.fingerprint)
@@ -265,7 +254,7 @@ class Warming:
         return made
 
     def _settle(self, one: Recodable, made: Encoded | KvorumError) -> int:
-        """Store an encoded block if that pays; return whether it was."""
+        """Commit an encoded block if it saves enough; return 1 if so, else 0."""
         counters, gain = self.counters, self._spaces[one.namespace].gain
         raw_bytes = sum(extent.size for extent in one.extents)
         if isinstance(made, KvorumError):
@@ -297,22 +286,23 @@ class Warming:
             self.counters.failed += 1
             return
         self.counters.corrupt += 1
-        # Which part it is makes no difference: the block goes.
+        # Any part will do: the whole block is discarded.
         offset = one.extents[0].offset
         self._driver.tell(CorruptPart(one.namespace, one.key, 0, one.group, offset))
 
     async def _run(self) -> None:
-        wait_s = self._settings.period_s
+        idle = Backoff(self._settings.period_s, _IDLE_S_MAX)
         while not self._closing.is_set():
             began_s = self._now_s()
             try:
                 recoded = await self.run_once()
             except KvorumError as error:
-                _LOG.warning("blocks are not encoded: %s", error)
+                _LOG.warning("warm tier encoding failed: %s", error)
                 recoded = 0
             if recoded:
+                idle.reset()
                 wait_s = self._settings.rest * (self._now_s() - began_s)
             else:
-                wait_s = min(max(2 * wait_s, self._settings.period_s), _IDLE_S_MAX)
+                wait_s = idle.next_s()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._closing.wait(), wait_s)

@@ -1,4 +1,4 @@
-"""Encoding blocks of the warm tier, in a thread. Only a node that has such a namespace loads it."""
+"""The warm tier's blocking encoder, imported only when a namespace needs it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CODEC = Codec.LOSSLESS.value
 
 
 class Encoded(NamedTuple):
-    """A block's parts as the codec makes them, and the frames themselves."""
+    """An encoded block: the metadata and the frames of each part."""
 
     parts: tuple[RecodedPart, ...]
     frames: tuple[tuple[bytes, ...], ...]
@@ -31,7 +31,7 @@ class Encoded(NamedTuple):
 
 
 def shape_of(fingerprint: Fingerprint) -> FrameShape | None:
-    """Return the shape of a namespace's raw frames; None if the codec takes no such frames."""
+    """Return the shape of a namespace's raw frames, or None if the codec cannot encode them."""
     try:
         return FrameShape.of(BlockLayout.of(fingerprint))
     except (InvalidArgumentError, TooLargeError):
@@ -39,7 +39,7 @@ def shape_of(fingerprint: Fingerprint) -> FrameShape | None:
 
 
 def step_of(engine: str) -> ZstdStep:
-    """Return what does the zstd step of the codec."""
+    """Return the compressor for the codec's zstd step."""
     return ZstdStep(engine)
 
 
@@ -48,10 +48,9 @@ def encode_blocks(
     blocks: Sequence[tuple[Sequence[memoryview], Sequence[Extent]]],
     compressor: Compressor | None = None,
 ) -> list[Encoded | KvorumError]:
-    """Encode blocks, each given as one view and one extent a part. Blocks the thread.
+    """Encode blocks, each given as one view and one extent per part.
 
-    The raw bytes are compared with their checksums first: what the arena holds wrongly must not
-    get new ones.
+    The raw bytes are verified first, so that corrupt data never gets valid new checksums.
     """
     made: list[Encoded | KvorumError] = []
     for views, extents in blocks:

@@ -1,9 +1,6 @@
-"""What is known in memory of the segment files: which records live where, and what may go.
+"""In-memory index of the segment files, and their retention under the disk quota.
 
-Pure. A record costs one entry of a dictionary and eight bytes of an array; everything else about
-it is the engine's to know.
-
-Which segment files stay: tombstones, room within the quota, and what the disk refuses.
+A record costs one dict entry and eight array bytes here; the engine holds its other metadata.
 """
 
 from __future__ import annotations
@@ -28,14 +25,14 @@ class Segment:
     """One segment file.
 
     Attributes:
-        number: its name; higher is younger.
-        file_bytes: its length, with its tombstones.
-        granules: granules of all its records.
-        live_granules: granules of those that are live.
-        used_ms: when a record of it was last read, or when it was begun.
-        sequences: its records, dead ones included.
-        closed: whether nothing is appended any more.
-        pending: whether it may hold records of an earlier process that nobody took yet.
+        number: its file name; higher is newer.
+        file_bytes: its size, including its tombstone file.
+        granules: size of all its records.
+        live_granules: size of its live records.
+        used_ms: time of the last read, or of creation.
+        sequences: its records, including dead ones.
+        closed: whether it is no longer appended to.
+        pending: whether it may hold records from before the restart that are not restored yet.
     """
 
     number: int
@@ -54,13 +51,7 @@ class Segment:
 
 
 class Catalog:
-    """All segments and the places of all live records.
-
-    Attributes:
-        segments: the segments by number.
-        file_bytes: bytes of all files together.
-        live_bytes: bytes of all live records together.
-    """
+    """All segments and the location of each live record; does no I/O."""
 
     def __init__(self) -> None:
         self.segments: dict[int, Segment] = {}
@@ -75,17 +66,17 @@ class Catalog:
         return sequence in self._places
 
     def open(self, number: int, now_ms: int) -> Segment:
-        """Take a new segment in."""
+        """Add a new segment."""
         segment = self.segments[number] = Segment(number, used_ms=now_ms)
         return segment
 
     def grow(self, segment: Segment, size: int) -> None:
-        """Count bytes that a segment's files gained, or with a negative size lost."""
+        """Adjust a segment's file size by `size` bytes, which may be negative."""
         segment.file_bytes += size
         self.file_bytes += size
 
     def place(self, sequence: int, place: Place) -> None:
-        """Say where a record lies now; wherever it lay before, it is dead there."""
+        """Set a record's location; any previous copy becomes dead."""
         self.remove(sequence)
         segment = self.segments[place.segment]
         segment.sequences.append(sequence)
@@ -103,7 +94,7 @@ class Catalog:
         starts: Sequence[int],
         granules: Sequence[int],
     ) -> None:
-        """Take in records of an earlier process, which are not known yet; `place` in short."""
+        """Add many records found at startup; none may be in the catalog yet."""
         segment.sequences.extend(sequences)
         total = sum(granules)
         segment.granules += total
@@ -116,14 +107,14 @@ class Catalog:
         )
 
     def find(self, sequence: int) -> Place | None:
-        """Return where a live record lies."""
+        """Return a live record's location."""
         packed = self._places.get(sequence)
         if packed is None:
             return None
         return Place(packed >> 2 * _BITS, packed >> _BITS & _MASK, packed & _MASK)
 
     def remove(self, sequence: int) -> Place | None:
-        """Count a record as dead; return where it lies."""
+        """Mark a record as dead and return its location."""
         place = self.find(sequence)
         if place is None:
             return None
@@ -138,7 +129,7 @@ class Catalog:
         return [one for one in segment.sequences if places.get(one, 0) >> 2 * _BITS == number]
 
     def close(self, segment: Segment) -> list[int]:
-        """Forget a segment; return the records that were live in it."""
+        """Remove a segment and return its live records."""
         lost = self.live(segment)
         for sequence in lost:
             self.remove(sequence)
@@ -147,14 +138,11 @@ class Catalog:
         return lost
 
     def closed(self) -> Iterator[Segment]:
-        """Yield the segments that nothing is appended to."""
+        """Yield the closed segments."""
         return (one for one in self.segments.values() if one.closed)
 
     def least_valuable(self, besides: int = 0) -> Segment | None:
-        """Return the closed segment that should go first, `besides` left out.
-
-        One without live records, else the one that was not read for longest; of those the oldest.
-        """
+        """Return the closed segment to evict first: an empty one, else the least recently read."""
         return min(
             (one for one in self.closed() if one.number != besides),
             key=lambda one: (one.pending or one.live_granules > 0, one.used_ms, one.number),
@@ -170,7 +158,7 @@ class Catalog:
 
 @dataclass(slots=True)
 class SegmentCounters:
-    """What happened since the start; bytes and records."""
+    """Record and byte counts since startup."""
 
     written_records: int = 0
     written_bytes: int = 0
@@ -188,24 +176,18 @@ class SegmentCounters:
 
 
 class Shelf:
-    """The segment files of a folder, and what makes one of them go. The loop's alone.
+    """Deletes records and segment files, and enforces the quota. Used on the event loop only.
 
-    Args:
-        settings: bounds.
-        now_ms: the time, in milliseconds.
-        on_lost: hears of records that went without having been dropped.
+    `on_lost` receives the records that disappear without a `drop`.
 
     Attributes:
-        catalog: what lies where.
-        graves: the tombstones.
-        counters: what happened since the start.
-        disk: opens the files; replaced once it is known how they can be opened.
-        writing_to: number of the file that is being written, 0 for none.
-        compacting: number of the file that is being compacted, 0 for none; it stays until then,
-            because a copy may lack the tombstone that the file beside it has.
-        dead: records of earlier processes that must not be offered; empty once none is pending.
-        doomed: whether the file that is being written has to go after the batch under way.
-        unlinked: whether files were removed since the folder was last made durable.
+        disk: replaced at startup, once direct I/O support is known.
+        writing_to: number of the active file; 0 for none.
+        compacting: number of the file being compacted; 0 for none. It is not evicted, because the
+            copies may lack its tombstones.
+        dead: records that must not be restored; empty once no segment is pending.
+        active_lost: whether the active file must be removed after the current batch.
+        unlinked: whether files were removed since the directory was last synced.
     """
 
     def __init__(
@@ -228,7 +210,7 @@ class Shelf:
         self._on_lost = on_lost
 
     def drop(self, sequence: int) -> None:
-        """Let a record go for ever: a tombstone is written before this returns."""
+        """Delete a record, writing its tombstone before returning."""
         place = self.catalog.remove(sequence)
         if place is None:
             return
@@ -239,13 +221,13 @@ class Shelf:
         self.remove_if_empty(place.segment)
 
     def give_up(self, sequence: int) -> None:
-        """Drop a record that the disk lost, and say so to whoever counts on it."""
+        """Delete an unreadable record and report it to `on_lost`."""
         if sequence in self.catalog:
             self.drop(sequence)
             self._on_lost([sequence])
 
     def bury(self, number: int, sequence: int) -> None:
-        """Write a tombstone. If that fails the segment goes: nothing deleted may come back."""
+        """Write a tombstone; on failure remove the segment, so the record cannot reappear."""
         segment = self.catalog.segments.get(number)
         if segment is None:
             return
@@ -265,7 +247,7 @@ class Shelf:
             self.lose(number)
 
     def lose(self, number: int) -> None:
-        """Remove a segment with all that lives in it."""
+        """Remove a segment and report its live records to `on_lost`."""
         segment = self.catalog.segments.get(number)
         if segment is None:
             return
@@ -280,15 +262,12 @@ class Shelf:
             self._on_lost(lost)
 
     def make_room(self, size: int) -> None:
-        """Remove segments until `size` more bytes are within the quota.
-
-        Raises:
-            ColdSpaceError: what is left may not go.
-        """
+        """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
         while self.catalog.file_bytes + size > self._settings.bytes_max:
             if not self.evict():
                 raise ColdSpaceError(
-                    "the cold tier is full",
+                    f"cold tier is full: {self.catalog.file_bytes} bytes in use, {size} more "
+                    "requested",
                     field="cold_max",
                     limit=f"{self._settings.bytes_max} bytes",
                 )
@@ -301,12 +280,12 @@ class Shelf:
         return victim is not None
 
     def open_segment(self, number: int) -> Segment:
-        """Take note of a new file that is being written."""
+        """Register a new active segment."""
         self.writing_to = number
         return self.catalog.open(number, self._now_ms())
 
     def close_segment(self, segment: Segment) -> None:
-        """Take note that nothing is appended to a segment any more."""
+        """Mark the active segment as closed."""
         self.writing_to = 0
         segment.closed = True
         if self.doomed:
@@ -316,14 +295,14 @@ class Shelf:
             self.remove_if_empty(segment.number)
 
     def count(self, error: KvorumError) -> None:
-        """Count a failure of the disk."""
+        """Count a disk error."""
         if isinstance(error, ColdSpaceError):
             self.counters.space_errors += 1
         else:
             self.counters.disk_errors += 1
 
     def _unlink(self, number: int) -> None:
-        for path in (self.disk.path(number), self.graves.path(number)):  # in this order
+        for path in (self.disk.path(number), self.graves.path(number)):  # tombstones last
             try:
                 path.unlink(missing_ok=True)
                 self.unlinked = True

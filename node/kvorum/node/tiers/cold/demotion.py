@@ -1,7 +1,4 @@
-"""Demotion: the blocks that would be evicted next get a copy in the cold tier beforehand.
-
-So eviction itself costs nothing but an entry: the bytes are on disk by then.
-"""
+"""Copies the next eviction victims to the cold tier ahead of time, so eviction needs no I/O."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from kvorum.node.tiers.settings import TieringSettings
 
 @dataclass(slots=True)
 class DemotionCounters:
-    """What was copied since the start; blocks and bytes."""
+    """Block and byte counts since startup."""
 
     copied_blocks: int = 0
     copied_bytes: int = 0
@@ -37,16 +34,9 @@ class DemotionCounters:
 
 
 class Copying:
-    """Copies blocks to the cold tier, a bounded number a round.
+    """Copies blocks to the cold tier in bounded rounds.
 
-    Args:
-        driver: the engine and the arena.
-        store: where the copies go.
-        settings: from which use of the arena on, and how much at once.
-
-    Attributes:
-        counters: what was copied.
-        on_copied: hears of blocks that have a copy now, and its handle; None if nobody wants to.
+    `on_copied`, if set, receives each copied block and its handle.
     """
 
     def __init__(self, driver: Driver, store: SegmentStore, settings: TieringSettings) -> None:
@@ -57,13 +47,12 @@ class Copying:
         self._settings = settings
 
     async def run_once(self, *, is_forced: bool = False) -> int:
-        """Copy the coldest blocks that have no copy, if the arena is full enough; return how many.
+        """Run one round if the arena is full enough or `is_forced`; return the blocks copied.
 
-        With `is_forced` however full it is. The blocks are held until their bytes are on disk;
-        this must not be cancelled.
+        Must not be cancelled: threads read the blocks from the arena until they are on disk.
 
         Raises:
-            KvorumError: a copy failed for another reason than its bytes: better wait a while.
+            KvorumError: nothing was copied because of a store error; the caller should back off.
         """
         if not is_forced and not self._is_full():
             return 0
@@ -109,7 +98,7 @@ class Copying:
         return 1
 
     async def _report(self, one: Demotion) -> None:
-        """Tell the engine of parts that the arena holds wrongly."""
+        """Find the corrupt part of a block and report it to the engine."""
         self.counters.corrupt += 1
         block = one.block
         for part, extent in enumerate(one.extents):

@@ -1,24 +1,16 @@
-"""Records of a segment file, byte for byte: what stands before each block's payload.
+"""The segment file format, without I/O; see `docs/reference/formats.md`.
 
-Pure. All numbers are little-endian; `docs/tiers.md` specifies the format.
-
+Numbers are little-endian. A record header consists of:
     fixed    magic KVC1, version, flags, header bytes, granules, sequence, group, clock, stored_ms,
              created, index, slot, parts, length of tenant and of name
     names    fingerprint digest, key, parent (64 bytes each), tenant, name (UTF-8)
-    parts    each: codec, whether its frames are of one size, frames; sizes; CRC-32C of each
-    check    CRC-32C of all that stands before
-
-The payload follows at once if header and payload fit into one granule together. Otherwise each
-part begins at a granule, so that it moves between file and arena without a copy.
-
-The end of a closed segment file: the headers of all its records, so that a start reads no more.
-
-Pure. The index is the records' headers in order, each after the granule at which it begins; the
-file's last granule says where the index lies, and both have a CRC-32C.
-
-The index of a closed segment file as columns, for a start that takes many blocks in at once.
-
-Pure. The index has one CRC-32C over all of it, so those of the single headers are not compared.
+    parts    for each: codec, whether its frames have one size, frame count, sizes, CRC-32Cs
+    check    CRC-32C of the preceding bytes
+The payload follows directly if both fit in one granule. Otherwise each part starts on a granule, so
+that direct I/O needs no copy.
+A closed file ends with an index, which repeats each header after its starting granule, and a
+one-granule trailer that locates the index. Startup reads only these. One CRC-32C covers the whole
+index, so its headers are not verified individually.
 """
 
 from __future__ import annotations
@@ -38,29 +30,24 @@ from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 HEADER_BYTES_MAX: Final = 1 << 20
-"""Bytes of the largest header; a block with more frames than that describes stays hot."""
+"""Largest header; a block with more frames than fit is never demoted."""
 
 MAGIC: Final = b"KVC1"
 VERSION: Final = 2
 _OVERWRITE: Final = 1
 FIXED: Final = struct.Struct("<4sHHIIQQQQQIIHHHH")
 PART: Final = struct.Struct("<BBH")
-_CRC: Final = struct.Struct("<I")
+_U32: Final = struct.Struct("<I")
 _KEY: Final = limits.KEY_BYTES
 _NAMES_AT: Final = FIXED.size + 3 * _KEY
-_Parts = tuple[
-    tuple[int, ...], tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...], tuple[int, ...]
-]
-_FLOOR: Final = FIXED.size + 3 * limits.KEY_BYTES + PART.size + _CRC.size
-_MAGIC: Final = b"KVT1"
+_HEADER_BYTES_MIN: Final = FIXED.size + 3 * limits.KEY_BYTES + PART.size + _U32.size
+_TRAILER_MAGIC: Final = b"KVT1"
 _TRAILER: Final = struct.Struct("<4sIQQII")
-_ENTRY: Final = struct.Struct("<I")
 ROWS_MAX: Final = 256
-"""Blocks that are taken in without a pause for requests in between."""
+"""Blocks restored per event-loop turn."""
 
 
-_U32: Final = struct.Struct("<I")
-_FIXED: Final = np.dtype(
+_FIXED_DTYPE: Final = np.dtype(
     [
         ("magic", "S4"), ("version", "<u2"), ("flags", "<u2"), ("header_bytes", "<u4"),
         ("granules", "<u4"), ("sequence", "<u8"), ("group", "<u8"), ("clock", "<u8"),
@@ -68,19 +55,18 @@ _FIXED: Final = np.dtype(
         ("parts", "<u2"), ("tenant_bytes", "<u2"), ("name_bytes", "<u2"), ("zero", "<u2"),
     ]
 )  # fmt: skip
-"""`records.FIXED`, by name."""
+"""`FIXED` as a NumPy dtype."""
 _FIXED_ALIKE: Final = ((0, 6), (8, 12), (48, 56), (64, 72))
-"""Bytes of it that are the same in records of one namespace and shape: not flags and numbers."""
+"""Byte ranges of `FIXED` that are equal for records of one namespace and shape."""
 
 
 class Record(NamedTuple):
-    """One block as a segment file describes it.
+    """A parsed record header.
 
     Attributes:
-        sequence: number of the record, which no other record of the folder ever had.
-        block: the block.
-        header_bytes: length of the header, its checksum included.
-        granules: length of the record in the file, header and payload, in granules.
+        sequence: unique record number within the directory.
+        header_bytes: header length, including its checksum.
+        granules: length of header and payload in granules.
     """
 
     sequence: int
@@ -100,29 +86,25 @@ class Record(NamedTuple):
 
     @property
     def offsets(self) -> tuple[int, ...]:
-        """Where each part begins, in bytes from the record's first."""
-        inline, at, found = self.is_inline, _padded(self.header_bytes), []
+        """Byte offset of each part within the record."""
+        inline, at, found = self.is_inline, padded(self.header_bytes), []
         if inline:
             at = self.header_bytes
         for size in self.part_bytes:
             found.append(at)
-            at += size if inline else _padded(size)
+            at += size if inline else padded(size)
         return tuple(found)
 
 
 def describe(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
-    """Return the record of a block, and its header.
-
-    Raises:
-        TooLargeError: the block has too many frames for one header.
-    """
+    """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
     tail = b"".join(_pack_part(block, part) for part in range(len(block.frame_sizes)))
     tenant, name = block.namespace.tenant.encode(), block.namespace.name.encode()
     names = block.fingerprint_digest + block.key + block.parent + tenant + name
-    header_bytes = FIXED.size + len(names) + len(tail) + _CRC.size
+    header_bytes = FIXED.size + len(names) + len(tail) + _U32.size
     if header_bytes > HEADER_BYTES_MAX:
         raise TooLargeError(
-            f"a block's header has {header_bytes} bytes",
+            f"record header is too large: {header_bytes} bytes",
             field="frame_sizes",
             limit=f"{HEADER_BYTES_MAX} bytes",
         )
@@ -147,114 +129,52 @@ def describe(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
         0,
     )
     body = fixed + names + tail
-    header = body + _CRC.pack(crc32c(body))
+    header = body + _U32.pack(crc32c(body))
     return Record(sequence, block, header_bytes, granules), header
 
 
 def read_header(data: memoryview) -> Record:
-    """Return the record whose header `data` begins with.
-
-    Raises:
-        ChecksumError: there is no whole header, or a bit of it is wrong.
-    """
+    """Parse the header at the start of `data`; raise `ChecksumError` if truncated or corrupt."""
     header_bytes = header_length(data)
     if header_bytes > data.nbytes:
-        raise ChecksumError("a record's header is cut off", field="cold_dir")
-    return Parser().parse(bytes(data[:header_bytes]))
+        raise ChecksumError(
+            f"truncated record header: expected {header_bytes} bytes, got {data.nbytes}",
+            field="cold_dir",
+        )
+    header = bytes(data[:header_bytes])
+    if crc32c(header[: -_U32.size]) != int.from_bytes(header[-_U32.size :], "little"):
+        raise ChecksumError("record header fails its CRC-32C", field="cold_dir")
+    try:
+        [(_, [granules], rows)] = _read(_U32.pack(0) + header)  # an index of one entry
+        record = Record(rows.handles[0], rows.block(0), header_bytes, granules)
+    except (UnicodeDecodeError, struct.error) as error:
+        raise ChecksumError("malformed record header", field="cold_dir") from error
+    frames = [*map(len, record.block.frame_sizes)], [*map(len, record.block.frame_crc32c)]
+    if granules != _granules(header_bytes, record.part_bytes) or frames[0] != frames[1]:
+        raise ChecksumError(f"inconsistent header of record {record.sequence}", field="cold_dir")
+    return record
 
 
 def header_length(data: memoryview) -> int:
-    """Return how long the header that `data` begins with says it is; its checksum is unchecked.
+    """Return a header's declared length without verifying its checksum.
 
     Raises:
-        ChecksumError: no header begins here.
+        ChecksumError: `data` does not start with a header.
     """
-    if data.nbytes < _FLOOR:
-        raise ChecksumError("a record's header is cut off", field="cold_dir")
+    if data.nbytes < _HEADER_BYTES_MIN:
+        raise ChecksumError(f"truncated record header: {data.nbytes} bytes", field="cold_dir")
     magic, version = bytes(data[:4]), int.from_bytes(data[4:6], "little")
     header_bytes = int.from_bytes(data[8:12], "little")
-    if magic != MAGIC or version != VERSION or not _FLOOR <= header_bytes <= HEADER_BYTES_MAX:
-        raise ChecksumError("no record begins here", field="cold_dir")
-    return header_bytes
-
-
-class Parser:
-    """Parses headers; what many of them share is one object in all that it returns."""
-
-    def __init__(self) -> None:
-        self._names: dict[bytes, NamespaceId] = {}
-        self._digests: dict[bytes, bytes] = {}
-        self._sizes: dict[tuple[int, int], tuple[int, ...]] = {}
-
-    def parse(self, header: bytes) -> Record:
-        """Return the record of one whole header.
-
-        Raises:
-            ChecksumError: a bit of it is wrong.
-        """
-        if crc32c(header[: -_CRC.size]) != int.from_bytes(header[-_CRC.size :], "little"):
-            raise ChecksumError("a record's header has another CRC-32C", field="cold_dir")
-        try:
-            return self._parse(header)
-        except (UnicodeDecodeError, struct.error) as error:
-            raise ChecksumError("a record's header does not parse", field="cold_dir") from error
-
-    def _parse(self, header: bytes) -> Record:
-        (_, _, flags, header_bytes, granules, sequence, group, clock, stored_ms, created, index,
-         slot, parts, tenant_bytes, name_bytes, _) = FIXED.unpack_from(header)  # fmt: skip
-        at = _NAMES_AT + tenant_bytes + name_bytes
-        namespace = self._namespace(header[_NAMES_AT:at], tenant_bytes)
-        digest = header[FIXED.size : FIXED.size + _KEY]
-        codecs, sizes, checksums, payload = self._parts(header, at, parts)
-        if granules != _granules(header_bytes, payload):
-            raise ChecksumError("a record's header contradicts itself", field="cold_dir")
-        block = ReplicaBlock(
-            namespace,
-            self._digests.setdefault(digest, digest),
-            header[FIXED.size + _KEY : FIXED.size + 2 * _KEY],
-            header[FIXED.size + 2 * _KEY : _NAMES_AT],
-            index,
-            slot,
-            group,
-            clock,
-            stored_ms,
-            bool(flags & _OVERWRITE),
-            sizes,
-            checksums,
-            codecs if any(codecs) else (),
-            created,
+    if (
+        magic != MAGIC
+        or version != VERSION
+        or not _HEADER_BYTES_MIN <= header_bytes <= HEADER_BYTES_MAX
+    ):
+        raise ChecksumError(
+            f"invalid record header: magic {magic!r}, version {version}, length {header_bytes}",
+            field="cold_dir",
         )
-        return Record(sequence, block, header_bytes, granules)
-
-    def _namespace(self, names: bytes, tenant_bytes: int) -> NamespaceId:
-        tenant, name = names[:tenant_bytes], names[tenant_bytes:]
-        known = self._names.get(tenant + b"\0" + name)
-        if known is None:
-            known = NamespaceId(tenant.decode(), name.decode())
-            self._names[tenant + b"\0" + name] = known
-        return known
-
-    def _parts(self, header: bytes, at: int, parts: int) -> _Parts:
-        codecs, all_sizes, all_checksums, payload = [], [], [], []
-        for _ in range(parts):
-            codec, uniform, frames = PART.unpack_from(header, at)
-            at += PART.size
-            if uniform:
-                (one,) = _CRC.unpack_from(header, at)
-                sizes = self._sizes.get((one, frames))
-                if sizes is None:
-                    sizes = self._sizes[one, frames] = (one,) * frames
-                at += _CRC.size
-                payload.append(one * frames)
-            else:
-                sizes = struct.unpack_from(f"<{frames}I", header, at)
-                at += 4 * frames
-                payload.append(sum(sizes))
-            codecs.append(codec)
-            all_sizes.append(sizes)
-            all_checksums.append(struct.unpack_from(f"<{frames}I", header, at))
-            at += 4 * frames
-        return tuple(codecs), tuple(all_sizes), tuple(all_checksums), tuple(payload)
+    return header_bytes
 
 
 def _pack_part(block: ReplicaBlock, part: int) -> bytes:
@@ -270,58 +190,50 @@ def _pack_part(block: ReplicaBlock, part: int) -> bytes:
 def _granules(header_bytes: int, part_bytes: tuple[int, ...]) -> int:
     if _is_inline(header_bytes, part_bytes):
         return 1
-    return (_padded(header_bytes) + sum(map(_padded, part_bytes))) // GRANULE_BYTES
+    return (padded(header_bytes) + sum(map(padded, part_bytes))) // GRANULE_BYTES
 
 
 def _is_inline(header_bytes: int, part_bytes: tuple[int, ...]) -> bool:
     return header_bytes + sum(part_bytes) <= GRANULE_BYTES
 
 
-def _padded(size: int) -> int:
-    return -(-size // GRANULE_BYTES) * GRANULE_BYTES
-
-
 def pack_index(headers: Iterable[tuple[int, bytes]]) -> bytes:
-    """Return the index of records, given as (first granule, header)."""
-    return b"".join(_ENTRY.pack(granule) + header for granule, header in headers)
+    """Pack the index from (first granule, header) pairs."""
+    return b"".join(_U32.pack(granule) + header for granule, header in headers)
 
 
 def pack_trailer(start: int, index: bytes, count: int) -> bytes:
-    """Return the last granule of a file whose index of `count` records begins at byte `start`."""
-    fixed = _TRAILER.pack(_MAGIC, count, start, len(index), crc32c(index), 0)
-    return (fixed + _ENTRY.pack(crc32c(fixed))).ljust(GRANULE_BYTES, b"\0")
+    """Pack the trailer for an index of `count` records at byte `start`."""
+    fixed = _TRAILER.pack(_TRAILER_MAGIC, count, start, len(index), crc32c(index), 0)
+    return (fixed + _U32.pack(crc32c(fixed))).ljust(GRANULE_BYTES, b"\0")
 
 
 def read_trailer(data: memoryview) -> tuple[int, int, int]:
-    """Return (first byte, length, CRC-32C) of the index that a file's last granule names.
-
-    Raises:
-        ChecksumError: it is no trailer, or a bit of it is wrong.
-    """
-    if data.nbytes < _TRAILER.size + _ENTRY.size or bytes(data[:4]) != _MAGIC:
-        raise ChecksumError("the segment has no trailer", field="cold_dir")
+    """Return the index's (offset, length, CRC-32C); raise `ChecksumError` for a bad trailer."""
+    if data.nbytes < _TRAILER.size + _U32.size or bytes(data[:4]) != _TRAILER_MAGIC:
+        raise ChecksumError("segment has no trailer", field="cold_dir")
     _, _, start, length, announced, _ = _TRAILER.unpack_from(data)
-    (own,) = _ENTRY.unpack_from(data, _TRAILER.size)
+    (own,) = _U32.unpack_from(data, _TRAILER.size)
     if crc32c(data[: _TRAILER.size]) != own:
-        raise ChecksumError("the segment's trailer is damaged", field="cold_dir")
+        raise ChecksumError("segment trailer fails its CRC-32C", field="cold_dir")
     return start, length, announced
 
 
 class IndexRows(NamedTuple):
-    """Records of one namespace: the first granule and the granules of each, and the blocks."""
+    """Records of one namespace in columnar form, with their first granules and lengths."""
 
     starts: list[int]
     granules: list[int]
     rows: ColdRows
 
     def selected(self, wanted: Sequence[bool]) -> IndexRows:
-        """Return those of the records that `wanted` is true for."""
+        """Return the records for which `wanted` is true."""
         starts, granules = compress(self.starts, wanted), compress(self.granules, wanted)
         return IndexRows(list(starts), list(granules), self.rows.selected(wanted))
 
 
 class _Shapes:
-    """What many blocks share, one object for all of them."""
+    """Interns frame sizes and codecs while an index is parsed."""
 
     def __init__(self) -> None:
         self._sizes: dict[tuple[int, int], tuple[tuple[int, ...], ...]] = {}
@@ -343,22 +255,18 @@ class _Shapes:
 
 
 def read_rows(data: memoryview, announced: int) -> list[IndexRows]:
-    """Return the records of an index, in the file's order, at most `ROWS_MAX` in one piece.
-
-    Raises:
-        ChecksumError: a bit of the index is wrong.
-    """
+    """Parse an index into batches of at most `ROWS_MAX`; raise `ChecksumError` if corrupt."""
     if crc32c(data) != announced:
-        raise ChecksumError("the segment's index is damaged", field="cold_dir")
+        raise ChecksumError("segment index fails its CRC-32C", field="cold_dir")
     try:
         index = bytes(data)
         return _read_alike(index) or _read(index)
     except (UnicodeDecodeError, struct.error) as error:
-        raise ChecksumError("the segment's index does not parse", field="cold_dir") from error
+        raise ChecksumError("malformed segment index", field="cold_dir") from error
 
 
 def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
-    """Return records, given with their first granules, in the same form."""
+    """Convert (first granule, record) pairs to the form that `read_rows` returns."""
     found: list[IndexRows] = []
     groups: dict[tuple[Any, ...], list[tuple[Any, ...]]] = {}
     for count, (start, record) in enumerate(records):
@@ -377,11 +285,11 @@ def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
 
 
 def _read_alike(index: bytes) -> list[IndexRows]:
-    """Return the records if all are of one namespace and shape, one part each; else nothing.
+    """Vectorised `_read` for single-part records of one namespace and shape; else return [].
 
-    So it is where one model runs, and columns are read in a third of the time.
+    This is the common case of a single model, and takes a third of the time.
     """
-    if not index:  # a segment of records that are all forgotten
+    if not index:  # a segment without records
         return []
     head = FIXED.unpack_from(index, _U32.size)
     _, _, _, header_bytes, *_, tenant_bytes, name_bytes, _ = head
@@ -397,7 +305,7 @@ def _read_alike(index: bytes) -> list[IndexRows]:
     if not all(_is_one(table[:, start:end]) for start, end in _alike(part_at, sums_at)):
         return []
     [shared] = _read(index[:stride])
-    fixed = table[:, _U32.size : _U32.size + FIXED.size].copy().view(_FIXED)[:, 0]
+    fixed = table[:, _U32.size : _U32.size + FIXED.size].copy().view(_FIXED_DTYPE)[:, 0]
     starts = table[:, : _U32.size].copy().view("<u4")[:, 0].tolist()
     key_at = _U32.size + FIXED.size + _KEY
     count = len(table)
@@ -416,7 +324,7 @@ def _read_alike(index: bytes) -> list[IndexRows]:
 
 
 def _alike(part_at: int, sums_at: int) -> tuple[tuple[int, int], ...]:
-    """Return the bytes that must be the same in all records: (first, last + 1) of each run."""
+    """Return the byte ranges that must be equal in all index entries."""
     at = _U32.size
     fields = [(at + start, at + end) for start, end in _FIXED_ALIKE]
     names_at = at + _NAMES_AT
@@ -460,7 +368,7 @@ def _read(index: bytes) -> list[IndexRows]:
          created, place, slot, parts, tenant_bytes, name_bytes, _,
          ) = FIXED.unpack_from(index, at)  # fmt: skip
         if magic != MAGIC or version != VERSION or header_bytes < _NAMES_AT or not parts:
-            raise ChecksumError("a segment's index names no record", field="cold_dir")
+            raise ChecksumError(f"invalid segment index entry at byte {at}", field="cold_dir")
         key_at, end = at + FIXED.size + _KEY, at + _NAMES_AT + tenant_bytes + name_bytes
         told = index[at + _NAMES_AT : end]
         namespace = names.get((told, tenant_bytes))
@@ -499,3 +407,8 @@ def _various(index: bytes, at: int, parts: int) -> tuple[Any, Any, Any]:
         all_sums.append(index[at : at + 4 * frames])
         at += 4 * frames
     return tuple(all_sizes), tuple(all_sums), tuple(codecs)
+
+
+def padded(size: int) -> int:
+    """Return `size` rounded up to whole granules."""
+    return -(-size // GRANULE_BYTES) * GRANULE_BYTES

@@ -1,12 +1,7 @@
-"""Reading and writing the files of the cold tier past the page cache.
+"""Blocking segment file I/O that bypasses the page cache, and the threads that run it.
 
-Everything here blocks and runs in the tier's threads; the system calls release the GIL. Where the
-file system takes `O_DIRECT`, bytes move between file and arena without a copy and without a page
-of cache; where it does not, what was written or read is dropped from the cache at once.
-
-One record between arena and file, or between two files: what the tier's threads carry out.
-
-The threads in which the tier reads and writes, so that the loop never waits for a disk.
+With `O_DIRECT`, bytes move between file and arena without a copy. Without it, files are dropped
+from the page cache after each use.
 """
 
 from __future__ import annotations
@@ -24,33 +19,25 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import ReplicaBlock
 from kvorum.node.storage.files import read_all, sync_path, write_all
-from kvorum.node.tiers.cold.format import Record, read_header
+from kvorum.node.tiers.cold.format import Record, padded, read_header
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 SCRATCH_BYTES: Final = 1 << 20
 _DIRECT: Final = getattr(os, "O_DIRECT", 0)
 _MEMORY_ALIGNMENT: Final = 512
-"""Where memory for direct I/O may begin; blocks of the arena do, but not at pages."""
+"""Alignment of direct I/O buffers: arena blocks are 512-byte aligned, not page aligned."""
 _CHECK_BYTES: Final = 1 << 20
 _local: Final = threading.local()
 T = TypeVar("T")
 
 
-def padded(size: int) -> int:
-    """Return `size` rounded up to whole granules."""
-    return -(-size // GRANULE_BYTES) * GRANULE_BYTES
-
-
 def takes_direct(folder: Path) -> bool:
-    """Return whether the folder's file system takes `O_DIRECT`; tries it with a file.
-
-    The memory begins where blocks of the arena may: not every disk takes that.
-    """
+    """Probe whether `O_DIRECT` works in a directory with arena-aligned memory."""
     if not _DIRECT:
         return False
     path = folder / "direct.probe"
@@ -69,12 +56,7 @@ def takes_direct(folder: Path) -> bool:
 
 
 class Disk:
-    """Opens the files of one folder.
-
-    Args:
-        folder: where they lie.
-        is_direct: whether to bypass the page cache; see `takes_direct`.
-    """
+    """Opens the segment files of one directory, with `O_DIRECT` if `is_direct`."""
 
     def __init__(self, folder: Path, *, is_direct: bool) -> None:
         self.folder = folder
@@ -82,15 +64,11 @@ class Disk:
         self._flags = os.O_CLOEXEC | (_DIRECT if is_direct else 0)
 
     def path(self, number: int) -> Path:
-        """Return where segment `number` lies."""
+        """Return the path of a segment."""
         return self.folder / f"{number:012x}.seg"
 
     def open(self, number: int, *, is_writer: bool = False) -> int:
-        """Open a segment file; a writer makes it, and the name survives a crash from then on.
-
-        Raises:
-            OSError: the kernel refuses.
-        """
+        """Open a segment; a writer creates the file and syncs the directory. Raises `OSError`."""
         if not is_writer:
             return os.open(self.path(number), os.O_RDONLY | self._flags)
         fd = os.open(self.path(number), os.O_RDWR | os.O_CREAT | self._flags, 0o600)
@@ -102,12 +80,12 @@ class Disk:
         return fd
 
     def sync(self, fd: int) -> None:
-        """Make what was written durable, and keep it out of the page cache."""
+        """Sync a file and drop it from the page cache."""
         os.fdatasync(fd)
         self.release(fd)
 
     def release(self, fd: int) -> None:
-        """Drop the file from the page cache if it goes there at all."""
+        """Drop a buffered file from the page cache."""
         if not self.is_direct:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -131,71 +109,30 @@ def copy(target: memoryview, source: memoryview) -> None:
     np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
-class FrameCheck:
-    """Compares the CRC-32C of a part's frames with the announced ones, piece by piece."""
-
-    def __init__(self, sizes: Sequence[int], checksums: Sequence[int]) -> None:
-        self._sizes = sizes
-        self._checksums = checksums
-        self._frame = 0
-        self._seen = 0
-        self._value = 0
-
-    def feed(self, data: memoryview) -> None:
-        """Take the next bytes of the part.
-
-        Raises:
-            ChecksumError: a frame is not what was announced.
-        """
-        while data.nbytes:
-            piece = data[: min(self._sizes[self._frame] - self._seen, _CHECK_BYTES)]
-            self._value = crc32c(piece, self._value)
-            self._seen += piece.nbytes
-            data = data[piece.nbytes :]
-            if piece.nbytes == _CHECK_BYTES:
-                time.sleep(0)  # the checksum holds the GIL: let the loop have it in between
-            self._close_full()
-
-    def finish(self) -> None:
-        """Check that all frames were seen.
-
-        Raises:
-            ChecksumError: some were not, or an empty frame has a checksum that no bytes have.
-        """
-        self._close_full()
-        if self._frame != len(self._sizes):
-            raise ChecksumError("a part of a record is cut off", field="cold_dir")
-
-    def _close_full(self) -> None:
-        while self._frame < len(self._sizes) and self._seen == self._sizes[self._frame]:
-            if self._value != self._checksums[self._frame]:
-                raise ChecksumError(
-                    f"frame {self._frame} has another CRC-32C than announced", field="payload"
-                )
-            self._frame, self._seen, self._value = self._frame + 1, 0, 0
-
-
 def check_part(data: memoryview, sizes: Sequence[int], checksums: Sequence[int]) -> None:
-    """Check every frame of a part.
+    """Verify every frame of a part; raise `ChecksumError` on a mismatch or truncation."""
+    sums = FrameSums(sizes)
+    for at in range(0, data.nbytes, _CHECK_BYTES):
+        if at:
+            time.sleep(0)  # checksumming holds the GIL, so let the event loop run
+        sums.update(data[at : at + _CHECK_BYTES])
+    _verify(sums, checksums)
 
-    Raises:
-        ChecksumError: a frame is not what was announced.
-    """
-    check = FrameCheck(sizes, checksums)
-    check.feed(data)
-    check.finish()
+
+def _verify(sums: FrameSums, checksums: Sequence[int]) -> None:
+    sums.verify(checksums)
+    if len(sums.values) != len(checksums):
+        raise ChecksumError(
+            f"truncated part: expected {len(checksums)} frames, got {len(sums.values)}",
+            field="cold_dir",
+        )
 
 
 class Gatherer:
-    """Collects bytes for one file in order and writes them in few calls.
+    """Buffers sequential writes to a file and issues them in few aligned calls.
 
-    Args:
-        fd: the file, open for writing.
-        offset: where the first byte goes, a multiple of the granule.
-        scratch: aligned memory for what has to be copied; whole granules.
-
-    Attributes:
-        offset: where the next byte goes, once all that is collected was written.
+    `offset`, the position of the next byte, starts on a granule. `scratch` is aligned memory of
+    whole granules for the data that must be copied.
     """
 
     def __init__(self, fd: int, offset: int, scratch: memoryview) -> None:
@@ -208,7 +145,7 @@ class Gatherer:
         self._views: list[memoryview] = []
 
     def put(self, data: memoryview) -> None:
-        """Take bytes by copy."""
+        """Append a copy of `data`."""
         while data.nbytes:
             room = self._scratch[self._used : self._used + data.nbytes]
             copy(room, data[: room.nbytes])
@@ -216,15 +153,15 @@ class Gatherer:
             data = data[room.nbytes :]
 
     def pad(self) -> None:
-        """Fill the granule up with zeros."""
+        """Pad with zeros to the next granule."""
         missing = -self.offset % GRANULE_BYTES
         if missing:
             self.put(memoryview(bytes(missing)))
 
     def lend(self, data: memoryview) -> None:
-        """Take a part without a copy as far as it is aligned; it must stay as it is until `flush`.
+        """Append a part, without copying if it is aligned; it must not change until `flush`.
 
-        The last granule is copied: what stands behind the part in memory is nobody's to write.
+        A partial last granule is copied, because the memory after the part belongs to other blocks.
         """
         whole = data.nbytes // GRANULE_BYTES * GRANULE_BYTES
         if whole and is_aligned(data):
@@ -236,16 +173,15 @@ class Gatherer:
         self.pad()
 
     def flush(self) -> None:
-        """Write what is collected."""
+        """Write the buffered data."""
         self._end_run()
         write_all(self._fd, self._views, self._start)
         self._views, self._used, self._run, self._start = [], 0, 0, self.offset
 
     def rewind(self, offset: int) -> None:
-        """Take back what was collected from `offset` on; nothing of it stays in the file.
+        """Discard everything from `offset` on and truncate the file.
 
-        Bytes left behind a file's end could be taken for a record at the next start, and payload
-        may look like anything.
+        Recovery could mistake leftover payload for a record.
         """
         self.pad()
         self.flush()
@@ -259,7 +195,7 @@ class Gatherer:
             self.flush()
 
     def _end_run(self) -> None:
-        """Make one view of what was copied in a row: direct I/O takes no odd pieces."""
+        """Emit consecutive copies as one view, because direct I/O needs aligned buffers."""
         if self._run < self._used:
             self._views.append(self._scratch[self._run : self._used])
             self._run = self._used
@@ -267,7 +203,7 @@ class Gatherer:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a record lies: the file's number, first granule and granules."""
+    """Location of a record: segment number, first granule and length in granules."""
 
     segment: int
     granule: int
@@ -275,20 +211,20 @@ class Place:
 
 
 class Source(Protocol):
-    """Where the payload of a record comes from that is to be written."""
+    """Supplies the payload of a record being written."""
 
     def feed(self, record: Record, target: Gatherer) -> None:
-        """Hand the payload over, part by part, each from a granule on unless it is inline.
+        """Verify and append the payload; each part starts on a granule unless it is inline.
 
         Raises:
-            ChecksumError: it is not what the record announces.
+            ChecksumError: the payload is corrupt.
             ColdStoreError: it cannot be read.
-            OSError: the kernel refuses to write.
+            OSError: the write fails.
         """
 
 
 class MemorySource:
-    """Payload in memory: one view a part, the same until the write is done."""
+    """Payload in memory, one view per part; it must not change until the write ends."""
 
     def __init__(self, parts: Sequence[memoryview]) -> None:
         self._parts = parts
@@ -332,16 +268,16 @@ class FileSource:
             record.offsets, record.part_bytes, block.frame_sizes, block.frame_crc32c, strict=True
         )
         for offset, size, sizes, sums in parts:
-            check = FrameCheck(sizes, sums)
+            actual = FrameSums(sizes)
             first = offset // GRANULE_BYTES * GRANULE_BYTES
             skip = offset - first
             for at in range(0, padded(skip + size), SCRATCH_BYTES):
                 run = scratch[: min(SCRATCH_BYTES, padded(skip + size) - at)]
                 _read_run(fd, run, base + first + at)
                 data = run[max(skip - at, 0) : min(run.nbytes, skip + size - at)]
-                check.feed(data)
+                actual.update(data)
                 target.put(data)
-            check.finish()
+            _verify(actual, sums)
             if not record.is_inline:
                 target.pad()
 
@@ -362,7 +298,7 @@ def scratch_buffer() -> memoryview:
 
 
 class Wanted(NamedTuple):
-    """A record to read: where it lies, what it must be, and one view a part to read it into."""
+    """A record to read: its location, its expected header and one buffer per part."""
 
     place: Place
     expected: Record
@@ -370,10 +306,10 @@ class Wanted(NamedTuple):
 
 
 def read_records(disk: Disk, wanted: Sequence[Wanted]) -> list[KvorumError | OSError | None]:
-    """Read records and check headers and payloads; return None or what is wrong for each.
+    """Read and verify records; return None or an error for each.
 
-    A `ChecksumError` if it is not the record that is expected or a bit of it is wrong, a
-    `ColdDiskError` if the file ends before that, an `OSError` if the kernel refuses.
+    The error is `ChecksumError` for a corrupt or unexpected record, `ColdDiskError` for a truncated
+    file, or `OSError`.
     """
     files: dict[int, int] = {}
     try:
@@ -393,7 +329,11 @@ def _try_read(disk: Disk, files: dict[int, int], one: Wanted) -> KvorumError | O
         expected = one.expected
         is_same = found.sequence == expected.sequence
         if not is_same or _identity(found.block) != _identity(expected.block):
-            raise ChecksumError("the file holds another record than expected", field="cold_dir")
+            raise ChecksumError(
+                f"record does not match the index: expected sequence {expected.sequence}, found "
+                f"{found.sequence}",
+                field="cold_dir",
+            )
         block = found.block
         for data, sizes, sums in zip(
             one.targets, block.frame_sizes, block.frame_crc32c, strict=True
@@ -405,7 +345,7 @@ def _try_read(disk: Disk, files: dict[int, int], one: Wanted) -> KvorumError | O
 
 
 def _identity(block: ReplicaBlock) -> tuple[object, ...]:
-    """Return what names a block's bytes; its clock may have moved on since it was written."""
+    """Return the fields that identify a block's payload; its clock may have changed since."""
     codecs = block.codecs if any(block.codecs) else ()
     frames = (block.frame_sizes, block.frame_crc32c, codecs)
     return (block.namespace, block.fingerprint_digest, block.key, block.group, *frames)
@@ -461,19 +401,15 @@ def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
 
 
 class Threads:
-    """A few threads; callers bound what waits for them.
-
-    Args:
-        count: threads.
-    """
+    """The cold tier's I/O thread pool; callers bound its queue."""
 
     def __init__(self, count: int) -> None:
         self._pool = ThreadPoolExecutor(count, thread_name_prefix="cold")
 
     async def run(self, call: Callable[..., T], *args: object) -> T:
-        """Return what `call` returns. Once begun it ends, whatever becomes of the caller."""
+        """Run `call` in a thread; once started, it completes even if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
 
     async def close(self) -> None:
-        """Wait for what is running, and end the threads."""
+        """Wait for running calls and stop the threads."""
         await asyncio.to_thread(self._pool.shutdown, wait=True)

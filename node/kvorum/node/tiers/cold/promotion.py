@@ -1,8 +1,7 @@
-"""Promotion: cold blocks come back into the arena when somebody reads them.
+"""Reads cold blocks back into the arena on demand.
 
-One block is promoted once, whoever asks: later callers wait for the first. A caller's patience
-is its own; the promotion goes on without it, because a thread may still be writing into the
-extents, which go back only when it is done.
+Concurrent requests for a block share one promotion. It continues after a caller times out, because
+its extents cannot be released while a thread is writing to them.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _WAVE_BYTES: Final = 64 << 20
 
 @dataclass(slots=True)
 class PromotionCounters:
-    """What became of promotions since the start; blocks and bytes."""
+    """Block and byte counts since startup."""
 
     promoted_blocks: int = 0
     promoted_bytes: int = 0
@@ -43,13 +42,7 @@ class PromotionCounters:
 
 
 class Promotion:
-    """Brings cold blocks back.
-
-    Args:
-        driver: the engine and the arena.
-        store: where the copies are.
-        settings: bounds.
-    """
+    """Runs and deduplicates promotions."""
 
     def __init__(self, driver: Driver, store: SegmentStore, settings: TieringSettings) -> None:
         self.counters = PromotionCounters()
@@ -59,11 +52,7 @@ class Promotion:
         self._running: dict[tuple[NamespaceId, bytes], asyncio.Task[None]] = {}
 
     async def promote(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
-        """Bring blocks back as far as there is room, and return when they are back or cannot be.
-
-        Never raises for a block: what is still cold afterwards is a miss for who asked. Takes
-        `promote_s_max` at most.
-        """
+        """Promote blocks, waiting at most `promote_s_max`; failed blocks simply stay absent."""
         deadline_s = asyncio.get_running_loop().time() + self._settings.promote_s_max
         waiting: set[asyncio.Task[None]] = set()
         grants: list[PromoteGrant] = []
@@ -83,7 +72,7 @@ class Promotion:
                 waiting.add(self._start(namespace, grants))
                 under_way += size
                 grants, size = [], 0
-            if under_way >= _WAVE_BYTES:  # it is staged, and what may be staged is bounded
+            if under_way >= _WAVE_BYTES:  # stay below the engine's staging limit
                 await self._wait(waiting, deadline_s)
                 waiting, under_way = set(), 0
         if grants:
@@ -91,7 +80,7 @@ class Promotion:
         await self._wait(waiting, deadline_s)
 
     async def close(self) -> None:
-        """Wait for what is under way: its extents are being written to."""
+        """Wait for running promotions, which write to the arena."""
         if self._running:
             await asyncio.wait(set(self._running.values()))
 
@@ -107,7 +96,7 @@ class Promotion:
             return None
         try:
             return self._driver.tell(BeginPromote(namespace, key))
-        except KvorumError:  # no room, or the namespace went: a miss
+        except KvorumError:  # no memory, or the namespace was deleted: a miss
             self.counters.refused += 1
             return None
 
@@ -119,7 +108,7 @@ class Promotion:
         return task
 
     async def _fill(self, namespace: NamespaceId, grants: Sequence[PromoteGrant]) -> None:
-        answers: Sequence[KvorumError | None] = [KvorumError("not read")] * len(grants)
+        answers: Sequence[KvorumError | None] = [KvorumError("read did not complete")] * len(grants)
         try:
             answers = await self._store.read(
                 [

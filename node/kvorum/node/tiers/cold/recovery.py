@@ -1,17 +1,8 @@
-"""Start: what the segment files hold after whatever happened to the process that wrote them.
+"""Crash recovery of segment files, and the tombstones that keep dropped records dead.
 
-Of a file that was closed only the index is read. The file that was being written has no index: it
-is read record by record, and a record counts if header and payload have their checksums. What
-follows the last whole record is cut off. Nothing is ever searched for inside of payload, which
-may look like anything.
-
-Tombstones of cold records: what must not come back after a restart.
-
-Each segment file has a file of tombstones beside it, which goes when the segment goes. A
-tombstone is appended at the moment at which the engine lets the copy go, by a plain write of 16
-bytes that a killed process leaves behind; `fsync` follows within milliseconds, against the loss
-of power, and a delete is not answered before. A tombstone that cannot be written costs the whole
-segment: a miss is better than a block that was deleted.
+For a closed file only the index is read. A file without an index is scanned record by record with
+all checksums verified, and truncated after the last complete record. The scan never searches within
+payload, which could imitate a header.
 """
 
 from __future__ import annotations
@@ -36,6 +27,7 @@ from kvorum.node.tiers.cold.format import (
     header_length,
     pack_index,
     pack_trailer,
+    padded,
     read_header,
     read_rows,
     read_trailer,
@@ -45,7 +37,6 @@ from kvorum.node.tiers.cold.io import (
     Disk,
     Place,
     Wanted,
-    padded,
     read_exactly,
     read_records,
     scratch_buffer,
@@ -56,11 +47,16 @@ from kvorum.node.tiers.settings import GRANULE_BYTES
 _TOMBSTONE: Final = struct.Struct("<QI")  # sequence number, low 32 bits of the segment number
 TOMBSTONE_BYTES: Final = _TOMBSTONE.size + CRC_BYTES
 _OPEN_MAX: Final = 32
-_NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")  # a sequence has room for no more
+# a sequence number holds 31 bits of segment number
+_NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")
 
 
 class Graves:
-    """The tombstone files of a folder."""
+    """One tombstone file per segment, removed together with it.
+
+    A tombstone is one 16-byte write made when the copy is dropped, so it survives a process crash.
+    The sync follows within milliseconds, and deletes are not acknowledged before it.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -73,30 +69,26 @@ class Graves:
         return bool(self._dirty)
 
     def path(self, segment: int) -> Path:
-        """Return where the tombstones of a segment lie."""
+        """Return the path of a segment's tombstone file."""
         return self._folder / f"{segment:012x}.dead"
 
     def bury(self, segment: int, sequence: int) -> None:
-        """Write a tombstone for a record of a segment.
-
-        Raises:
-            OSError: the kernel refuses, or took a part of it only.
-        """
+        """Append a tombstone; raise `OSError` on a failed or short write."""
         self._log(segment).append((sequence, segment & 0xFFFFFFFF))
         self._dirty.add(segment)
 
     def take_dirty(self) -> list[Path]:
-        """Return the files that have to be made durable; they count as such from now on."""
+        """Return the files that need a sync, and mark them clean."""
         found = [self.path(segment) for segment in self._dirty]
         self._dirty.clear()
         return found
 
     def read(self, segment: int) -> set[int]:
-        """Return the sequences of a segment's dead records.
+        """Return the sequence numbers of a segment's dead records.
 
         Raises:
-            ChecksumError: a tombstone is damaged, so that any record may be dead.
-            OSError: the kernel refuses.
+            ChecksumError: a tombstone is corrupt, so any record may be dead.
+            OSError: the file cannot be read.
         """
         try:
             records = list(read_log(self.path(segment), _TOMBSTONE))
@@ -105,21 +97,23 @@ class Graves:
         found = set()
         for record in records:
             if record is None:
-                raise ChecksumError("a tombstone is damaged", field="cold_dir")
+                raise ChecksumError(f"corrupt tombstone in segment {segment}", field="cold_dir")
             sequence, owner = record
             if owner != segment & 0xFFFFFFFF:
-                raise ChecksumError("a tombstone is another segment's", field="cold_dir")
+                raise ChecksumError(
+                    f"tombstone segment mismatch: expected {segment}, got {owner}", field="cold_dir"
+                )
             found.add(sequence)
         return found
 
     def remove_orphans(self, segments: Collection[int]) -> None:
-        """Remove the tombstones of segments that are gone: their number may be used again."""
+        """Remove the tombstone files of absent segments, whose numbers may be reused."""
         for number in numbered(self._folder, ".dead"):
             if number not in segments:
                 self.path(number).unlink()
 
     def forget(self, segment: int) -> None:
-        """Close the file of a segment that goes."""
+        """Close the tombstone file of a removed segment."""
         self._dirty.discard(segment)
         if segment in self._open:
             self._open.pop(segment).close()
@@ -139,7 +133,7 @@ class Graves:
 
 
 def numbered(folder: Path, suffix: str) -> list[int]:
-    """Return the numbers of the files that a store made; whatever else lies there is let be."""
+    """Return the numbers of the store's files with `suffix`, ignoring foreign files."""
     return [
         int(path.stem, 16)
         for path in folder.glob(f"*{suffix}")
@@ -149,15 +143,13 @@ def numbered(folder: Path, suffix: str) -> list[int]:
 
 @dataclass(slots=True)
 class Found:
-    """What a segment file holds.
+    """The recovered contents of a segment file.
 
     Attributes:
-        number: the file.
-        file_bytes: its length.
-        grown_bytes: bytes that it gained by an index, or lost with a torn end.
-        pieces: its records, in the order of the file.
-        torn_bytes: bytes that were cut off.
-        corrupt: records that were left out because their payload is wrong.
+        grown_bytes: size change from adding an index or truncating a torn tail.
+        pieces: its records in file order.
+        torn_bytes: bytes truncated.
+        corrupt: records skipped because their payload is corrupt.
     """
 
     number: int
@@ -169,15 +161,15 @@ class Found:
 
 
 def segment_numbers(folder: Path) -> list[int]:
-    """Return the numbers of a folder's segment files, youngest first."""
+    """Return the segment numbers in a directory, newest first."""
     return sorted(numbered(folder, ".seg"), reverse=True)
 
 
 def dead_sequences(disk: Disk, graves: Graves, numbers: list[int]) -> set[int]:
-    """Return the sequences of all records that have a tombstone anywhere.
+    """Return the sequence numbers of all records with a tombstone in any segment.
 
-    Every record of a segment whose tombstones are damaged counts as dead, also where compaction
-    had copied it to already.
+    If a tombstone file is unreadable, all records of its segment count as dead, including copies
+    made by compaction.
     """
     dead: set[int] = set()
     for number in numbers:
@@ -190,10 +182,7 @@ def dead_sequences(disk: Disk, graves: Graves, numbers: list[int]) -> set[int]:
 
 
 def read_segment(disk: Disk, number: int) -> Found:
-    """Return the whole records of a segment; of one that was being written, cut the torn end off.
-
-    A file that cannot be read at all has no records.
-    """
+    """Return a segment's intact records, repairing an unclosed file; none if it is unreadable."""
     found = Found(number)
     try:
         fd = disk.open(number)
@@ -216,12 +205,14 @@ def read_segment(disk: Disk, number: int) -> Found:
 
 def _read_closed(fd: int, length: int) -> list[IndexRows]:
     if length < GRANULE_BYTES or length % GRANULE_BYTES:
-        raise ChecksumError("the segment has no trailer", field="cold_dir")
+        raise ChecksumError("segment has no trailer", field="cold_dir")
     trailer = scratch_buffer()[:GRANULE_BYTES]
     read_exactly(fd, [trailer], length - GRANULE_BYTES)
     start, size, announced = read_trailer(trailer)
     if start % GRANULE_BYTES or start + padded(size) + GRANULE_BYTES != length:
-        raise ChecksumError("the segment's trailer contradicts its length", field="cold_dir")
+        raise ChecksumError(
+            f"segment trailer does not match the file length of {length} bytes", field="cold_dir"
+        )
     if not size:
         return []
     data = memoryview(mmap.mmap(-1, padded(size)))
@@ -272,7 +263,7 @@ def _is_whole(disk: Disk, place: Place, record: Record) -> bool:
 
 
 def _close(disk: Disk, found: Found, end: int, records: list[tuple[int, Record]]) -> None:
-    """Cut a scanned file after its last record and give it an index, so that it is read once."""
+    """Truncate a scanned file and append an index, so that it is scanned only once."""
     try:
         fd = disk.open(found.number, is_writer=True)
     except OSError:
@@ -292,11 +283,7 @@ def _close(disk: Disk, found: Found, end: int, records: list[tuple[int, Record]]
 
 
 def write_footer(disk: Disk, fd: int, end: int, headers: list[tuple[int, bytes]]) -> int:
-    """Write the index of a segment whose records end at byte `end`; return the file's length.
-
-    Raises:
-        OSError: the kernel refuses.
-    """
+    """Write and sync the index and trailer at byte `end`; return the file's length."""
     index = pack_index(headers)
     size = padded(len(index))
     memory = memoryview(mmap.mmap(-1, size + GRANULE_BYTES))

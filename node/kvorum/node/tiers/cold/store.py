@@ -1,18 +1,7 @@
-"""The cold tier on local disk: blocks in segment files, each found again by its handle.
+"""The cold tier's log-structured block store, with compaction.
 
-State is the loop's alone; only transfers of bytes run in threads. A handle is the record's
-sequence number, and stays the same when compaction moves the record.
-
-    write ─▶ writing (group commit) ─▶ log ─▶ appending      records into the youngest file
-                         ▲              └───▶ shelf          tombstones, quota, what goes
-                    compaction                  ▲
-    read, drop ─────────────────────────────────┘
-
-Compaction: the live records of a sparse segment move to the youngest file, then it goes.
-
-A crash at any point leaves each record once or twice on disk, with the same sequence number, and
-every tombstone that concerns it: the old file goes only after its copies and all tombstones are
-durable.
+State belongs to the event loop; only I/O runs in threads. A block's *handle* is its record's
+sequence number and does not change when compaction moves the record.
 """
 
 from __future__ import annotations
@@ -21,10 +10,12 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, TooLargeError
+from kvorum.core.rate_limiter import RateLimiter
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
 from kvorum.node.storage.files import sync_existing
 from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters, Shelf
@@ -53,14 +44,10 @@ _SEQUENCE_BITS: Final = 32
 
 
 class Compaction:
-    """Copies live records, at a limited rate.
+    """Copies the live records of sparse segments to the active one, at a limited rate.
 
-    Args:
-        settings: from which live share on, and how fast.
-        shelf: the files.
-        writing: where the copies go.
-        threads: where the indexes are read.
-        settle: makes all tombstones durable.
+    The old file is removed only after the copies and all tombstones are durable. A crash therefore
+    leaves each record once or twice under one sequence number, with its tombstones.
     """
 
     def __init__(
@@ -80,13 +67,13 @@ class Compaction:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Look for sparse segments from now on, unless the settings turn that off."""
+        """Start background compaction unless it is disabled."""
         if self._settings.compact_bytes_s:
             loop = asyncio.get_running_loop()
             self._task = loop.create_task(self._run(), name="cold-compaction")
 
     async def close(self) -> None:
-        """End; a segment that is being compacted stays."""
+        """Stop; a partly compacted segment is kept."""
         self._closing.set()
         if self._task is not None:
             await asyncio.shield(self._task)
@@ -118,6 +105,7 @@ class Compaction:
         for sequence in live - {job.record.sequence for job in jobs}:
             self._shelf.counters.corrupt_records += 1
             self._shelf.give_up(sequence)
+        limiter = RateLimiter(self._settings.compact_bytes_s)
         copied, batch, size = 0, list[Job](), 0
         for job in jobs:
             batch.append(job)
@@ -128,7 +116,7 @@ class Compaction:
                 await self._copy(batch)
                 copied += size
                 if self._settings.compact_bytes_s:
-                    await asyncio.sleep(size / self._settings.compact_bytes_s)
+                    await asyncio.sleep(limiter.reserve(size, time.monotonic()))
                 batch, size = [], 0
         return copied
 
@@ -151,17 +139,9 @@ def _jobs(disk: Disk, number: int, live: set[int]) -> list[Job]:
 
 
 class SegmentStore:
-    """Blocks in the segment files of one folder.
+    """Stores blocks in the segment files of one directory.
 
-    Args:
-        settings: bounds.
-        now_ms: the time, in milliseconds.
-        on_lost: hears of handles whose records went without having been dropped: for room, or
-            because the disk lost them.
-
-    Attributes:
-        settings: bounds.
-        on_lost: see above.
+    `on_lost` receives the handles of records lost to the quota or to disk errors.
     """
 
     def __init__(
@@ -187,12 +167,12 @@ class SegmentStore:
 
     @property
     def counters(self) -> SegmentCounters:
-        """What happened since the start."""
+        """Counts since startup."""
         return self._shelf.counters
 
     @property
     def catalog(self) -> Catalog:
-        """What lies where."""
+        """The index of segments and records."""
         return self._shelf.catalog
 
     @property
@@ -201,10 +181,10 @@ class SegmentStore:
         return self._shelf.disk.is_direct
 
     async def start(self) -> None:
-        """Claim the folder, and be ready to write. What it holds stays unknown until `restore`.
+        """Lock the directory and accept writes; existing records appear only with `restore`.
 
         Raises:
-            InvalidArgumentError: the folder cannot be used, or another process uses it.
+            InvalidArgumentError: the directory is unusable or locked by another process.
         """
         self._claim()
         folder = self.settings.folder
@@ -216,21 +196,20 @@ class SegmentStore:
             self._take_stock(number)
         if numbers:
             dead = await self._threads.run(dead_sequences, disk, self._shelf.graves, numbers)
-            self._shelf.dead = dead | {0}  # never empty: drops are noted while files are pending
+            self._shelf.dead = dead | {0}  # non-empty, so that drops are recorded during restore
         self._log.next_segment = max(numbers, default=0) + 1
-        # Every process that writes makes a file, so no two files share a number. One may come again
-        # when its file is gone, and no later file is there that its records could have moved to.
+        # Every process writes to a new file, so sequence numbers are unique. A number recurs only
+        # if its file is gone and no later file exists to which its records could have moved.
         self._next_sequence = self._log.next_segment << _SEQUENCE_BITS
         self._shelf.make_room(0)
         self._writing.start()
         self._compaction.start()
 
     async def restore(self, offer: Offer) -> None:
-        """Offer the whole blocks of earlier processes, the youngest files first.
+        """Pass the records found at startup to `offer`, newest file first.
 
-        `offer` gets blocks of one namespace and answers which of them it takes; what it refuses
-        gets a tombstone. For what it answers None to, it is asked again by the next call; that
-        reads the files that hold such blocks once more.
+        `offer` gets blocks of one namespace and returns which it accepts; the rest are dropped. If
+        it returns None, the next call rereads the file and offers them again.
         """
         waiting = [one for one in self.catalog.segments.values() if one.pending]
         for segment in sorted(waiting, key=lambda one: -one.number):
@@ -242,10 +221,9 @@ class SegmentStore:
     async def write(
         self, items: Sequence[tuple[ReplicaBlock, Sequence[memoryview]]]
     ) -> list[int | KvorumError]:
-        """Write blocks, each with one view a part; return a handle or an error for each.
+        """Write blocks durably, given one view per part; return a handle or an error for each.
 
-        The views must stay as they are until this returns. A handle says that the block is
-        durable.
+        The views must not change until this returns.
         """
         jobs: list[Job] = []
         answers: list[int | KvorumError] = []
@@ -269,15 +247,13 @@ class SegmentStore:
         *,
         is_use: bool = True,
     ) -> list[KvorumError | None]:
-        """Read blocks by their handles, each into one view a part; return an error or None each.
+        """Read blocks by handle into one view per part; return None or an error for each.
 
-        The views may be written to until this returns. A record that is damaged
-        (`ChecksumError`), gone or unreadable (`ColdStoreError`) was dropped. What is used lately
-        stays longer, and so it matters whether this is a use.
+        A record that fails is dropped. `is_use` counts the read for LRU eviction of segments.
         """
         answers: list[KvorumError | None] = [None] * len(items)
         left = list(enumerate(items))
-        for is_last in (False, True):  # compaction may move a record once in between
+        for is_last in (False, True):  # retry once if compaction moved a record
             left = await self._read(left, answers, is_last=is_last, is_use=is_use)
         for (handle, block, _), answer in zip(items, answers, strict=True):
             if answer is None:
@@ -292,7 +268,7 @@ class SegmentStore:
         return answers
 
     def drop(self, handle: int) -> None:
-        """Let a record go for ever: a tombstone is written before this returns."""
+        """Delete a record, writing its tombstone before returning."""
         self._shelf.drop(handle)
         if self.is_unsettled and self._sync_task is None:
             loop = asyncio.get_running_loop()
@@ -300,11 +276,11 @@ class SegmentStore:
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the loss of power now might bring a record back that was dropped."""
+        """Whether a power loss could resurrect a dropped record."""
         return self._shelf.graves.dirty or self._shelf.unlinked or self._sync_lock.locked()
 
     async def settle(self) -> None:
-        """Wait until all tombstones so far are durable against the loss of power too."""
+        """Wait until all drops so far are durable."""
         async with self._sync_lock:
             paths = self._shelf.graves.take_dirty()
             if not paths and not self._shelf.unlinked:
@@ -322,7 +298,7 @@ class SegmentStore:
         return await self._compaction.compact()
 
     async def close(self) -> None:
-        """Write what is queued, close the file that is being written, and let the folder go."""
+        """Finish queued writes, seal the active file and unlock the directory."""
         await self._compaction.close()
         await self._writing.close()
         if self._sync_task is not None:
@@ -343,9 +319,9 @@ class SegmentStore:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             raise InvalidArgumentError(
-                f"the folder cannot be used: {error.strerror}",
+                f"cannot use the cold tier directory: {error.strerror}",
                 field="cold_dir",
-                limit="a folder that this process may write and no other uses",
+                hint="it must be writable and not in use by another node",
             ) from error
 
     def _take_stock(self, number: int) -> None:
@@ -361,7 +337,7 @@ class SegmentStore:
     async def _restore(self, segment: Segment, found: Found, offer: Offer) -> None:
         number = segment.number
         if number not in self.catalog.segments:
-            return  # it had to make room meanwhile
+            return  # evicted meanwhile
         self.catalog.grow(segment, found.grown_bytes)
         self.counters.torn_bytes += found.torn_bytes
         self.counters.corrupt_records += found.corrupt
@@ -402,7 +378,9 @@ class SegmentStore:
         job = Job(record, header, MemorySource(parts))
         if job.size > self.settings.bytes_max // 4:
             raise TooLargeError(
-                f"a record has {job.size} bytes", field="cold_max", limit="a quarter of it"
+                f"record of {job.size} bytes is too large for the cold tier",
+                field="cold_max",
+                limit=f"{self.settings.bytes_max // 4} bytes, a quarter of cold_max",
             )
         return job
 
@@ -414,13 +392,15 @@ class SegmentStore:
         is_last: bool,
         is_use: bool,
     ) -> list[_Asked]:
-        """Read what can be read; return what may lie elsewhere by now."""
+        """Read the records; return those that moved and need a retry."""
         wanted: list[Wanted] = []
         going: list[_Asked] = []
         for position, item in asked:
             place = self.catalog.find(item[0])
             if place is None:
-                answers[position] = ColdDiskError("the block is gone", field="cold_dir")
+                answers[position] = ColdDiskError(
+                    f"cold record {item[0]} no longer exists", field="cold_dir"
+                )
                 continue
             if is_use:
                 self.catalog.segments[place.segment].used_ms = self._now_ms()

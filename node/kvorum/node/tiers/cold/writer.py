@@ -1,11 +1,4 @@
-"""The log of segment files: batches of records go to the youngest file, within the quota.
-
-The segment file that is being written: records in, one `fdatasync` a batch, an index at the end.
-
-Runs in the tier's threads, one call at a time.
-
-Group commit: writes that come close together share one file, one call and one `fdatasync`.
-"""
+"""The cold tier's write path: `WriteQueue` batches, `SegmentLog` rotates, `ActiveFile` writes."""
 
 from __future__ import annotations
 
@@ -38,7 +31,7 @@ Outcomes = list["Place | KvorumError"]
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One record to write: its header, and where its payload comes from."""
+    """A record to write, with its packed header and payload source."""
 
     record: Record
     header: bytes
@@ -46,22 +39,17 @@ class Job:
 
     @property
     def size(self) -> int:
-        """Bytes of the record in the file, and of its place in the index."""
+        """Bytes of the record and of its index entry."""
         return self.record.granules * GRANULE_BYTES + len(self.header) + 4
 
 
 class ActiveFile:
-    """A segment file that records are appended to.
-
-    Args:
-        disk: opens it.
-        number: its name.
+    """The segment file being appended to; its methods block and run one at a time.
 
     Attributes:
-        number: its name.
-        end: bytes that hold records which are durable.
-        index_bytes: bytes that its index will have.
-        counted: bytes of it that the quota knows of.
+        end: length of its durable records.
+        index_bytes: size of its future index.
+        counted: bytes already charged to the quota.
     """
 
     def __init__(self, disk: Disk, number: int) -> None:
@@ -75,10 +63,10 @@ class ActiveFile:
         self._headers: list[tuple[int, bytes]] = []
 
     def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
-        """Write records and make them durable; return where each lies, or why it does not.
+        """Write and sync records; return each one's location or error.
 
         Raises:
-            OSError: the kernel refuses; no record of the batch is in the file then.
+            OSError: the write failed; no record of the batch remains in the file.
         """
         gatherer = Gatherer(self._fd, self.end, self._scratch)
         try:
@@ -96,10 +84,10 @@ class ActiveFile:
         return placed
 
     def seal(self) -> int:
-        """Write the index and close the file; return its length.
+        """Write the index, close the file and return its length.
 
         Raises:
-            OSError: the kernel refuses; the file is closed nevertheless, and scanned at a start.
+            OSError: the write failed; the file is closed and will be scanned at startup.
         """
         try:
             return write_footer(self._disk, self._fd, self.end, self._headers)
@@ -126,16 +114,7 @@ class ActiveFile:
 
 
 class Log:
-    """Appends records.
-
-    Args:
-        settings: bounds.
-        shelf: the files.
-        threads: where the writing is done.
-
-    Attributes:
-        next_segment: number of the next file.
-    """
+    """Appends batches to the active segment, rotating files and enforcing the quota."""
 
     def __init__(self, settings: SegmentSettings, shelf: Shelf, threads: Threads) -> None:
         self.next_segment = 1
@@ -145,7 +124,7 @@ class Log:
         self._active: ActiveFile | None = None
 
     async def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
-        """Write one batch; see `Writing`. Never raises: every job has an outcome."""
+        """Write one batch and return a location or error per job; never raises."""
         try:
             active = await self._ready(sum(job.size for job in jobs))
             outcomes = await self._threads.run(active.append, jobs)
@@ -165,7 +144,7 @@ class Log:
         return outcomes
 
     async def seal(self) -> None:
-        """Close the file that is being written."""
+        """Write the active file's index and close it."""
         active, self._active = self._active, None
         if active is None:
             return
@@ -184,7 +163,7 @@ class Log:
             counters.written_bytes += sum(job.record.part_bytes)
         elif sequence in self._shelf.catalog:
             counters.compacted_records += 1
-        else:  # dropped while it was copied
+        else:  # dropped during compaction
             self._shelf.bury(place.segment, sequence)
             return
         self._shelf.catalog.place(sequence, place)
@@ -205,7 +184,7 @@ class Log:
         return self._active
 
     async def _fail(self, jobs: Sequence[Job], error: OSError) -> list[Place | KvorumError]:
-        """Give a batch up; the next one begins another file, and after ENOSPC with more room."""
+        """Fail a batch and abandon the file; after ENOSPC also evict a segment."""
         typed = disk_error(error, "write a segment")
         self._shelf.count(typed)
         await self._abandon()
@@ -214,7 +193,7 @@ class Log:
         return [typed] * len(jobs)
 
     async def _abandon(self) -> None:
-        """Close the file without an index; what is durable in it stays unless it is doomed."""
+        """Close the active file without an index; its durable records stay valid."""
         active, self._active = self._active, None
         if active is not None:
             await self._threads.run(active.close)
@@ -222,12 +201,7 @@ class Log:
 
 
 class Writing:
-    """The queue of records to write, and the task that takes batches from it.
-
-    Args:
-        settings: bounds of queue and batch.
-        append: writes a batch; answers one outcome a job and never raises.
-    """
+    """A bounded queue that group-commits records through `append`, which must not raise."""
 
     def __init__(
         self, settings: SegmentSettings, append: Callable[[Sequence[Job]], Awaitable[Outcomes]]
@@ -246,9 +220,9 @@ class Writing:
         self._is_open = True
 
     async def write(self, jobs: Sequence[Job]) -> Outcomes:
-        """Write records; return one outcome each, once all are durable or refused.
+        """Write records durably and return one outcome each.
 
-        What the jobs' sources read must stay as it is until this returns; it takes no cancelling.
+        Must not be cancelled, and the payloads must not change until it returns.
         """
         pending = [self._submit(job) for job in jobs]
         return [item if isinstance(item, KvorumError) else await item for item in pending]
@@ -260,7 +234,7 @@ class Writing:
 
     def _submit(self, job: Job) -> asyncio.Future[Place | KvorumError] | KvorumError:
         if not self._is_open:
-            return UnavailableError("the cold tier is closed", field="cold_dir")
+            return UnavailableError("cold tier is closed", field="cold_dir")
         pending_bytes = self._commits.pending_bytes
         if self._commits.queued and pending_bytes + job.size > self._settings.queue_bytes_max:
             return OverloadedError(

@@ -1,4 +1,4 @@
-"""ColdStore: what every store of cold blocks can do, wherever it keeps them."""
+"""The `ColdStore` interface of remote stores."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class ColdName(NamedTuple):
 
 
 class ColdValue(NamedTuple):
-    """A whole block: what it is, and one run of bytes a part."""
+    """A whole block: its metadata and one buffer per part."""
 
     block: ReplicaBlock
     parts: Sequence[memoryview]
@@ -29,35 +29,30 @@ class ColdValue(NamedTuple):
 
 
 class ColdStore(Protocol):
-    """Keeps whole blocks by name; the last one put under a name is the one that is got.
+    """Stores whole blocks by name; the last write wins.
 
-    No call takes longer than its `timeout_s` and none raises for a block: each block has an
-    answer of its own. A `ColdStoreError` says that the store cannot be used at present, a
-    `ChecksumError` that what it holds is damaged; both mean a miss to who wanted the block.
+    Calls end within `timeout_s` and return one result per block instead of raising.
+    `ColdStoreError` means the store is unavailable and `ChecksumError` that the value is corrupt.
     """
 
     async def put(self, values: Sequence[ColdValue], timeout_s: float) -> list[KvorumError | None]:
-        """Store blocks; None says that the block is as durable as the store makes things."""
+        """Store blocks; None means success."""
         ...
 
     async def get(
         self, names: Sequence[ColdName], timeout_s: float
     ) -> list[ColdValue | KvorumError | None]:
-        """Return blocks, each checked against its checksums; None for one that is not there."""
+        """Return verified blocks; None for one that is absent."""
         ...
 
     async def delete(self, names: Sequence[ColdName], timeout_s: float) -> list[KvorumError | None]:
-        """Delete blocks; one that is not there counts as deleted."""
+        """Delete blocks; deleting an absent block succeeds."""
         ...
 
     def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
-        """Yield the names of a namespace's blocks, in no order.
-
-        Raises:
-            ColdStoreError: the store cannot be used at present.
-        """
+        """Yield a namespace's block names in any order; may raise `ColdStoreError`."""
         ...
 
     async def close(self) -> None:
-        """Let go of connections and files."""
+        """Close connections and files."""
         ...

@@ -1,4 +1,4 @@
-"""Opening a store by its URL; what it needs beyond this package is imported only then."""
+"""Opens a remote store by URL."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _REDIS = ("redis", "rediss")
 
 
 def open_store(url: str, settings: RemoteSettings) -> ColdStore:
-    """Return the store that a URL names; nothing is connected yet.
+    """Return the store for a URL without connecting.
 
     Raises:
-        InvalidArgumentError: no store has such a URL, or what it needs is not installed.
+        InvalidArgumentError: the scheme is unknown or its library is not installed.
     """
-    # Both import protobuf, and one of two large libraries: a node without such a store has none.
+    # Imported lazily: the backends load protobuf and a large client library.
     scheme = url.partition(":")[0]
     try:
         if scheme in _OBJECTS:
@@ -32,12 +32,12 @@ def open_store(url: str, settings: RemoteSettings) -> ColdStore:
     except ImportError as error:
         extra = "redis" if scheme in _REDIS else "object-store"
         raise InvalidArgumentError(
-            f"{error.name} is not installed; {install_hint(extra)}",
+            f"{error.name} is not installed",
             field="cold_store",
-            limit=f"the extra {extra}",
+            hint=install_hint(extra),
         ) from error
     raise InvalidArgumentError(
-        "no store has such a URL",
+        "unsupported remote store URL scheme",
         field="cold_store",
         limit=", ".join(f"{known}://" for known in (*_OBJECTS, *_REDIS)),
     )

@@ -1,7 +1,6 @@
-"""Object stores by URL: S3, Google Cloud Storage, Azure, a local folder, memory.
+"""Remote backend for S3, Google Cloud Storage, Azure, a local directory or memory.
 
-Credentials come from the environment or the machine's identity, as each cloud's own tools take
-them; `obstore` documents their names. It is imported when such a store is configured.
+Credentials come from the environment or the machine identity; see the `obstore` documentation.
 """
 
 from __future__ import annotations
@@ -23,14 +22,10 @@ _LIST_CHUNK: Final = 1_000
 
 
 class ObjectBackend:
-    """Values as objects.
-
-    Args:
-        url: bucket or container, and the prefix of all names.
-        settings: bounds; retries are the caller's, so the library makes none.
+    """Stores values as objects under a bucket URL; the library's own retries are disabled.
 
     Raises:
-        InvalidArgumentError: the URL names no store that can be used.
+        InvalidArgumentError: the URL is invalid.
     """
 
     def __init__(self, url: str, settings: RemoteSettings) -> None:
@@ -41,7 +36,7 @@ class ObjectBackend:
                 "client_options": {
                     "timeout": timeout,
                     "connect_timeout": timeout,
-                    # Given any option, the library forgets this one of the environment.
+                    # With explicit options, obstore ignores this environment variable.
                     "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
                 },
                 "retry_config": {"max_retries": 0, "retry_timeout": timeout},
@@ -52,8 +47,8 @@ class ObjectBackend:
             self._store = from_url(url, **options)  # type: ignore[call-overload]
         except (BaseError, ValueError, TypeError) as error:
             raise InvalidArgumentError(
-                f"no store can be opened: {type(error).__name__}", field="cold_store"
-            ) from None  # its text repeats the URL
+                f"cannot open the object store: {type(error).__name__}", field="cold_store"
+            ) from None  # the original message repeats the URL
 
     async def put(self, path: str, data: bytes) -> None:
         """See `Backend`."""
@@ -66,7 +61,9 @@ class ObjectBackend:
         except (NotFoundError, FileNotFoundError):
             return None
         if found.meta["size"] > 2 * ENVELOPE_BYTES_MAX:
-            raise TooLargeError("a stored value is too large", field="cold_store")
+            raise TooLargeError(
+                f"stored object is too large: {found.meta['size']} bytes", field="cold_store"
+            )
         return bytes(await found.bytes_async())
 
     async def delete(self, path: str) -> None:

@@ -1,4 +1,4 @@
-"""Redis Cluster as a store of cold blocks. `redis` is imported when such a store is configured."""
+"""Remote backend for Redis Cluster."""
 
 from __future__ import annotations
 
@@ -18,14 +18,10 @@ _SCAN_COUNT: Final = 1_000
 
 
 class RedisBackend:
-    """Values as strings of a Redis Cluster, under names that begin with `kvorum/`.
-
-    Args:
-        url: any node of the cluster, with user and password where it asks for them.
-        settings: bounds; retries are the caller's, so the library makes none.
+    """Stores values as strings under the prefix `kvorum/`; `url` names any cluster node.
 
     Raises:
-        InvalidArgumentError: the URL names no server.
+        InvalidArgumentError: the URL is invalid.
     """
 
     def __init__(self, url: str, settings: RemoteSettings) -> None:
@@ -35,12 +31,12 @@ class RedisBackend:
                 socket_timeout=settings.call_s_max,
                 socket_connect_timeout=settings.call_s_max,
                 max_connections=settings.calls_max,
-                retry=Retry(NoBackoff(), 1),  # for a slot that moved
+                retry=Retry(NoBackoff(), 1),  # only to follow a moved slot
             )
         except (RedisError, ValueError) as error:
             raise InvalidArgumentError(
-                f"no store can be opened: {type(error).__name__}", field="cold_store"
-            ) from None  # its text repeats the URL
+                f"cannot open the Redis Cluster: {type(error).__name__}", field="cold_store"
+            ) from None  # the original message repeats the URL
 
     async def put(self, path: str, data: bytes) -> None:
         """See `Backend`."""
@@ -57,7 +53,7 @@ class RedisBackend:
 
     async def paths(self, folder: str) -> AsyncIterator[str]:
         """See `Backend`."""
-        pattern = f"{_PREFIX}{folder}/*"  # a name has no character that is special in a pattern
+        pattern = f"{_PREFIX}{folder}/*"  # names contain no glob characters
         async for found in self._redis.scan_iter(pattern, count=_SCAN_COUNT):
             yield found.decode().removeprefix(_PREFIX)
 

@@ -1,17 +1,14 @@
-"""A store behind a network: envelopes by name, deadlines, bounded retries and a breaker.
+"""A `ColdStore` over a network backend, with timeouts, retries and a circuit breaker.
 
-What a back end raises is answered by the kind of the failure alone. Its text may hold addresses,
-names and credentials, so it is neither logged nor passed on.
-
-Blocks as Protobuf envelopes, as stores past the cluster keep them.
-
-The envelope repeats the CRC-32C of the header that a segment file would have for the block, so
-that a flipped bit in any field is found as well as one in the payload.
+Blocks are stored as protobuf envelopes that carry the CRC-32C of their segment header, so corrupt
+metadata is detected as well as corrupt payload. Backend errors are reported by type only, because
+their messages may contain addresses and credentials.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -20,6 +17,7 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 
 from kvorum.core import limits
+from kvorum.core.backoff import Backoff
 from kvorum.core.circuit_breaker import CircuitBreaker
 from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
 from kvorum.node.engine.events import NamespaceId, ReplicaBlock
@@ -31,7 +29,7 @@ from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.v1 import cold_pb2
 
 ENVELOPE_BYTES_MAX: Final = 256 << 20
-"""Bytes of the largest envelope that is written or read."""
+"""Largest envelope that is written or read."""
 
 _VERSION: Final = 1
 T = TypeVar("T")
@@ -39,21 +37,21 @@ U = TypeVar("U")
 
 
 def path_of(name: ColdName) -> str:
-    """Return the name of a block as text."""
+    """Return a block's path in the store."""
     return f"{folder_of(name.namespace)}/{name.key.hex()}"
 
 
 def folder_of(namespace: NamespaceId) -> str:
-    """Return what the names of a namespace's blocks begin with, up to the last slash."""
+    """Return the path prefix of a namespace, without the trailing slash."""
     return f"t-{namespace.tenant}/n-{namespace.name}"
 
 
 def seal(value: ColdValue) -> bytes:
-    """Return a block's envelope.
+    """Serialise a block.
 
     Raises:
         InvalidArgumentError: it is too large.
-        ChecksumError: the bytes are not those that the block announces.
+        ChecksumError: its payload is corrupt.
     """
     block = value.block
     for data, sizes, sums in zip(value.parts, block.frame_sizes, block.frame_crc32c, strict=True):
@@ -61,7 +59,9 @@ def seal(value: ColdValue) -> bytes:
     size = sum(part.nbytes for part in value.parts)
     if size > ENVELOPE_BYTES_MAX:
         raise InvalidArgumentError(
-            f"a block has {size} bytes", field="payload", limit=f"{ENVELOPE_BYTES_MAX} bytes"
+            f"block is too large for the remote store: {size} bytes",
+            field="payload",
+            limit=f"{ENVELOPE_BYTES_MAX} bytes",
         )
     codecs = block.codecs or (0,) * len(block.frame_sizes)
     envelope = cold_pb2.ColdEnvelope(
@@ -91,18 +91,15 @@ def seal(value: ColdValue) -> bytes:
 
 
 def unseal(name: ColdName, data: bytes) -> ColdValue:
-    """Return the block of an envelope that was found under `name`.
-
-    Raises:
-        ChecksumError: it is no envelope, that of another block, or a bit of it is wrong.
-    """
+    """Parse the envelope stored under `name`; raise `ChecksumError` if it is invalid."""
     try:
         envelope = cold_pb2.ColdEnvelope.FromString(data)
     except DecodeError as error:
-        raise ChecksumError("a stored value is no envelope", field="cold_store") from error
+        raise ChecksumError("stored value is not an envelope", field="cold_store") from error
     if envelope.version != _VERSION:
         raise ChecksumError(
-            f"an envelope has version {envelope.version}", field="cold_store", limit=f"{_VERSION}"
+            f"unsupported envelope version: expected {_VERSION}, got {envelope.version}",
+            field="cold_store",
         )
     codecs = tuple(part.codec for part in envelope.parts)
     block = ReplicaBlock(
@@ -122,72 +119,75 @@ def unseal(name: ColdName, data: bytes) -> ColdValue:
         created=envelope.created,
     )
     if ColdName(block.namespace, block.key) != name:
-        raise ChecksumError("a stored value is another block's", field="cold_store")
+        raise ChecksumError("envelope belongs to another block", field="cold_store")
     return ColdValue(block, _parts(block, envelope))
 
 
 def _parts(block: ReplicaBlock, envelope: cold_pb2.ColdEnvelope) -> list[memoryview]:
     payload = memoryview(envelope.payload)
     if sum(map(sum, block.frame_sizes)) != payload.nbytes:
-        raise ChecksumError("an envelope's payload is cut off", field="cold_store")
+        raise ChecksumError(
+            f"envelope payload of {payload.nbytes} bytes does not match its frame sizes",
+            field="cold_store",
+        )
     parts, at = [], 0
     for sizes, sums in zip(block.frame_sizes, block.frame_crc32c, strict=True):
         if len(sizes) != len(sums):
-            raise ChecksumError("an envelope contradicts itself", field="cold_store")
+            raise ChecksumError(
+                f"envelope has {len(sizes)} frames but {len(sums)} checksums", field="cold_store"
+            )
         part = payload[at : at + sum(sizes)]
         check_part(part, sizes, sums)
         parts.append(part)
         at += part.nbytes
     if _header_crc32c(block) != envelope.header_crc32c:
-        raise ChecksumError("an envelope has another CRC-32C than written", field="cold_store")
+        raise ChecksumError("envelope metadata fails its CRC-32C", field="cold_store")
     return parts
 
 
 def _header_crc32c(block: ReplicaBlock) -> int:
     names = (block.fingerprint_digest, block.key, block.parent)
     if any(len(name) != limits.KEY_BYTES for name in names):
-        raise ChecksumError("an envelope does not parse", field="cold_store")
+        raise ChecksumError("malformed envelope: invalid key length", field="cold_store")
     try:
         header = describe(block, 0)[1]
-    except (struct.error, KvorumError) as error:  # a field that no header takes
-        raise ChecksumError("an envelope does not parse", field="cold_store") from error
+    except (struct.error, KvorumError) as error:  # a field is out of range
+        raise ChecksumError(
+            "malformed envelope: a field is out of range", field="cold_store"
+        ) from error
     return int.from_bytes(header[-4:], "little")
 
 
 class Backend(Protocol):
-    """Bytes by name, somewhere else. Calls may raise anything, and take long."""
+    """A remote key-value store. Calls may raise any exception and have no time limit."""
 
     async def put(self, path: str, data: bytes) -> None:
-        """Store a value; it replaces what had the name."""
+        """Store a value, replacing any existing one."""
         ...
 
     async def get(self, path: str) -> bytes | None:
-        """Return a value; None if there is none of that name."""
+        """Return a value, or None if it is absent."""
         ...
 
     async def delete(self, path: str) -> None:
-        """Delete a value, if there is one."""
+        """Delete a value if it exists."""
         ...
 
     def paths(self, folder: str) -> AsyncIterator[str]:
-        """Yield the names that begin with a folder and a slash."""
+        """Yield the paths under `folder`."""
         ...
 
     async def close(self) -> None:
-        """Let go of connections."""
+        """Close connections."""
         ...
 
 
 class RemoteStore:
-    """A `ColdStore` on top of a back end.
-
-    Args:
-        backend: where the bytes are.
-        settings: bounds.
+    """A `ColdStore` on top of a `Backend`.
 
     Attributes:
-        failures: calls that failed since the start, retries included.
-        skipped: calls that were not made because the breaker was open.
+        failures: failed calls since startup, including retries.
+        skipped: calls rejected by the open circuit breaker.
     """
 
     def __init__(self, backend: Backend, settings: RemoteSettings) -> None:
@@ -227,7 +227,7 @@ class RemoteStore:
         return await self._each(delete_one, names, timeout_s)
 
     async def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
-        """See `ColdStore`. What does not have the form of a name is left out."""
+        """See `ColdStore`. Foreign paths are skipped."""
         folder = folder_of(namespace)
         paths = self._backend.paths(folder)
         while True:
@@ -248,7 +248,7 @@ class RemoteStore:
     async def _each(
         self, call: Callable[[T], Awaitable[U]], items: Sequence[T], timeout_s: float
     ) -> list[U | KvorumError]:
-        """Run a call for each item, a few at a time, none beyond `timeout_s` from now."""
+        """Run `call` for each item with bounded concurrency and one shared deadline."""
         began_s = time.monotonic()
         deadline_s = asyncio.get_running_loop().time() + timeout_s
 
@@ -258,40 +258,39 @@ class RemoteStore:
                     return await call(item)
             except TimeoutError:
                 self._failed(began_s)
-                return DeadlineError("the store did not answer in time", field="cold_store")
+                return DeadlineError(
+                    f"remote store timed out after {timeout_s:g} s", field="cold_store"
+                )
             except KvorumError as error:
                 return error
 
         return await asyncio.gather(*map(answer, items))
 
     async def _call(self, call: Callable[[], Awaitable[U]], attempts_max: int = 0) -> U:
-        """Make a call, and make it again if it fails, a bounded number of times.
-
-        Raises:
-            ColdStoreError: it failed as often, or the breaker is open.
-        """
+        """Run `call` with retries; raise `ColdStoreError` if all fail or the breaker is open."""
         attempts_max = attempts_max or self._settings.attempts_max
-        wait_s = self._settings.backoff_s
+        backoff = Backoff(self._settings.backoff_s, math.inf)
         for attempt in range(1, attempts_max + 1):
             began_s = time.monotonic()
             if not self._breaker.admit(began_s):
                 self.skipped += 1
-                raise ColdStoreError("the store is left alone for a while", field="cold_store")
+                raise ColdStoreError("remote store circuit breaker is open", field="cold_store")
             try:
                 result = await call()
             except (ChecksumError, asyncio.CancelledError):
                 raise
-            except Exception as error:  # noqa: BLE001  # a back end's errors have no common class
+            except Exception as error:  # noqa: BLE001  # backend errors have no common base class
                 self._failed(began_s)
                 if attempt == attempts_max:
                     kind = type(error).__name__
-                    raise ColdStoreError(f"the store failed: {kind}", field="cold_store") from None
+                    raise ColdStoreError(
+                        f"remote store failed: {kind}", field="cold_store"
+                    ) from None
             else:
                 self._breaker.record_success()
                 return result
-            await asyncio.sleep(wait_s)
-            wait_s *= 2
-        raise ColdStoreError("the store was not asked", field="cold_store")
+            await asyncio.sleep(backoff.next_s())
+        raise ColdStoreError("remote store was not called", field="cold_store")
 
     def _failed(self, began_s: float) -> None:
         self.failures += 1

@@ -1,17 +1,10 @@
-"""Persistence past the cluster: copies go to a remote store behind the writes, and come back.
+"""Write-behind and read-through between the cold tier and a remote store.
 
-What goes: blocks that have just got a cold copy, in order, in a bounded queue; the oldest are let
-go beyond. What comes back: blocks that a lookup missed, so that the next lookup finds them.
-
-What was deleted must not come back. Deletes have a queue of their own that nothing overtakes; a
-block whose delete waits is not brought back, nor stored. While deletes wait, a marker file lies
-in the folder of the cold tier. A process that finds it at its start, or whose queue overflows,
-knows of deletes that were lost, and takes nothing back that was stored before that moment, ever.
-
-Floor: the time before which nothing may be taken back from a remote store.
-
-Deletes of a remote store wait in memory. If they are lost, with the process or because there were
-too many, what they were about is unknown, so everything that was stored before is suspect.
+Newly demoted blocks are uploaded from a bounded queue that drops its oldest entries. Blocks that a
+lookup missed are downloaded, so that the next lookup finds them.
+Deleted blocks must not return. Deletes have their own queue and run first, and a block with a
+pending delete is not downloaded. If pending deletes are lost, `DeleteWatermark` blocks all older
+data.
 """
 
 from __future__ import annotations
@@ -49,13 +42,10 @@ _ABSENT_MS: Final = 30_000
 
 
 class Floor:
-    """Remembers in a folder whether deletes wait, and until when blocks are suspect.
+    """The time up to which remote blocks may have missed a delete and must not be read back.
 
-    Args:
-        folder: an existing folder that only one process uses.
-
-    Attributes:
-        floor_ms: blocks stored up to then are not taken back, Unix milliseconds; 0 for none.
+    A marker file exists while deletes are pending. Finding it at startup, or overflowing the delete
+    queue, raises `floor_ms` (Unix time, 0 for none) to the present.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -65,35 +55,37 @@ class Floor:
         self.floor_ms = 0
 
     def start(self, now_ms: int) -> None:
-        """See what the process before left.
+        """Load the watermark, and raise it if the previous process left deletes pending.
 
         Raises:
-            InvalidArgumentError: the floor cannot be read or written.
+            InvalidArgumentError: the watermark file is unreadable.
         """
         try:
             if self._file.exists():
                 self.floor_ms = int(self._file.read_text())
         except (OSError, ValueError) as error:
-            raise InvalidArgumentError(f"{self._file} is damaged", field="cold_dir") from error
+            raise InvalidArgumentError(
+                f"cannot read the delete watermark {self._file}", field="cold_dir"
+            ) from error
         if self._marker.exists():
             self.raise_to(now_ms)
             self._is_marked = True
             self.unmark()
 
     def mark(self) -> None:
-        """Note that a delete waits."""
+        """Record that deletes are pending."""
         if not self._is_marked:
             self._is_marked = True
             self._marker.touch()
 
     def unmark(self) -> None:
-        """Note that no delete waits."""
+        """Record that no deletes are pending."""
         if self._is_marked:
             self._is_marked = False
             self._marker.unlink(missing_ok=True)
 
     def raise_to(self, now_ms: int) -> None:
-        """Suspect everything that was stored up to now, in this process and later ones."""
+        """Raise the watermark to `now_ms` and persist it."""
         self.floor_ms = max(self.floor_ms, now_ms)
         fresh = self._file.with_suffix(".new")
         fresh.write_text(str(self.floor_ms))
@@ -102,7 +94,7 @@ class Floor:
 
 @dataclass(slots=True)
 class PersistenceCounters:
-    """What became of blocks since the start."""
+    """Block and byte counts since startup."""
 
     stored_blocks: int = 0
     stored_bytes: int = 0
@@ -117,15 +109,7 @@ class PersistenceCounters:
 
 
 class Persistence:
-    """Moves blocks between the cold tier and a remote store.
-
-    Args:
-        driver: the engine and the arena.
-        segments: where the copies are read from.
-        store: where they go.
-        settings: bounds.
-        folder: of the cold tier, for the marker.
-    """
+    """Runs the upload, delete and download queues of a remote store."""
 
     def __init__(
         self,
@@ -153,7 +137,7 @@ class Persistence:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Begin; see what the process before left undone."""
+        """Load the delete watermark and start the background tasks."""
         self._floor.start(self._driver.clock.now_ms())
         loop = asyncio.get_running_loop()
         self._tasks = [
@@ -162,7 +146,7 @@ class Persistence:
         ]
 
     def put_soon(self, block: ReplicaBlock, handle: int) -> None:
-        """Store a block that has a cold copy."""
+        """Queue the upload of a block that has a cold copy."""
         name = ColdName(block.namespace, block.key)
         if self._closing.is_set():
             return
@@ -176,7 +160,7 @@ class Persistence:
         self._wake.set()
 
     def delete_soon(self, namespace: NamespaceId, key: bytes) -> None:
-        """Delete a block that must not come back; from now on it does not."""
+        """Queue a remote delete, and block downloads of the block from now on."""
         name = ColdName(namespace, key)
         self._forget_put(name)
         self._recalls.pop(name, None)
@@ -189,13 +173,13 @@ class Persistence:
         self._wake.set()
 
     def purge_soon(self, namespace: NamespaceId) -> None:
-        """Delete all blocks of a namespace that is gone; until then none comes back."""
+        """Queue the deletion of a namespace, and block its downloads until then."""
         self._floor.mark()
         self._purges[namespace] = None
         self._wake.set()
 
     def recall_soon(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
-        """Bring blocks back that a lookup missed, as far as the queue takes them."""
+        """Queue downloads of missed blocks, as far as the queue has space."""
         now_ms = self._driver.clock.now_ms()
         for key in keys:
             name = ColdName(namespace, key)
@@ -211,7 +195,7 @@ class Persistence:
         return name in self._deletes or name.namespace in self._purges
 
     async def close(self) -> None:
-        """Store and delete what is queued as far as a moment allows, and end."""
+        """Drain the queues for a short time, then stop."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S):
                 await self._idle.wait()
@@ -221,7 +205,7 @@ class Persistence:
             await task
         await self._store.close()
 
-    # ------------------------------------------------------------ going
+    # Uploads and deletes
 
     async def _run(self) -> None:
         while not self._closing.is_set():
@@ -282,7 +266,7 @@ class Persistence:
                 self._absent.pop(name, None)
             else:
                 self.counters.failed += 1
-            # What was deleted or replaced meanwhile has its own place in a queue, and comes after.
+            # A block deleted or replaced meanwhile has a newer queue entry, which must stay.
             is_done = answer is None or not answer.retryable
             if is_done and name in self._puts and self._puts[name][0] == handles[name]:
                 self._forget_put(name)
@@ -304,7 +288,7 @@ class Persistence:
         if queued is not None:
             self._queued_bytes -= queued[2]
 
-    # ------------------------------------------------------------ coming back
+    # Downloads
 
     async def _run_recalls(self) -> None:
         while not self._closing.is_set():
@@ -320,20 +304,20 @@ class Persistence:
                     await self._take(name, answer)
                 elif isinstance(answer, ChecksumError):
                     self.counters.corrupt += 1
-                    self.delete_soon(*name)  # it would fail again
+                    self.delete_soon(*name)  # a retry would fail again
                 else:
                     self.counters.recall_misses += 1
-                    if answer is None:  # a store that fails may have it, and serves again soon
+                    if answer is None:  # cache only confirmed absence, not errors
                         self._miss(name)
 
     def _miss(self, name: ColdName) -> None:
-        """Ask no more for a while."""
+        """Add a block to the negative cache."""
         self._absent[name] = self._driver.clock.now_ms() + _ABSENT_MS
         if len(self._absent) > _ABSENT_MAX:
             self._absent.popitem(last=False)
 
     async def _take(self, name: ColdName, value: ColdValue) -> None:
-        """Store a block here as if a peer had sent it: the engine knows what is newer, or dead."""
+        """Insert a block as a replica write, so that the engine applies tombstones and versions."""
         if value.block.stored_ms <= self._floor.floor_ms:
             self.counters.recall_refused += 1
             return
@@ -360,6 +344,6 @@ class Persistence:
         await self._wake.wait()
 
     async def _pause(self) -> None:
-        """Leave a store that fails alone for a moment."""
+        """Pause after a store failure."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._closing.wait(), _PAUSE_S)
