@@ -97,6 +97,8 @@ class Backends:
 class Groups:
     """The consensus groups that this node is a member of.
 
+    `atlas` and `standing`, named as in 0.1.0, receive slot maps and migration state.
+
     Attributes:
         raft: accepts streams from other replicas; registered on the node's gRPC server.
         client: calls the groups on other members.
@@ -109,8 +111,8 @@ class Groups:
         cluster: ClusterFile,
         channels: PeerChannels,
         driver: AsyncDriver,
-        map_store: ClusterMapStore,
-        served_slots: ServedSlots,
+        atlas: ClusterMapStore,
+        standing: ServedSlots,
     ) -> None:
         self.raft = RaftService(None if config.tls else cluster.peer_token)
         self.client = GroupClient(cluster.map.members, channels, cluster.digest())
@@ -121,7 +123,7 @@ class Groups:
         self._control: ReplicaGroup[ControlMachine] | None = None
         self._feed: ControlFeed | None = None
         self._controllers = [one.name for one in members_of(cluster.map, CONTROL_SHARD)]
-        self.view = ControlView(self._updates, driver, map_store.adopt, served_slots.update_move)
+        self.view = ControlView(self._updates, driver, atlas.adopt, standing.update_move)
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:

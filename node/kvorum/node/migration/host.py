@@ -19,17 +19,15 @@ from kvorum.node.migration.strong import RemoteShards, StrongMigrator
 class MigrationHost:
     """Owns a node's migration components."""
 
-    def __init__(self, context: MigrationContext) -> None:
-        self.streams = MigrationStreams(context)
-        backfill = Backfill(context, self.streams)
-        self.executor = MigrationExecutor(context, backfill)
-        self._cleanup = OrphanCleanup(context, backfill)
-        self.rebalancer = Rebalancer(context)
-        eventual = EventualMigrator(context, MoveClient(context))
-        strong = StrongMigrator(RemoteShards(context), context.groups)
-        self._coordinator = MigrationCoordinator(
-            context.groups, context.lifecycle, eventual, strong
-        )
+    def __init__(self, ground: MigrationContext) -> None:
+        self.streams = MigrationStreams(ground)
+        backfill = Backfill(ground, self.streams)
+        self.executor = MigrationExecutor(ground, backfill)
+        self._cleanup = OrphanCleanup(ground, backfill)
+        self.rebalancer = Rebalancer(ground)
+        eventual = EventualMigrator(ground, MoveClient(ground))
+        strong = StrongMigrator(RemoteShards(ground), ground.groups)
+        self._coordinator = MigrationCoordinator(ground.groups, ground.lifecycle, eventual, strong)
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""
