@@ -89,9 +89,9 @@ def new_engine() -> Engine:
     return engine
 
 
-async def measure(folder: Path, size: int, total: int) -> dict[str, float]:
+async def measure(directory: Path, size: int, total: int) -> dict[str, float]:
     """Write, start, read; return the rates in GB/s and the start in seconds."""
-    settings = SegmentSettings(folder=folder, bytes_max=max(4 * total, 256 << 20))
+    settings = SegmentSettings(directory=directory, bytes_max=max(4 * total, 256 << 20))
     store = SegmentStore(settings, lambda: 1, lambda _: None)
     await store.start()
     work = blocks(total // size, size)
@@ -160,11 +160,11 @@ def main() -> None:
     parser.add_argument("--block-kib", type=int, default=1024)
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="kvorum-cold-", dir=args.folder))
+    directory = Path(tempfile.mkdtemp(prefix="kvorum-cold-", dir=args.directory))
     try:
-        row = asyncio.run(measure(folder, args.block_kib << 10, int(args.gib * _GIB)))
+        row = asyncio.run(measure(directory, args.block_kib << 10, int(args.gib * _GIB)))
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     if args.json:
         print(json.dumps({"rows": [row]}))
     else:

@@ -62,9 +62,9 @@ def payload(size: int) -> memoryview:
 
 
 @contextmanager
-def node(folder: str, *, is_raw: bool, size: int) -> Iterator[Client]:
+def node(directory: str, *, is_raw: bool, size: int) -> Iterator[Client]:
     """One node, with a cold tier if there is a folder, and its client."""
-    flags: Mapping[str, str] = {"cold-dir": folder, "cold-max": "2GiB"} if folder else {}
+    flags: Mapping[str, str] = {"cold-dir": directory, "cold-max": "2GiB"} if directory else {}
     settings = LocalSettings(zones=1, memory_bytes=_ARENA, node_flags=flags)
     codec = "raw" if is_raw else "lossless"
     with (
@@ -135,7 +135,7 @@ def load(client: Client, asked: Sequence[Tokens], data: memoryview) -> dict[str,
     return rows
 
 
-def measure(folder: str, size: int) -> dict[str, Any]:
+def measure(directory: str, size: int) -> dict[str, Any]:
     """Return the figures, by name."""
     asked, data = prompts(_TIMES * _ARENA // size), payload(size)
     few = min(_ARENA // size // 4, 32)
@@ -144,7 +144,7 @@ def measure(folder: str, size: int) -> dict[str, Any]:
         for tokens in fill_few:
             client.store(tokens, [data], deadline_s=_CALL_S)
         _, encoded_ms = medians(client, fill_few)
-    with node(folder, is_raw=True, size=size) as client:
+    with node(directory, is_raw=True, size=size) as client:
         fill(client, asked, data)
         _, hot_ms = medians(client, asked[-few:])
         cold_ms, again_ms = medians(client, asked[:few])
@@ -172,8 +172,8 @@ def main() -> None:
     parser.add_argument("--block-kib", type=int, default=1_024)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="kvorum-tiers-", dir=arguments.folder) as folder:
-        result = measure(folder, arguments.block_kib << 10)
+    with tempfile.TemporaryDirectory(prefix="kvorum-tiers-", dir=arguments.directory) as directory:
+        result = measure(directory, arguments.block_kib << 10)
     if arguments.json:
         print(json.dumps({"rows": [result]}))
         return

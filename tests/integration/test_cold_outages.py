@@ -21,7 +21,7 @@ from kvorum.node.clock import Clock
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import ApplyNamespace, Cold, NamespaceRecord, Policy
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers
-from kvorum.node.tiers.remote.write_behind import Persistence
+from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import open_store
 from tests.integration.cold_servers import running_redis, running_s3
@@ -66,11 +66,11 @@ async def node(folder: Path, url: str) -> AsyncIterator[Shelves]:
     driver = ReadThroughDriver(Engine(EngineSettings(capacity_bytes=8 * MIB)), arena, Clock(time_))
     tiers = Tiers(
         driver,
-        SegmentSettings(folder=folder, bytes_max=64 * MIB),
+        SegmentSettings(directory=folder, bytes_max=64 * MIB),
         EAGER,
-        lambda local: Persistence(driver, local, open_store(url, BOUNDS), BOUNDS, folder),
+        lambda local: RemoteTier(driver, local, open_store(url, BOUNDS), BOUNDS, folder),
     )
-    driver.on_effect = tiers.carry_out
+    driver.on_effect = tiers.apply_effect
     await tiers.start()
     driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))
     try:

@@ -29,7 +29,7 @@ async def store(
 ) -> AsyncIterator[ColdStore]:
     settings = RemoteSettings(call_s_max=10.0)
     if request.param == "segments":
-        local = LocalStore(SegmentSettings(folder=tmp_path, bytes_max=64 * MIB))
+        local = LocalStore(SegmentSettings(directory=tmp_path, bytes_max=64 * MIB))
         await local.start()
         yield local
         await local.close()

@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
     Policy,
     Snapshot,
 )
-from kvorum.node.ipc.messages import FetchCold, SetInformed, Settle, TakeSnapshot
+from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshot
 from kvorum.node.service.put_stream import PutStream
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
@@ -79,7 +79,7 @@ class Near:
         self.namespace = driver.namespace
         self.record = driver.engine.namespace
         self.records = driver.engine.namespaces
-        self.on_fetch: Callable[[FetchCold], None] = lambda _: None
+        self.on_fetch: Callable[[PromoteCold], None] = lambda _: None
         self.on_settle: Callable[[], None] = lambda: None
         self.informed = False
         self._driver = driver
@@ -87,11 +87,11 @@ class Near:
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
         if isinstance(event, TakeSnapshot):
             return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
-        if isinstance(event, FetchCold):
+        if isinstance(event, PromoteCold):
             return cast("ReplyT", self.on_fetch(event))
-        if isinstance(event, Settle):
+        if isinstance(event, SyncDeletes):
             return cast("ReplyT", self.on_settle())
-        if isinstance(event, SetInformed):
+        if isinstance(event, SetSynced):
             self.informed = True
             return cast("ReplyT", None)
         return self._driver.tell(event)

@@ -89,19 +89,19 @@ class FastPath:
 
     def _read(self, frame: memoryview) -> OutgoingFrame | None:
         """Return the response to a single-part GET, or None to fall back."""
-        asked = fast_requests.usual_get(frame)
-        if asked is None:
+        requested = fast_requests.usual_get(frame)
+        if requested is None:
             return None
-        request_id, epoch, incarnation, handle, reading = asked
+        request_id, epoch, incarnation, handle, reading = requested
         ns = self._ns(epoch, incarnation, handle, self._clock.now_ms())
         return None if ns is None else get_one(self._context, ns, reading, request_id)
 
     def _lookup(self, frame: memoryview) -> bytes | None:
         """Return the response to a LOOKUP, or None to fall back."""
-        asked = fast_requests.usual_lookup(frame)
-        if asked is None:
+        requested = fast_requests.usual_lookup(frame)
+        if requested is None:
             return None
-        flags, request_id, epoch, incarnation, handle, keys, lease_ms = asked
+        flags, request_id, epoch, incarnation, handle, keys, lease_ms = requested
         now_ms = self._clock.now_ms()
         ns = self._ns(epoch, incarnation, handle, now_ms)
         if ns is None:

@@ -59,11 +59,11 @@ _NEW_BATCH: Final = partial(tuple.__new__, GrantedParts)
 class BatchRead:
     """Obtains read grants for the items of one GET, VIEW or REPORT."""
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading) -> None:
-        self.items = reading.items
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, request: bulk.Reading) -> None:
+        self.items = request.items
         self._context = context
         self._ns = ns
-        self._lease_broken = reading.lease_incarnation not in (0, context.role.incarnation)
+        self._lease_broken = request.lease_incarnation not in (0, context.role.incarnation)
 
     def estimate_count(self, items_max: int) -> int:
         """Estimate how many items fill one response frame, from the last part's size."""
@@ -77,24 +77,24 @@ class BatchRead:
                 invalid.
         """
         context = self._context
-        asked = self.items[start : start + count]
-        grant_id, answers = self._request(asked)
+        requested = self.items[start : start + count]
+        grant_id, answers = self._request(requested)
         cold = [answer.key for answer in answers if type(answer) is Cold]
         if cold and context.promote is not None:
             self._end_read(grant_id)
             yield from _promote(context, self._ns, cold)
-            grant_id, answers = self._request(asked)
+            grant_id, answers = self._request(requested)
         kept = _count_fitting(answers, bytes_max)
-        if kept < len(asked):  # larger than estimated
+        if kept < len(requested):  # larger than estimated
             self._end_read(grant_id)
-            asked = asked[:kept]
-            grant_id, answers = self._request(asked)
+            requested = requested[:kept]
+            grant_id, answers = self._request(requested)
         granted = sum([answer.size for answer in answers if type(answer) is PartSpan])
         try:
             context.granted.check_for(self._ns.namespace.tenant, granted)
             parts = [
                 self._part(start + index, item, answer)
-                for index, (item, answer) in enumerate(zip(asked, answers, strict=True))
+                for index, (item, answer) in enumerate(zip(requested, answers, strict=True))
             ]
         except BaseException:
             self._end_read(grant_id)
@@ -106,20 +106,22 @@ class BatchRead:
         if grant_id:
             self._context.driver.tell(EndRead(grant_id))
 
-    def _request(self, asked: Sequence[bulk.GetItem]) -> tuple[int, list[PartSpan | Miss | Cold]]:
+    def _request(
+        self, requested: Sequence[bulk.GetItem]
+    ) -> tuple[int, list[PartSpan | Miss | Cold]]:
         owns = self._context.role.owns
-        ours = [item[:3] for item in asked if owns(item[3])]
+        ours = [item[:3] for item in requested if owns(item[3])]
         event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours)
         try:
             grant_id, answers = self._context.driver.tell(event)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
-            return 0, [Miss.STALE_EPOCH] * len(asked)  # restarted and not synced yet
-        if len(ours) == len(asked):
+            return 0, [Miss.STALE_EPOCH] * len(requested)  # restarted and not synced yet
+        if len(ours) == len(requested):
             return grant_id, answers
         mine = iter(answers)
-        return grant_id, [next(mine) if owns(item[3]) else Miss.STALE_EPOCH for item in asked]
+        return grant_id, [next(mine) if owns(item[3]) else Miss.STALE_EPOCH for item in requested]
 
     def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
         if type(answer) is PartSpan:
@@ -175,9 +177,9 @@ def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
     return bulk.Part(0, span.codec, span.group, offset, sum(sizes), sizes, checksums)
 
 
-def get(context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int) -> Job:
+def get(context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int) -> Job:
     """Serve GET in frames of up to 64 items and about 8 MiB, each with its own grant."""
-    read = BatchRead(context, ns, reading)
+    read = BatchRead(context, ns, request)
     start, total = 0, len(read.items)
     while start < total:
         batch = yield from read.begin(start, read.estimate_count(_ITEMS), _BYTES)
@@ -198,17 +200,17 @@ def get(context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, requ
 
 
 def begin_one(
-    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading
+    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading
 ) -> GrantedParts | None:
     """Fast path of `BatchRead.begin` for one whole part; raises as it does.
 
     Returns None, without side effects, for a frame range, a cold block, a foreign slot or a stale
     lease.
     """
-    key, part, group, slot, begin, end = reading.items[0]
+    key, part, group, slot, begin, end = request.items[0]
     role = context.role
     is_plain = not begin and not end and role.shards[slot] == role.shard
-    if not is_plain or reading.lease_incarnation not in (0, role.incarnation):
+    if not is_plain or request.lease_incarnation not in (0, role.incarnation):
         return None
     driver, item = context.driver, (key, part, group)
     digest, now_ms = ns.fingerprint_digest, driver.clock.now_ms()
@@ -233,10 +235,10 @@ def begin_one(
 
 
 def get_one(
-    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int
+    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int
 ) -> OutgoingFrame | None:
     """Return the response to a single-part GET, or None if `begin_one` does not apply."""
-    batch = begin_one(context, ns, reading)
+    batch = begin_one(context, ns, request)
     if batch is None:
         return None
     grant_id, granted, parts = batch
@@ -248,11 +250,11 @@ def get_one(
 
 
 def report(
-    context: ServerContext, ns: NamespaceHandle, reading: bulk.Reading, request_id: int
+    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int
 ) -> Job:
     """Serve REPORT: verify each whole part and drop those that are corrupt."""
-    whole = [item._replace(frame_begin=0, frame_end=0) for item in reading.items]
-    read = BatchRead(context, ns, reading._replace(items=whole))
+    whole = [item._replace(frame_begin=0, frame_end=0) for item in request.items]
+    read = BatchRead(context, ns, request._replace(items=whole))
     dropped = []
     for index, item in enumerate(whole):
         batch = yield from read.begin(index, 1, _BYTES)

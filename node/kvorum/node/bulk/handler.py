@@ -224,15 +224,15 @@ class RequestHandler:
         if until_ms:
             left_ms = max(until_ms - driver.clock.now_ms(), 0)
         states = _states(found, shards, owned) if describe else []
-        told = bulk.pack_found(bulk.Found(found.present, left_ms, until_ms, states))
-        places = pack_locations(self._context.board, found.spans) if found.spans else b""
-        if places:
-            told, describe = told + places, describe | bulk.LOCATE
+        packed_body = bulk.pack_found(bulk.Found(found.present, left_ms, until_ms, states))
+        locations = pack_locations(self._context.board, found.spans) if found.spans else b""
+        if locations:
+            packed_body, describe = packed_body + locations, describe | bulk.LOCATE
         return reply(
             role,
             _LOOKUP,
             request_id,
-            told,
+            packed_body,
             flags=describe,
             count=len(states),
             staleness_ms=role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0,
@@ -281,7 +281,7 @@ class RequestHandler:
 
     def _put(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        storing = _storing(header, body)
+        storing = _parse_put(header, body)
         if header.flags & bulk.TRAILER:
             bulk.check_payload(header, storing.size + _trailer_bytes(storing))
             return SinglePutReceiver(self._context, ns, storing, has_trailer=True)
@@ -304,7 +304,7 @@ class RequestHandler:
 
     def _commit(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        storing = _storing(header, body)
+        storing = _parse_put(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
                 "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
@@ -357,7 +357,7 @@ def _states(
     ]
 
 
-def _storing(header: bulk.Header, body: memoryview) -> bulk.Storing:
+def _parse_put(header: bulk.Header, body: memoryview) -> bulk.Storing:
     one = fast_requests.put_one(body) if header.count == 1 else None
     return bulk.parse_put(header, body) if one is None else one
 

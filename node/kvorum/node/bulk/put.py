@@ -59,13 +59,13 @@ class BatchWrite:
         views: the arena buffer of each accepted item in the open window, by item index.
     """
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, storing: bulk.Storing) -> None:
-        self.items = storing.items
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.Storing) -> None:
+        self.items = put.items
         self.views: dict[int, memoryview] = {}
         self._context = context
         self._ns = ns
-        self._storing = storing
-        self._results: list[bulk.PutResult | None] = [None] * len(storing.items)
+        self._put = put
+        self._results: list[bulk.PutResult | None] = [None] * len(put.items)
         self._grant_id = 0
         self._granted = 0
         self._freed = 0
@@ -81,14 +81,14 @@ class BatchWrite:
         """
         items = self.items
         size, end = self._window(start)
-        asked = self._admitted(start, end)
-        if len(asked) < end - start:
-            size = sum([items[index].size for index in asked])
+        requested = self._admitted(start, end)
+        if len(requested) < end - start:
+            size = sum([items[index].size for index in requested])
         try:
             self._context.granted.check_for(self._ns.namespace.tenant, size)
-            self._begin(asked)
+            self._begin(requested)
         except KvorumError as error:
-            for index in asked:
+            for index in requested:
                 self.refuse(index, error)
         return end, self._ranges(start, end)
 
@@ -184,22 +184,22 @@ class BatchWrite:
             return False
         return True
 
-    def _begin(self, asked: Sequence[int]) -> None:
-        if not asked:
+    def _begin(self, requested: Sequence[int]) -> None:
+        if not requested:
             return
         items = self.items
         event = BeginWriteBatch(
             self._ns.namespace,
             self._ns.fingerprint_digest,
-            self._storing.writer,
-            CONDITIONS[self._storing.condition],
-            [write_item(items[index]) for index in asked],
+            self._put.writer,
+            CONDITIONS[self._put.condition],
+            [write_item(items[index]) for index in requested],
         )
         self._grant_id, answers = self._context.driver.tell(event)
         view, granted = self._context.arena.view, 0
-        self._positions = dict(zip(asked, range(len(asked)), strict=True))
+        self._positions = dict(zip(requested, range(len(requested)), strict=True))
         self._offsets = offsets = {}
-        for index, answer in zip(asked, answers, strict=True):
+        for index, answer in zip(requested, answers, strict=True):
             if isinstance(answer, WriteSpan):
                 offset, size = answer
                 offsets[index] = offset
@@ -307,8 +307,8 @@ class SinglePutReceiver:
         "_grant_id",
         "_item",
         "_ns",
+        "_put",
         "_result",
-        "_storing",
         "_sums",
         "_trailer",
         "_view",
@@ -320,15 +320,15 @@ class SinglePutReceiver:
         self,
         context: ServerContext,
         ns: NamespaceHandle,
-        storing: bulk.Storing,
+        put: bulk.Storing,
         *,
         has_trailer: bool = False,
     ) -> None:
         self.failure: KvorumError | None = None
         self._context = context
         self._ns = ns
-        self._storing = storing
-        self._item = item = storing.items[0]
+        self._put = put
+        self._item = item = put.items[0]
         self._view: memoryview | None = None
         self._result: bulk.PutResult | None = None
         self._grant_id = 0
@@ -336,7 +336,7 @@ class SinglePutReceiver:
         self._at = 0
         self._sums = FrameSums(item.frame_sizes)
         self._trailer = bytearray(len(item.frame_crc32c) if has_trailer else 0)
-        self.left = storing.size + len(self._trailer)
+        self.left = put.size + len(self._trailer)
 
     def targets(self, size: int) -> list[memoryview]:
         """See `PayloadReceiver`."""
@@ -399,7 +399,7 @@ class SinglePutReceiver:
 
     def _open(self) -> memoryview | None:
         """Reserve memory and return its buffer; None if the payload is to be discarded."""
-        context, ns, item, storing = self._context, self._ns, self._item, self._storing
+        context, ns, item, put = self._context, self._ns, self._item, self._put
         grant_id = 0
         answer: WriteSpan | WriteReply | KvorumError
         try:
@@ -408,8 +408,8 @@ class SinglePutReceiver:
             event = BeginWriteBatch(
                 ns.namespace,
                 ns.fingerprint_digest,
-                storing.writer,
-                CONDITIONS[storing.condition],
+                put.writer,
+                CONDITIONS[put.condition],
                 (write_item(item),),
             )
             grant_id, (answer,) = context.driver.tell(event)

@@ -47,16 +47,16 @@ _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, e
 def private_directory(node: str) -> str:
     """Create a private socket directory, and remove those left by killed nodes named `node`."""
     root = Path(tempfile.gettempdir())
-    for folder in sorted(root.glob(f"{_PREFIX}*"))[:_DIRECTORIES_MAX]:
-        if _is_stale(folder, node):
-            shutil.rmtree(folder, ignore_errors=True)
+    for directory in sorted(root.glob(f"{_PREFIX}*"))[:_DIRECTORIES_MAX]:
+        if _is_stale(directory, node):
+            shutil.rmtree(directory, ignore_errors=True)
     return tempfile.mkdtemp(prefix=_PREFIX)  # 0700
 
 
-def _is_stale(folder: Path, node: str) -> bool:
+def _is_stale(directory: Path, node: str) -> bool:
     """Whether a directory holds only sockets of this node, none of which has a listener."""
     try:
-        found = list(folder.iterdir())
+        found = list(directory.iterdir())
         is_ours = bool(found) and all(
             one.is_socket() and one.name.rpartition("-")[0] == node for one in found
         )
@@ -119,7 +119,7 @@ class BulkServer:
         self._context: ServerContext | None = None
         self._tls: ssl.SSLContext | None = None
         self._listeners: list[socket.socket] = []
-        self._folder: str = ""
+        self._directory: str = ""
         self._path: str = ""
         self._connections: set[Connection] = set()
         self._sweep: asyncio.TimerHandle | None = None
@@ -200,8 +200,8 @@ class BulkServer:
     def _remove_socket(self) -> None:
         if self._path:
             Path(self._path).unlink(missing_ok=True)
-        if self._folder:
-            shutil.rmtree(self._folder, ignore_errors=True)
+        if self._directory:
+            shutil.rmtree(self._directory, ignore_errors=True)
 
     def status(self) -> dict[str, int | dict[str, int]]:
         """Return counters and gauges by name; each error count also appears as `errors_<code>`."""
@@ -232,10 +232,10 @@ class BulkServer:
         return f"{host}:{listener.getsockname()[1]}"
 
     def _listen_unix(self) -> str:
-        folder, name = self._settings.unix_dir, self._role.name[:40]
-        if not folder:
-            folder = self._folder = private_directory(name)
-        path = str(Path(folder) / f"{name}-{os.getpid()}.sock")
+        directory, name = self._settings.unix_dir, self._role.name[:40]
+        if not directory:
+            directory = self._directory = private_directory(name)
+        path = str(Path(directory) / f"{name}-{os.getpid()}.sock")
         if len(path.encode()) > _PATH_BYTES_MAX:
             raise InvalidArgumentError(
                 f"Unix socket path is too long: {path}",

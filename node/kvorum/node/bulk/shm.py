@@ -130,10 +130,10 @@ def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes
     is_short = bulk.places_bytes(len(spans), frames) <= bulk.PLACES_BYTES_MAX
     if board is None or not frame_bytes or not is_short:
         return b""
-    places, checksums = [], []
+    locations, checksums = [], []
     for offset, _, its_sizes, its_checksums, _, its_codec in spans:
         if its_codec != codec or (its_sizes is not sizes and its_sizes != sizes):
             return b""
-        places.append(board.entry(offset))
+        locations.append(board.entry(offset))
         checksums.append(its_checksums)
-    return bulk.pack_places((codec, frames, frame_bytes), places, checksums)
+    return bulk.pack_places((codec, frames, frame_bytes), locations, checksums)

@@ -117,15 +117,15 @@ def commit_one(
     context: ServerContext,
     staging: StagingBuffer,
     ns: NamespaceHandle,
-    storing: bulk.Storing,
+    put: bulk.Storing,
     request_id: int,
 ) -> bytes | None:
     """Serve a single-item COMMIT inline; None if it is too large or needs `EvictAhead`."""
-    (item,) = storing.items
+    (item,) = put.items
     source = staging.view(0, item)
     if item.size > INLINE_BYTES:
         return None
-    store = SinglePutReceiver(context, ns, storing)
+    store = SinglePutReceiver(context, ns, put)
     if not store.targets(item.size):
         return None
     try:

@@ -55,7 +55,7 @@ class StrongPutForwarder:
         self,
         staging: StagingBuffer,
         ns: NamespaceHandle,
-        storing: bulk.Storing,
+        put: bulk.Storing,
         left_s: float,
         bytes_max: int,
     ) -> _Results:
@@ -65,7 +65,7 @@ class StrongPutForwarder:
             TooLargeError: the items overlap and exceed the buffer size.
             OverloadedError: too many writes, or more than `bytes_max` bytes, are in progress.
         """
-        size = sum([item.size for item in storing.items])
+        size = sum([item.size for item in put.items])
         if size > staging.size:
             raise TooLargeError(
                 f"items total {size} bytes, more than the staging buffer",
@@ -89,9 +89,9 @@ class StrongPutForwarder:
                 staging.number,
                 ns.namespace,
                 ns.fingerprint_digest,
-                storing.writer,
-                storing.condition,
-                tuple(storing.items),
+                put.writer,
+                put.condition,
+                tuple(put.items),
                 round(left_s * 1000),
             )
         )
@@ -111,14 +111,14 @@ class StrongPutForwarder:
         self._areas = staging.number = number
         staging.on_close = lambda: self._send(number)
 
-    def complete(self, told: ForwardedPutResult) -> None:
+    def complete(self, result: ForwardedPutResult) -> None:
         """Resolve a forwarded write with the control process's response."""
-        store = self._waiting.pop(told.number, None)
+        store = self._waiting.pop(result.number, None)
         if store is None:
             return
         self._bytes -= store.size
         if not store.done.done():
-            store.done.set_result(told.results)
+            store.done.set_result(result.results)
 
 
 def forward_commit(
@@ -126,15 +126,15 @@ def forward_commit(
     forwarder: StrongPutForwarder,
     staging: StagingBuffer,
     ns: NamespaceHandle,
-    storing: bulk.Storing,
+    put: bulk.Storing,
     header: bulk.Header,
 ) -> Job:
     """Serve a strong-tier COMMIT by forwarding it."""
-    for index, item in enumerate(storing.items):
+    for index, item in enumerate(put.items):
         staging.view(index, item)  # bounds check
     limit_s = context.settings.call_s_max
     left_s = min(header.deadline_ms / 1000, limit_s) if header.deadline_ms else limit_s
-    done = forwarder.forward(staging, ns, storing, left_s, context.staged.limit)
+    done = forwarder.forward(staging, ns, put, left_s, context.staged.limit)
     yield done
     results = done.result()
     body = bulk.pack_results(results)

@@ -105,14 +105,14 @@ def view_one(
     context: ServerContext,
     views: ViewLeases,
     ns: NamespaceHandle,
-    reading: bulk.Reading,
+    request: bulk.Reading,
     request_id: int,
 ) -> bytes | None:
     """Return the response to a single-part VIEW, or None if `begin_one` does not apply."""
-    batch = begin_one(context, ns, reading)
+    batch = begin_one(context, ns, request)
     if batch is None:
         return None
-    lease = views.open(batch, reading.view_ms or _LEASE_MS_DEFAULT)
+    lease = views.open(batch, request.view_ms or _LEASE_MS_DEFAULT)
     context.counters.items_read += 1
     parts = batch.parts
     body = fast_requests.pack_part(parts[0], lease) or bulk.pack_parts(bulk.Parts(0, *lease, parts))
@@ -123,15 +123,15 @@ def view(
     context: ServerContext,
     views: ViewLeases,
     ns: NamespaceHandle,
-    reading: bulk.Reading,
+    request: bulk.Reading,
     request_id: int,
 ) -> Job:
     """Serve VIEW in frames of up to 256 locations, each frame with its own lease."""
-    read = BatchRead(context, ns, reading)
+    read = BatchRead(context, ns, request)
     start, total = 0, len(read.items)
     while start < total:
         batch = yield from read.begin(start, VIEW_ITEMS, VIEW_BYTES)
-        lease = views.open(batch, reading.view_ms or _LEASE_MS_DEFAULT)
+        lease = views.open(batch, request.view_ms or _LEASE_MS_DEFAULT)
         end = start + len(batch.parts)
         head = reply(
             context.role,

@@ -26,7 +26,7 @@ from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
 from kvorum.node.data.settings import DataSettings
 from kvorum.node.ipc.codec import ERROR, frame, receive_frame
-from kvorum.node.ipc.messages import NUMBERS, Answer, Boot, request_shape
+from kvorum.node.ipc.messages import NUMBERS, Boot, MessageKind, request_codec
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -44,9 +44,9 @@ def main(arguments: Sequence[str]) -> int:
 
     `arguments` are the descriptors of the IPC socket, the arena file and the descriptor socket.
     """
-    _outlive_signals()
+    _ignore_signals()
     _die_with_parent()
-    port, file, aside = map(int, arguments)
+    port, file, fd_socket = map(int, arguments)
     connection = socket.socket(fileno=port)
     try:
         identity, settings = _boot(connection)
@@ -57,13 +57,13 @@ def main(arguments: Sequence[str]) -> int:
     clock = Clock(time.time_ns, time.monotonic_ns)
     try:
         arena = Arena.attach(file, settings.capacity_bytes)
-        process = DataProcess(settings, arena, clock, socket.socket(fileno=aside))
-        _spare_the_collector()
+        process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
+        _freeze_gc()
         runtime.run(process.serve(connection, boot))
     except KvorumError as error:
         # Only startup raises these, so report the error as the reply to `Boot`.
         with contextlib.suppress(OSError):
-            connection.sendall(frame(Answer.ERROR, identity, ERROR.encode(error)))
+            connection.sendall(frame(MessageKind.ERROR, identity, ERROR.encode(error)))
         return 1
     return 0
 
@@ -74,10 +74,10 @@ def _boot(connection: socket.socket) -> tuple[int, DataSettings]:
     if number != NUMBERS[Boot]:
         raise InternalError(f"expected Boot as the first request, got request type {number}")
     connection.setblocking(False)
-    return identity, cast("Boot", request_shape(number).decode(body)).settings
+    return identity, cast("Boot", request_codec(number).decode(body)).settings
 
 
-def _spare_the_collector() -> None:
+def _freeze_gc() -> None:
     """Exclude long-lived objects, including the index columns, from garbage collection.
 
     At 300,000 keys this cuts a full collection from 33 ms to 2 ms.
@@ -86,7 +86,7 @@ def _spare_the_collector() -> None:
     gc.freeze()
 
 
-def _outlive_signals() -> None:
+def _ignore_signals() -> None:
     """Ignore termination signals, which the launcher blocked until now."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)

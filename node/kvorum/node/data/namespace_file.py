@@ -13,20 +13,20 @@ from typing import Final
 
 from kvorum.core.errors import InternalError
 from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.ipc.codec import Shape
+from kvorum.node.ipc.codec import Codec
 from kvorum.node.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.errors import disk_error
 
 _LOG: Final = logging.getLogger(__name__)
 _MAGIC: Final = b"KVN1"
-_SHAPE: Final = Shape(tuple[NamespaceRecord, ...])
+_SHAPE: Final = Codec(tuple[NamespaceRecord, ...])
 
 
 class NamespaceFile:
     """A checksummed file in the cold tier's directory, replaced on every change."""
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / "namespaces"
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "namespaces"
         self._saved: tuple[NamespaceRecord, ...] = ()
 
     def read(self) -> tuple[NamespaceRecord, ...]:

@@ -43,27 +43,27 @@ from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
     CloseSession,
     EndWrites,
-    FetchCold,
     GetStatus,
     OpenSession,
+    PromoteCold,
     SetBehind,
     SetDraining,
-    SetInformed,
     SetSlots,
-    Settle,
+    SetSynced,
+    SyncDeletes,
     TakeSnapshot,
 )
-from kvorum.node.ipc.server import Handlers, PortServer
+from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
-from kvorum.node.tiers.warm import Warming
+from kvorum.node.tiers.warm import WarmTier
 
 _LOG: Final = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 
-SETTLE_S: Final = 2.0
+SYNC_TIMEOUT_S: Final = 2.0
 """Timeout for making a delete durable."""
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 
@@ -82,7 +82,7 @@ class DataProcess:
         settings: DataSettings,
         arena: Arena,
         clock: Clock,
-        aside: socket.socket | None = None,
+        fd_socket: socket.socket | None = None,
     ) -> None:
         self._settings = settings
         engine = Engine(
@@ -95,8 +95,8 @@ class DataProcess:
         )
         kind = ReadThroughDriver if settings.cold_store else Driver
         self._driver = kind(engine, arena, clock)
-        self._driver.on_effect = self._carry_out
-        self._port: PortServer | None = None
+        self._driver.on_effect = self._apply_effect
+        self._ipc: IpcServer | None = None
         self._role = role_of(settings)
         self._sessions = Sessions(clock.now_ms)
         self._tiers = build_tiers(
@@ -107,12 +107,14 @@ class DataProcess:
             settings=TieringSettings(restore_after_s=settings.restore_after_s),
         )
         self._namespaces = NamespaceFile(Path(settings.cold_dir)) if settings.cold_dir else None
-        self._remembering = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._deletes = TombstoneLog(Path(settings.state_dir))
-        self._is_recalled = False
-        self._warming = Warming(self._driver, offload=settings.offload)
+        self._watermarks_restored = False
+        self._warm_tier = WarmTier(self._driver, offload=settings.offload)
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
-        self._handing = None if aside is None else StrongPutForwarder(aside, self._hand)
+        self._forwarder = (
+            None if fd_socket is None else StrongPutForwarder(fd_socket, self._forward)
+        )
         self._bulk = self._bulk_server(arena) if settings.bulk else None
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
@@ -125,7 +127,7 @@ class DataProcess:
         """
         try:
             endpoints = await self._start()
-            self._port = port = PortServer(self._driver, self._handlers())
+            self._ipc = port = IpcServer(self._driver, self._handlers())
             loop = asyncio.get_running_loop()
             await loop.create_unix_connection(lambda: port, sock=connection)
             port.answer(*boot, endpoints)
@@ -134,7 +136,7 @@ class DataProcess:
         finally:
             await self._close()
 
-    async def _work(self, port: PortServer) -> None:
+    async def _work(self, port: IpcServer) -> None:
         """Tick the engine until the IPC connection closes."""
         ticking = asyncio.ensure_future(self._tick())
         try:
@@ -150,8 +152,8 @@ class DataProcess:
         if self._tiers is not None:
             await self._tiers.start()
         self._deletes.open(self._driver.clock.now_ms())
-        self._recollect()
-        self._warming.start()
+        self._restore_namespaces()
+        self._warm_tier.start()
         self._scrubber.start()
         if self._bulk is None:
             return Endpoints()
@@ -164,7 +166,7 @@ class DataProcess:
         if self._bulk is not None:
             await self._bulk.close()
         await self._scrubber.close()
-        await self._warming.close()
+        await self._warm_tier.close()
         if self._tiers is not None:
             await self._tiers.close()
         self._deletes.close()
@@ -173,87 +175,91 @@ class DataProcess:
         sessions = self._sessions
         return {
             GetStatus: lambda _: self._status(),
-            FetchCold: self._fetch_cold,
+            PromoteCold: self._fetch_cold,
             TakeSnapshot: self._snapshot,
             Delete: self._delete,
-            OpenSession: lambda asked: sessions.open(asked.digest, asked.tenant, asked.expires_ms),
-            CloseSession: lambda asked: sessions.close(asked.digest),
-            SetDraining: lambda asked: setattr(self._role, "draining", asked.draining),
+            OpenSession: lambda request: sessions.open(
+                request.digest, request.tenant, request.expires_ms
+            ),
+            CloseSession: lambda request: sessions.close(request.digest),
+            SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
-            SetInformed: lambda _: setattr(self._role, "informed", True),
-            SetSlots: lambda asked: setattr(self._role, "shards", _owners(asked.slots)),
-            SetBehind: lambda asked: setattr(self._role, "behind_since_ms", asked.since_ms),
+            SetSynced: lambda _: setattr(self._role, "informed", True),
+            SetSlots: lambda request: setattr(self._role, "shards", _owners(request.slots)),
+            SetBehind: lambda request: setattr(self._role, "behind_since_ms", request.since_ms),
             ApplyNamespace: self._apply_namespace,
-            Settle: lambda _: self._settle(),
-            ForwardedPutResult: self._handed,
+            SyncDeletes: lambda _: self._sync_deletes(),
+            ForwardedPutResult: self._complete_forwarded,
         }
 
-    def _hand(self, told: ForwardedPut | int) -> None:
-        if self._port is not None:  # the bulk plane starts before the IPC server
-            self._port.hand(told)
+    def _forward(self, message: ForwardedPut | int) -> None:
+        if self._ipc is not None:  # the bulk plane starts before the IPC server
+            self._ipc.hand(message)
 
-    def _handed(self, told: ForwardedPutResult) -> None:
-        if self._handing is not None:
-            self._handing.complete(told)
+    def _complete_forwarded(self, message: ForwardedPutResult) -> None:
+        if self._forwarder is not None:
+            self._forwarder.complete(message)
 
-    async def _fetch_cold(self, asked: FetchCold) -> None:
+    async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:
-            await self._tiers.promote(asked.namespace, asked.keys)
+            await self._tiers.promote(request.namespace, request.keys)
 
-    def _snapshot(self, asked: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
+    def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
         """Open a snapshot for replication, promoting the block first if it is cold."""
-        found = self._driver.snapshot(asked.namespace, asked.key)
+        found = self._driver.snapshot(request.namespace, request.key)
         if found is not Miss.OFFLOADED or self._tiers is None:
             return found
-        return self._snapshot_of_cold(self._tiers, asked)
+        return self._snapshot_of_cold(self._tiers, request)
 
-    async def _snapshot_of_cold(self, tiers: Tiers, asked: TakeSnapshot) -> Snapshot | Miss:
-        await tiers.promote(asked.namespace, (asked.key,))
-        return self._driver.snapshot(asked.namespace, asked.key)
+    async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
+        await tiers.promote(request.namespace, (request.key,))
+        return self._driver.snapshot(request.namespace, request.key)
 
-    def _recollect(self) -> None:
+    def _restore_namespaces(self) -> None:
         """Apply the saved namespaces; the cold tier must already hold the directory lock."""
         for record in () if self._namespaces is None else self._namespaces.read():
             try:
                 self._driver.tell(ApplyNamespace(record))
-                self._recall(record.id)
+                self._restore_tombstones(record.id)
             except KvorumError as error:
                 _LOG.warning("cannot restore namespace: name=%s: %s", record.id.name, error)
 
-    def _apply_namespace(self, asked: ApplyNamespace) -> bool | Awaitable[bool]:
+    def _apply_namespace(self, request: ApplyNamespace) -> bool | Awaitable[bool]:
         """Apply a namespace immediately; with a cold tier, reply once it is saved."""
-        if self._port is None:
+        if self._ipc is None:
             raise InternalError("received a namespace before the IPC server started")
-        news = self._port.apply_namespace(asked)
-        self._recall(asked.record.id)
-        return news if self._namespaces is None else self._remember(asked, news=news)
+        changed = self._ipc.apply_namespace(request)
+        self._restore_tombstones(request.record.id)
+        return (
+            changed if self._namespaces is None else self._save_namespaces(request, changed=changed)
+        )
 
-    def _recall(self, name: NamespaceId) -> None:
+    def _restore_tombstones(self, name: NamespaceId) -> None:
         """Load a namespace's persisted tombstones into the engine."""
         record = self._driver.engine.namespace(name)
         if record is None or record.deleted or record.policy.tier != EVENTUAL:
             return
-        found = self._deletes.recall(record)
-        if found or not self._is_recalled:
-            forgotten = () if self._is_recalled else tuple(self._deletes.forgotten.items())
+        found = self._deletes.take_restored(record)
+        if found or not self._watermarks_restored:
+            forgotten = () if self._watermarks_restored else tuple(self._deletes.forgotten.items())
             self._driver.tell(RestoreTombstones(name, found, forgotten))
-            self._is_recalled = True
+            self._watermarks_restored = True
 
-    async def _remember(self, asked: ApplyNamespace, *, news: bool) -> bool:
+    async def _save_namespaces(self, request: ApplyNamespace, *, changed: bool) -> bool:
         """Save all namespaces; a failure raises only if the request was a deletion."""
         if self._namespaces is None:
-            return news
+            return changed
         try:
-            async with self._remembering:
+            async with self._save_lock:
                 records = self._driver.engine.namespaces()
                 await asyncio.to_thread(self._namespaces.write, records)
         except ColdStoreError as error:
-            if asked.record.deleted:
+            if request.record.deleted:
                 raise
             _LOG.warning("cannot save namespaces: %s", error)
-        return news
+        return changed
 
-    async def _settle(self) -> None:
+    async def _sync_deletes(self) -> None:
         """Wait until all deletes so far are durable.
 
         Raises:
@@ -261,51 +267,51 @@ class DataProcess:
             UnavailableError: the disk failed.
         """
         if self._tiers is not None:
-            await self._tiers.settle()
-        settling = asyncio.ensure_future(self._deletes.settle())
-        done, _ = await asyncio.wait({settling}, timeout=SETTLE_S)  # continues after a timeout
+            await self._tiers.sync()
+        syncing = asyncio.ensure_future(self._deletes.sync())
+        done, _ = await asyncio.wait({syncing}, timeout=SYNC_TIMEOUT_S)  # continues after a timeout
         if not done:
-            settling.add_done_callback(lambda late: late.exception())  # the next sync reports it
+            syncing.add_done_callback(lambda late: late.exception())  # the next sync reports it
             raise DeadlineError(
-                "timed out syncing a delete", field="state_dir", limit=f"{SETTLE_S} s"
+                "timed out syncing a delete", field="state_dir", limit=f"{SYNC_TIMEOUT_S} s"
             )
-        settling.result()
+        syncing.result()
 
-    def _delete(self, asked: Delete) -> tuple[int, ...] | Awaitable[tuple[int, ...]]:
+    def _delete(self, request: Delete) -> tuple[int, ...] | Awaitable[tuple[int, ...]]:
         """Delete immediately, preserving request order; reply once the delete is durable."""
-        gone = self._driver.tell(asked)
-        is_unsettled = self._tiers is not None and self._tiers.is_unsettled
-        if not is_unsettled and not self._deletes.is_unsettled:
+        gone = self._driver.tell(request)
+        needs_sync = self._tiers is not None and self._tiers.needs_sync
+        if not needs_sync and not self._deletes.needs_sync:
             return gone
-        return _after(self._settle(), gone)
+        return _after(self._sync_deletes(), gone)
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         if self._tiers is not None:
-            self._tiers.carry_out(effect)  # the remote tier needs deletes and overwrites too
+            self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
         if isinstance(effect, _TOMBSTONES):
-            self._note(effect)
+            self._log_tombstone(effect)
             if isinstance(effect, PersistTombstone):
                 return
         if isinstance(effect, DropCold):
             if self._tiers is None:
                 raise InternalError("received DropCold, but the node has no cold tier")
-        elif self._port is not None and self._settings.has_peers:
-            self._port.push(effect)  # earlier effects come only from the cold restore
+        elif self._ipc is not None and self._settings.has_peers:
+            self._ipc.push(effect)  # earlier effects come only from the cold restore
 
-    def _note(self, effect: ReplicateTombstone | PersistTombstone) -> None:
+    def _log_tombstone(self, effect: ReplicateTombstone | PersistTombstone) -> None:
         record = self._driver.engine.namespace(effect.namespace)
         if record is not None:
             now_ms = self._driver.clock.now_ms()
             one = Tombstone(effect.key, effect.slot, effect.clock, now_ms)
-            self._deletes.note(record, one)
+            self._deletes.append(record, one)
 
     def _status(self) -> EngineStatus:
         status = self._driver.engine.status()
-        counts = {"effects_lost": 0 if self._port is None else self._port.lost}
+        counts = {"effects_lost": 0 if self._ipc is None else self._ipc.lost}
         if self._bulk is not None:
             held = self._bulk.status().items()
             counts |= {f"bulk_{name}": count for name, count in held if isinstance(count, int)}
-        counts |= {f"warm_{name}": count for name, count in self._warming.status().items()}
+        counts |= {f"warm_{name}": count for name, count in self._warm_tier.status().items()}
         if self._tiers is not None:
             counts |= {f"cold_{name}": count for name, count in self._tiers.status().items()}
         return replace(status, counters={**status.counters, **counts})
@@ -318,7 +324,7 @@ class DataProcess:
         bulk = bulk_settings(self._settings, unix=is_sealed)
         promote = None if self._tiers is None else self._tiers.promote
         server = BulkServer(self._driver, arena, self._sessions, self._role, bulk, promote)
-        server.forwarder = self._handing
+        server.forwarder = self._forwarder
         return server
 
     async def _tick(self) -> None:

@@ -22,7 +22,7 @@ from kvorum.node.tiers.host import Tiers
 
 _LOG: Final = logging.getLogger(__name__)
 
-REST_S: Final = 1_800.0
+PASS_INTERVAL_S: Final = 1_800.0
 """Delay before the first pass and between passes."""
 STEP_BYTES: Final = 1 << 20
 """Bytes verified per event-loop turn, about 0.1 ms; a larger block takes one turn."""
@@ -33,7 +33,7 @@ class Scrubber:
     """Periodically verifies all blocks at `bytes_per_s`; 0 disables scrubbing."""
 
     def __init__(
-        self, driver: Driver, tiers: Tiers | None, bytes_per_s: int, rest_s: float = REST_S
+        self, driver: Driver, tiers: Tiers | None, bytes_per_s: int, rest_s: float = PASS_INTERVAL_S
     ) -> None:
         self._driver = driver
         self._tiers = tiers
@@ -53,7 +53,7 @@ class Scrubber:
         if self._task is not None:
             await self._task
 
-    async def pass_once(self) -> int:
+    async def run_pass(self) -> int:
         """Verify every block once and return how many were corrupt.
 
         Raises:
@@ -73,7 +73,7 @@ class Scrubber:
                 wrong += await self._tiers.scrub(scrub.copies)
             size = sum(part.size for parts in scrub.hot for part in parts)
             size += sum(sum(map(sum, copy.block.frame_sizes)) for copy in scrub.copies)
-            await self._rest(limiter.reserve(size, time.monotonic()))
+            await self._sleep(limiter.reserve(size, time.monotonic()))
             position = scrub.position
             if not position:
                 break
@@ -84,9 +84,9 @@ class Scrubber:
 
     async def _run(self) -> None:
         wait_s = self._rest_s
-        while not await self._rest(wait_s):
+        while not await self._sleep(wait_s):
             try:
-                wrong = await self.pass_once()
+                wrong = await self.run_pass()
             except KvorumError as error:
                 _LOG.info("scrub postponed: %s", error)
                 wait_s = _FAILED_S
@@ -95,7 +95,7 @@ class Scrubber:
                 _LOG.warning("scrub found corrupt blocks: count=%d", wrong)
             wait_s = self._rest_s
 
-    async def _rest(self, seconds: float) -> bool:
+    async def _sleep(self, seconds: float) -> bool:
         """Sleep until the timeout or `close`; return whether the scrubber is closing."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._closing.wait(), seconds)

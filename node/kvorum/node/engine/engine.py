@@ -228,7 +228,7 @@ class Engine:
             events.AbortRecode: self._recode.abort,
             reads.BeginScrub: self._scrub.begin,
             reads.EndScrub: self._scrub.end,
-            events.GetFilter: self._ask_filter,
+            events.GetFilter: self._get_filter,
             events.GetDigest: anti_entropy.digest,
             events.GetSketch: anti_entropy.outline,
             events.FindMissing: anti_entropy.compare,
@@ -245,17 +245,17 @@ class Engine:
 
     def _apply_namespace(self, event: events.ApplyNamespace) -> bool:
         state = self._state
-        news, ended = state.namespaces.apply(event.record)
+        changed, ended = state.namespaces.apply(event.record)
         if ended is not None:
             state.staging.end_namespace(ended)
             state.sweeper.add_deleted(ended)
-        elif news and (namespace := state.namespaces.find(event.record.id)) is not None:
+        elif changed and (namespace := state.namespaces.find(event.record.id)) is not None:
             state.sweeper.recheck(namespace)
-        return news
+        return changed
 
-    def _ask_filter(self, event: events.GetFilter) -> events.FilterView:
+    def _get_filter(self, event: events.GetFilter) -> events.FilterView:
         namespace = self._state.namespaces.get(event.namespace)
-        return self._filters.ask(namespace, event.version)
+        return self._filters.get(namespace, event.version)
 
     def _tick(self, _: events.Tick) -> None:
         state = self._state

@@ -19,7 +19,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
 from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
 from kvorum.node.groups.replica import AppliedIndex
-from kvorum.node.ipc.messages import SetInformed
+from kvorum.node.ipc.messages import SetSynced
 from kvorum.placement import SlotMap
 
 UPDATE_CHANGES_MAX: Final = 256
@@ -175,7 +175,7 @@ class ControlView:
             await self._delete_unseen()
             self._seen.clear()
         if not self.revision:
-            await self._driver.tell(SetInformed())
+            await self._driver.tell(SetSynced())
         self._applied.advance(update.revision)
 
     async def _apply_change(self, change: Change) -> None:

@@ -36,16 +36,16 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.handover import AREA, ForwardedPut
-from kvorum.node.ipc.codec import ERROR, Inbox, frame
+from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
+    CODECS,
     NUMBERS,
-    SHAPES,
-    Answer,
     GetStatus,
+    MessageKind,
     Ping,
     TakeSnapshot,
-    reply_shape,
-    request_shape,
+    reply_codec,
+    request_codec,
 )
 
 _Undo = Callable[[Any], "Iterable[Event[None]]"]
@@ -55,12 +55,12 @@ _LOG: Final = logging.getLogger(__name__)
 
 ENDED: Final = "data process exited"
 
-BEAT_S: Final = 1.0
+TICK_S: Final = 1.0
 
-CALL_BEATS: Final = 10
+CALL_TICKS: Final = 10
 """Ticks after which an unanswered request fails."""
 
-SILENT_BEATS: Final = 20
+SILENT_TICKS: Final = 20
 """Ticks without any message after which the data process counts as dead."""
 
 CALLS_MAX: Final = 8_192
@@ -70,7 +70,7 @@ QUEUED_BYTES_MAX: Final = 64 << 20
 """Limit on unsent request bytes."""
 
 
-class Areas:
+class StagingMappings:
     """Read-only mappings of the staging buffers that clients use for strong-tier writes.
 
     Each descriptor arrives on a separate socket before the first write that refers to it. A buffer
@@ -78,18 +78,18 @@ class Areas:
     """
 
     def __init__(self) -> None:
-        self._aside: socket.socket | None = None
+        self._fd_socket: socket.socket | None = None
         self._areas: dict[int, memoryview] = {}
 
-    def open(self, aside: socket.socket) -> None:
+    def open(self, fd_socket: socket.socket) -> None:
         """Set the socket that carries the descriptors."""
-        aside.setblocking(False)
-        self._aside = aside
+        fd_socket.setblocking(False)
+        self._fd_socket = fd_socket
 
     def close(self) -> None:
         """Close the socket and drop all mappings."""
-        if self._aside is not None:
-            self._aside.close()
+        if self._fd_socket is not None:
+            self._fd_socket.close()
         self._areas.clear()
 
     def find(self, number: int) -> memoryview:
@@ -103,15 +103,15 @@ class Areas:
         self._areas.pop(number, None)
 
     def _receive(self, wanted: int) -> None:
-        if self._aside is None:
+        if self._fd_socket is None:
             raise InternalError("descriptor socket is not open")
         try:
-            told, descriptors, _, _ = socket.recv_fds(self._aside, AREA.size, 1)
+            message, descriptors, _, _ = socket.recv_fds(self._fd_socket, AREA.size, 1)
         except BlockingIOError as error:
             raise InternalError(f"staging buffer {wanted} was not received") from error
         for descriptor in descriptors:
             try:
-                (number,) = AREA.unpack(told)
+                (number,) = AREA.unpack(message)
                 size = os.fstat(descriptor).st_size
                 mapping = mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
                 self._areas[number] = memoryview(mapping)
@@ -121,10 +121,10 @@ class Areas:
             raise InternalError(f"no descriptor received for staging buffer {wanted}")
 
 
-def undo(request: Event[Any], reply: object) -> Iterable[Event[None]]:
+def release_events(request: Event[Any], reply: object) -> Iterable[Event[None]]:
     """Return the events that release the grants in `reply`, if any."""
-    give_back = _GRANTING.get(type(request))
-    return () if give_back is None else give_back(reply)
+    release = _GRANTING.get(type(request))
+    return () if release is None else release(reply)
 
 
 def _replica(reply: object) -> Iterable[Event[None]]:
@@ -154,15 +154,15 @@ _GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
 class _Call:
     """An outstanding request."""
 
-    __slots__ = ("beat", "future", "number", "request")
+    __slots__ = ("future", "number", "request", "tick")
 
     def __init__(
-        self, request: Event[Any], number: int, future: asyncio.Future[Any], beat: int
+        self, request: Event[Any], number: int, future: asyncio.Future[Any], tick: int
     ) -> None:
         self.request = request
         self.number = number
         self.future = future
-        self.beat = beat
+        self.tick = tick
 
 
 class RemoteDriver(asyncio.Protocol):
@@ -178,19 +178,19 @@ class RemoteDriver(asyncio.Protocol):
 
     def __init__(self, arena: Arena, clock: Clock) -> None:
         self.clock = clock
-        self.on_effect: Callable[[Effect], None] = _refuse
+        self.on_effect: Callable[[Effect], None] = _unhandled
         self.on_lost: Callable[[int], None] = _note_lost
-        self.on_handover: Callable[[ForwardedPut], None] = _refuse
-        self.areas = Areas()
+        self.on_handover: Callable[[ForwardedPut], None] = _unhandled
+        self.areas = StagingMappings()
         self.closed = asyncio.Event()
         self._arena = arena
         self._transport: asyncio.Transport | None = None
-        self._inbox = Inbox()
+        self._inbox = FrameReader()
         self._calls: dict[int, _Call] = {}
         self._last = 0
         self._pinged = 0
-        self._beat = 0
-        self._heard = 0
+        self._tick = 0
+        self._last_message_tick = 0
         self._records: dict[NamespaceId, NamespaceRecord] = {}
         self._all_records: tuple[NamespaceRecord, ...] = ()
 
@@ -202,7 +202,7 @@ class RemoteDriver(asyncio.Protocol):
             OverloadedError: too many requests are outstanding.
             UnavailableError: the data process exited or timed out.
         """
-        reply: ReplyT = await self._reply(self._ask(event))
+        reply: ReplyT = await self._reply(self._request(event))
         return reply
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
@@ -216,7 +216,7 @@ class RemoteDriver(asyncio.Protocol):
             return []
         calls: list[_Call] = []
         replies: list[ReplyT | KvorumError] = []
-        self._require_room(len(events))
+        self._check_capacity(len(events))
         try:
             calls.extend(map(self._send, events))
             for call in calls:
@@ -237,7 +237,7 @@ class RemoteDriver(asyncio.Protocol):
         """Send an event without waiting; a rejection is logged as a bug."""
         if self._transport is not None:
             number = NUMBERS[type(event)]
-            self._transport.write(frame(number, 0, request_shape(number).encode(event)))
+            self._transport.write(frame(number, 0, request_codec(number).encode(event)))
 
     def view(self, extent: Extent) -> memoryview:
         """Return the bytes of an extent, without a copy."""
@@ -274,23 +274,23 @@ class RemoteDriver(asyncio.Protocol):
             UnavailableError: the data process exited or stopped responding.
         """
         while not await self._pause():
-            self._beat += 1
+            self._tick += 1
             for call in list(self._calls.values()):
-                if self._beat - call.beat <= CALL_BEATS:
+                if self._tick - call.tick <= CALL_TICKS:
                     break  # the remaining calls are newer
                 if not call.future.done():
                     call.future.set_exception(
-                        UnavailableError(f"data process did not respond within {CALL_BEATS} s")
+                        UnavailableError(f"data process did not respond within {CALL_TICKS} s")
                     )
-            if self._beat - self._heard > SILENT_BEATS:
-                raise UnavailableError(f"data process has been silent for {SILENT_BEATS} s")
+            if self._tick - self._last_message_tick > SILENT_TICKS:
+                raise UnavailableError(f"data process has been silent for {SILENT_TICKS} s")
             self._ping()
         raise UnavailableError(ENDED)
 
     async def _pause(self) -> bool:
         """Wait one tick; return whether the connection ended."""
         try:
-            async with asyncio.timeout(BEAT_S):
+            async with asyncio.timeout(TICK_S):
                 await self.closed.wait()
         except TimeoutError:
             return False
@@ -300,7 +300,7 @@ class RemoteDriver(asyncio.Protocol):
         """Keep one ping outstanding, so that a healthy data process is never silent."""
         if self._pinged in self._calls or self._transport is None:
             return
-        call = self._ask(Ping())
+        call = self._request(Ping())
         self._pinged = self._last
         call.future.cancel()
 
@@ -327,7 +327,7 @@ class RemoteDriver(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Dispatch messages from the data process."""
-        self._heard = self._beat
+        self._last_message_tick = self._tick
         try:
             for kind, identity, body in self._inbox.take(data):
                 self._take(kind, identity, body)
@@ -337,29 +337,29 @@ class RemoteDriver(asyncio.Protocol):
                 self._transport.abort()
 
     def _take(self, kind: int, identity: int, body: bytes) -> None:
-        if kind == Answer.REPLY:
+        if kind == MessageKind.REPLY:
             self._finish(identity, body)
-        elif kind == Answer.ERROR:
+        elif kind == MessageKind.ERROR:
             self._fail(identity, ERROR.decode(body))
         else:
-            value = SHAPES[Answer(kind)].decode(body)
-            if kind == Answer.NAMESPACE:
+            value = CODECS[MessageKind(kind)].decode(body)
+            if kind == MessageKind.NAMESPACE:
                 self._records[value.id] = value
                 self._all_records = tuple(self._records.values())
-            elif kind == Answer.LOST:
+            elif kind == MessageKind.LOST:
                 self.on_lost(value)
-            elif kind == Answer.HANDOVER:
+            elif kind == MessageKind.HANDOVER:
                 self.on_handover(value)
-            elif kind == Answer.AREA_GONE:
+            elif kind == MessageKind.AREA_GONE:
                 self.areas.forget(value)
             else:
                 self.on_effect(value)
 
     def _finish(self, identity: int, body: bytes) -> None:
         call = self._calls.pop(identity)
-        reply = reply_shape(call.number).decode(body)
+        reply = reply_codec(call.number).decode(body)
         if call.future.done():
-            self._give_back(call, reply)
+            self._release(call, reply)
         else:
             call.future.set_result(reply)
 
@@ -372,11 +372,11 @@ class RemoteDriver(asyncio.Protocol):
 
     # Requests
 
-    def _ask(self, request: Event[Any]) -> _Call:
-        self._require_room(1)
+    def _request(self, request: Event[Any]) -> _Call:
+        self._check_capacity(1)
         return self._send(request)
 
-    def _require_room(self, count: int) -> None:
+    def _check_capacity(self, count: int) -> None:
         """Raise `OverloadedError` unless `count` more requests may be sent."""
         queued = 0 if self._transport is None else self._transport.get_write_buffer_size()
         if len(self._calls) + count > CALLS_MAX or queued > QUEUED_BYTES_MAX:
@@ -391,10 +391,10 @@ class RemoteDriver(asyncio.Protocol):
         if transport is None:
             raise UnavailableError(ENDED)
         number = NUMBERS[type(request)]
-        message = frame(number, self._last + 1, request_shape(number).encode(request))
+        message = frame(number, self._last + 1, request_codec(number).encode(request))
         self._last += 1
         future = asyncio.get_running_loop().create_future()
-        call = self._calls[self._last] = _Call(request, number, future, self._beat)
+        call = self._calls[self._last] = _Call(request, number, future, self._tick)
         transport.write(message)
         return call
 
@@ -411,14 +411,14 @@ class RemoteDriver(asyncio.Protocol):
         if not future.done():
             future.cancel()  # `_finish` releases the grants
         elif not future.cancelled() and future.exception() is None:
-            self._give_back(call, future.result())
+            self._release(call, future.result())
 
-    def _give_back(self, call: _Call, reply: object) -> None:
-        for event in undo(call.request, reply):
+    def _release(self, call: _Call, reply: object) -> None:
+        for event in release_events(call.request, reply):
             self.post(event)
 
 
-def _refuse(effect: Effect | ForwardedPut) -> None:
+def _unhandled(effect: Effect | ForwardedPut) -> None:
     raise InternalError(f"no handler is set for {type(effect).__name__}")
 
 

@@ -23,7 +23,7 @@ import msgspec
 
 from kvorum.core.errors import ERROR_BY_CODE, ErrorCode, InternalError, KvorumError, TooLargeError
 
-_Turn: TypeAlias = "Callable[[Any], Any]"
+_Convert: TypeAlias = "Callable[[Any], Any]"
 
 _NONE: Final = type(None)
 _UNIONS: Final = (typing.Union, types.UnionType)
@@ -37,12 +37,12 @@ BODY_BYTES_MAX: Final = 64 << 20
 class _Coder(NamedTuple):
     """Converts a value to and from a form that msgspec supports; `native` if none is needed."""
 
-    plain: _Turn
-    value: _Turn
+    plain: _Convert
+    value: _Convert
     native: bool = False
 
 
-class Shape:
+class Codec:
     """Encodes and decodes values of one type; raises `TypeError` for an unsupported type."""
 
     def __init__(self, kind: object) -> None:
@@ -129,7 +129,7 @@ def _fields(
 def _union(kind: object, args: Sequence[object]) -> _Coder:
     """Tag each value with the index of its alternative, unless the union is a plain optional."""
     coders = [_coder(one) for one in args]
-    if all(coder.native for coder in coders) and _is_told_apart(kind):
+    if all(coder.native for coder in coders) and _is_distinguishable(kind):
         return _native(kind)
     some = [coder for one, coder in zip(args, coders, strict=True) if one is not _NONE]
     if len(some) == 1:
@@ -151,7 +151,7 @@ def _union(kind: object, args: Sequence[object]) -> _Coder:
     return _Coder(tagged, lambda pair: coders[pair[0]].value(pair[1]))
 
 
-def _is_told_apart(kind: object) -> bool:
+def _is_distinguishable(kind: object) -> bool:
     """Return whether msgspec can distinguish a union's alternatives without a tag."""
     try:
         msgspec.msgpack.Decoder(kind)
@@ -177,7 +177,7 @@ def _error(plain: Sequence[Any]) -> KvorumError:
     return known(message, field=field, limit=limit, hint=hint, retry_after_s=retry_after_s)
 
 
-ERROR: Final = Shape(KvorumError)
+ERROR: Final = Codec(KvorumError)
 """The codec of error replies."""
 
 
@@ -216,7 +216,7 @@ def _receive(connection: socket.socket, size: int) -> bytes:
     return bytes(data)
 
 
-class Inbox:
+class FrameReader:
     """Splits a byte stream into messages."""
 
     def __init__(self) -> None:

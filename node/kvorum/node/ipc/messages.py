@@ -21,7 +21,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.handover import ForwardedPut, ForwardedPutResult
-from kvorum.node.ipc.codec import Shape, reply_type
+from kvorum.node.ipc.codec import Codec, reply_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class TakeSnapshot(Event[Snapshot | Miss]):
 
 
 @dataclass(frozen=True, slots=True)
-class FetchCold(Event[None]):
+class PromoteCold(Event[None]):
     """Promote cold blocks into the arena, as far as they fit."""
 
     namespace: NamespaceId
@@ -74,7 +74,7 @@ class CloseSession(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class Settle(Event[None]):
+class SyncDeletes(Event[None]):
     """Reply once all deletes so far are durable."""
 
 
@@ -91,7 +91,7 @@ class EndWrites(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class SetInformed(Event[None]):
+class SetSynced(Event[None]):
     """Mark the namespaces as synchronised, which makes "namespace not found" final."""
 
 
@@ -109,7 +109,7 @@ class SetSlots(Event[None]):
     slots: tuple[tuple[int, int], ...]
 
 
-class Answer(enum.IntEnum):
+class MessageKind(enum.IntEnum):
     """Kinds of messages from the data process."""
 
     REPLY = 0
@@ -128,15 +128,15 @@ class Answer(enum.IntEnum):
     SEGMENT_EVICTED = 9
 
 
-SHAPES: Final = {
-    Answer.REPLICATE: Shape(Replicate),
-    Answer.TOMBSTONE: Shape(ReplicateTombstone),
-    Answer.REFETCH: Shape(Refetch),
-    Answer.SEGMENT_EVICTED: Shape(SegmentEvicted),
-    Answer.HANDOVER: Shape(ForwardedPut),
-    Answer.AREA_GONE: Shape(int),
-    Answer.LOST: Shape(int),
-    Answer.NAMESPACE: Shape(NamespaceRecord),
+CODECS: Final = {
+    MessageKind.REPLICATE: Codec(Replicate),
+    MessageKind.TOMBSTONE: Codec(ReplicateTombstone),
+    MessageKind.REFETCH: Codec(Refetch),
+    MessageKind.SEGMENT_EVICTED: Codec(SegmentEvicted),
+    MessageKind.HANDOVER: Codec(ForwardedPut),
+    MessageKind.AREA_GONE: Codec(int),
+    MessageKind.LOST: Codec(int),
+    MessageKind.NAMESPACE: Codec(NamespaceRecord),
 }
 """Codecs of the messages that are not replies."""
 
@@ -145,14 +145,14 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     Ping,
     GetStatus,
     TakeSnapshot,
-    FetchCold,
+    PromoteCold,
     OpenSession,
     CloseSession,
     SetDraining,
     EndWrites,
-    Settle,
+    SyncDeletes,
     SetBehind,
-    SetInformed,
+    SetSynced,
     SetSlots,
     ForwardedPutResult,
 )
@@ -172,12 +172,12 @@ NUMBERS: Final = {request: number for number, request in enumerate(REQUESTS)}
 
 
 @cache
-def request_shape(number: int) -> Shape:
+def request_codec(number: int) -> Codec:
     """Return the codec of a request type."""
-    return Shape(REQUESTS[number])
+    return Codec(REQUESTS[number])
 
 
 @cache
-def reply_shape(number: int) -> Shape:
+def reply_codec(number: int) -> Codec:
     """Return the codec of a request type's replies."""
-    return Shape(reply_type(REQUESTS[number]))
+    return Codec(reply_type(REQUESTS[number]))

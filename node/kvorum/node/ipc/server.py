@@ -25,45 +25,45 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
 )
 from kvorum.node.handover import ForwardedPut
-from kvorum.node.ipc.codec import ERROR, Inbox, frame
+from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
+    CODECS,
     REQUESTS,
-    SHAPES,
-    Answer,
+    MessageKind,
     Ping,
     TakeSnapshot,
-    reply_shape,
-    request_shape,
+    reply_codec,
+    request_codec,
 )
 
 Handlers: TypeAlias = "Mapping[type[Event[Any]], Callable[[Any], object]]"
 """Handlers by request class; each returns the reply or an awaitable of it."""
 
-_Carried: TypeAlias = "Replicate | ReplicateTombstone | Refetch | SegmentEvicted"
+_SentEffect: TypeAlias = "Replicate | ReplicateTombstone | Refetch | SegmentEvicted"
 
 _LOG: Final = logging.getLogger(__name__)
 
-_KINDS: Final[Mapping[type[_Carried], Answer]] = {
-    Replicate: Answer.REPLICATE,
-    ReplicateTombstone: Answer.TOMBSTONE,
-    Refetch: Answer.REFETCH,
-    SegmentEvicted: Answer.SEGMENT_EVICTED,
+_KINDS: Final[Mapping[type[_SentEffect], MessageKind]] = {
+    Replicate: MessageKind.REPLICATE,
+    ReplicateTombstone: MessageKind.TOMBSTONE,
+    Refetch: MessageKind.REFETCH,
+    SegmentEvicted: MessageKind.SEGMENT_EVICTED,
 }
 
 EFFECTS_MAX: Final = 65_536
 """Effects queued under backpressure."""
 
-GATHER_MS: Final = 2
+BATCH_MS: Final = 2
 """How long effects are batched; a wake-up per effect would make small writes 50 % costlier."""
 
-GATHER_MAX: Final = 64
+BATCH_MAX: Final = 64
 """Effects per batch."""
 
 _UNSENT_BYTES: Final = 4 << 20
 """Unsent bytes at which backpressure starts."""
 
 
-class PortServer(asyncio.Protocol):
+class IpcServer(asyncio.Protocol):
     """Serves the control process's requests with `handlers`, or with the engine by default.
 
     Attributes:
@@ -77,20 +77,20 @@ class PortServer(asyncio.Protocol):
         self._driver = driver
         self._handlers: dict[type[Event[Any]], Callable[[Any], object]] = {
             Ping: lambda _: None,
-            TakeSnapshot: lambda asked: driver.snapshot(asked.namespace, asked.key),
+            TakeSnapshot: lambda request: driver.snapshot(request.namespace, request.key),
             ApplyNamespace: self.apply_namespace,
             **handlers,
         }
         self._transport: asyncio.WriteTransport | None = None
-        self._inbox = Inbox()
-        self._out: list[bytes | _Carried] = []
-        self._taking = False
+        self._inbox = FrameReader()
+        self._out: list[bytes | _SentEffect] = []
+        self._receiving = False
         self._paused = False
         self._waiting: deque[bytes] = deque()
-        self._lost_unsaid = 0
+        self._lost_unreported = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def push(self, effect: _Carried) -> None:
+    def push(self, effect: _SentEffect) -> None:
         """Send an engine effect to the control process."""
         if not self._paused:
             self._send_soon(effect)
@@ -98,17 +98,17 @@ class PortServer(asyncio.Protocol):
         if len(self._waiting) >= EFFECTS_MAX:
             self._waiting.popleft()
             self.lost += 1
-            self._lost_unsaid += 1
+            self._lost_unreported += 1
         self._waiting.append(_packed(effect))
 
     def hand(self, told: ForwardedPut | int) -> None:
         """Forward a strong-tier write, or the id of a closed staging buffer."""
-        kind = Answer.HANDOVER if isinstance(told, ForwardedPut) else Answer.AREA_GONE
-        self._send(frame(kind, 0, SHAPES[kind].encode(told)))
+        kind = MessageKind.HANDOVER if isinstance(told, ForwardedPut) else MessageKind.AREA_GONE
+        self._send(frame(kind, 0, CODECS[kind].encode(told)))
 
     def answer(self, number: int, identity: int, reply: object) -> None:
         """Reply to the request with id `identity` and type `number`."""
-        self._send(frame(Answer.REPLY, identity, reply_shape(number).encode(reply)))
+        self._send(frame(MessageKind.REPLY, identity, reply_codec(number).encode(reply)))
 
     # asyncio.Protocol
 
@@ -134,28 +134,28 @@ class PortServer(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Send the queued effects."""
         self._paused = False
-        if self._lost_unsaid:
-            lost, self._lost_unsaid = self._lost_unsaid, 0
+        if self._lost_unreported:
+            lost, self._lost_unreported = self._lost_unreported, 0
             _LOG.warning("engine effects dropped: count=%d", lost)
-            self._send(frame(Answer.LOST, 0, SHAPES[Answer.LOST].encode(lost)))
+            self._send(frame(MessageKind.LOST, 0, CODECS[MessageKind.LOST].encode(lost)))
         while self._waiting and not self._paused:
             self._send(self._waiting.popleft())
 
     def data_received(self, data: bytes) -> None:
         """Serve requests, and send all immediate replies in one write."""
-        self._taking = True
+        self._receiving = True
         try:
             for number, identity, body in self._inbox.take(data):
                 self._serve(number, identity, body)
         finally:
-            self._taking = False
+            self._receiving = False
             self._flush()
 
     # Requests
 
     def _serve(self, number: int, identity: int, body: bytes) -> None:
         try:
-            request = request_shape(number).decode(body)
+            request = request_codec(number).decode(body)
             handler = self._handlers.get(REQUESTS[number], self._driver.tell)
             reply = handler(request)
         except Exception as error:  # noqa: BLE001  # a bug must not stop the node
@@ -180,30 +180,30 @@ class PortServer(asyncio.Protocol):
         if not isinstance(error, KvorumError):
             _LOG.error("IPC request failed", exc_info=error)
             error = InternalError("internal error; see the node's log")
-        self._send(frame(Answer.ERROR, identity, ERROR.encode(error)))
+        self._send(frame(MessageKind.ERROR, identity, ERROR.encode(error)))
 
     def apply_namespace(self, event: ApplyNamespace) -> bool:
         """Apply a namespace record, and send it to the control process if it changed."""
-        news = self._driver.tell(event)
+        changed = self._driver.tell(event)
         record = self._driver.engine.namespace(event.record.id)
-        if news and record is not None:
+        if changed and record is not None:
             self._send_namespace(record)
-        return news
+        return changed
 
     def _send_namespace(self, record: NamespaceRecord) -> None:
-        self._send(frame(Answer.NAMESPACE, 0, SHAPES[Answer.NAMESPACE].encode(record)))
+        self._send(frame(MessageKind.NAMESPACE, 0, CODECS[MessageKind.NAMESPACE].encode(record)))
 
     def _send(self, message: bytes) -> None:
         self._out.append(message)
-        if not self._taking:
+        if not self._receiving:
             self._flush()
 
-    def _send_soon(self, effect: _Carried) -> None:
+    def _send_soon(self, effect: _SentEffect) -> None:
         """Batch an effect, deferring its encoding until after the client's response."""
-        if not self._out and not self._taking:
-            asyncio.get_running_loop().call_later(GATHER_MS / 1000, self._flush)
+        if not self._out and not self._receiving:
+            asyncio.get_running_loop().call_later(BATCH_MS / 1000, self._flush)
         self._out.append(effect)
-        if len(self._out) >= GATHER_MAX and not self._taking:
+        if len(self._out) >= BATCH_MAX and not self._receiving:
             self._flush()
 
     def _flush(self) -> None:
@@ -213,6 +213,6 @@ class PortServer(asyncio.Protocol):
             self._transport.write(packed[0] if len(packed) == 1 else b"".join(packed))
 
 
-def _packed(effect: _Carried) -> bytes:
+def _packed(effect: _SentEffect) -> bytes:
     kind = _KINDS[type(effect)]
-    return frame(kind, 0, SHAPES[kind].encode(effect))
+    return frame(kind, 0, CODECS[kind].encode(effect))

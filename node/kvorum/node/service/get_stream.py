@@ -29,7 +29,7 @@ from kvorum.node.engine.events import (
     PartSpan,
 )
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
-from kvorum.node.ipc.messages import FetchCold
+from kvorum.node.ipc.messages import PromoteCold
 from kvorum.node.service.proto_conversion import check_frame_range, miss_value
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
@@ -134,7 +134,7 @@ class GetStream:
     async def _promote(self, keys: tuple[bytes, ...]) -> None:
         """Promote cold blocks. Lack of room results in a miss, not an error."""
         try:
-            await self._driver.tell(FetchCold(self._namespace, keys))
+            await self._driver.tell(PromoteCold(self._namespace, keys))
         except OverloadedError as error:
             _LOG.debug("cold block promotion skipped: %s", error)
 

@@ -53,7 +53,7 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     slots_of,
 )
-from kvorum.node.ipc.messages import Settle
+from kvorum.node.ipc.messages import SyncDeletes
 from kvorum.node.replication.compression import WIRE_CODECS
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
@@ -219,7 +219,7 @@ class ReplicaStream:
             await self._begin_first(entries)
         await self._commit()
         if self._has_deleted:  # deletes must be durable before they are acknowledged
-            await self._driver.tell(Settle())
+            await self._driver.tell(SyncDeletes())
             self._has_deleted = False
 
     def abort(self) -> None:

@@ -36,11 +36,11 @@ from kvorum.node.engine.events import (
     RestoreColdBatch,
 )
 from kvorum.node.engine.handlers.reads import ColdCopy
-from kvorum.node.tiers.cold.demotion import Copying
-from kvorum.node.tiers.cold.promotion import Promotion
+from kvorum.node.tiers.cold.demotion import Demoter
+from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.remote.factory import open_store
-from kvorum.node.tiers.remote.write_behind import Persistence
+from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings, TieringSettings
 
 ReplyT = TypeVar("ReplyT")
@@ -80,18 +80,18 @@ class Tiers:
         driver: Driver,
         segments: SegmentSettings,
         settings: TieringSettings,
-        remote: Callable[[SegmentStore], Persistence] | None = None,
+        remote: Callable[[SegmentStore], RemoteTier] | None = None,
     ) -> None:
         self._driver = driver
         self._settings = settings
         self._store = SegmentStore(segments, driver.clock.now_ms, self._lose)
-        self._promotion = Promotion(driver, self._store, settings)
-        self._copying = Copying(driver, self._store, settings)
-        self._persistence = None if remote is None else remote(self._store)
-        if self._persistence is not None:
-            self._copying.on_copied = self._persistence.put_soon
+        self._promoter = Promoter(driver, self._store, settings)
+        self._demoter = Demoter(driver, self._store, settings)
+        self._remote = None if remote is None else remote(self._store)
+        if self._remote is not None:
+            self._demoter.on_copied = self._remote.put_soon
             if isinstance(driver, ReadThroughDriver):
-                driver.on_missed = self._persistence.recall_soon
+                driver.on_missed = self._remote.recall_soon
         self._known: set[NamespaceId] = set()
         self._records: tuple[NamespaceRecord, ...] = ()
         self._restore_from_s = 0.0
@@ -105,15 +105,15 @@ class Tiers:
             InvalidArgumentError: the directory is unusable.
         """
         await self._store.start()
-        if self._persistence is not None:
-            self._persistence.start()
+        if self._remote is not None:
+            self._remote.start()
         loop = asyncio.get_running_loop()
         self._restore_from_s = loop.time() + self._settings.restore_after_s
         self._task = loop.create_task(self._run(), name="tiers")
 
     async def promote(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
         """Read cold blocks back into the arena; see `Promoter.promote`."""
-        await self._promotion.promote(namespace, keys)
+        await self._promoter.promote(namespace, keys)
 
     async def scrub(self, copies: Sequence[ColdCopy]) -> int:
         """Verify cold copies and drop those that fail; return how many were corrupt."""
@@ -127,26 +127,26 @@ class Tiers:
                 wrong += is_corrupt
         return wrong
 
-    def carry_out(self, effect: Effect) -> None:
+    def apply_effect(self, effect: Effect) -> None:
         """Delete the cold or remote copies that an engine effect makes obsolete."""
         if isinstance(effect, DropCold):
             self._store.drop(effect.handle)
-        elif self._persistence is not None and (
+        elif self._remote is not None and (
             isinstance(effect, ReplicateTombstone)
             or (isinstance(effect, Replicate) and effect.overwrite)
         ):
-            self._persistence.delete_soon(effect.namespace, effect.key)
+            self._remote.delete_soon(effect.namespace, effect.key)
 
     @property
-    def is_unsettled(self) -> bool:
+    def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped copy."""
-        return self._store.is_unsettled
+        return self._store.needs_sync
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Wait until all drops so far are durable; raise `DeadlineError` after `settle_s_max`."""
         limit_s = self._settings.settle_s_max
-        settling = asyncio.ensure_future(self._store.settle())
-        done, _ = await asyncio.wait({settling}, timeout=limit_s)  # continues after a timeout
+        syncing = asyncio.ensure_future(self._store.sync())
+        done, _ = await asyncio.wait({syncing}, timeout=limit_s)  # continues after a timeout
         if not done:
             raise DeadlineError(
                 "timed out syncing a delete to the cold tier",
@@ -163,12 +163,12 @@ class Tiers:
             "file_bytes": catalog.file_bytes,
             "live_bytes": catalog.live_bytes,
             **asdict(self._store.counters),
-            **{f"promotion_{name}": n for name, n in asdict(self._promotion.counters).items()},
-            **{f"demotion_{name}": n for name, n in asdict(self._copying.counters).items()},
+            **{f"promotion_{name}": n for name, n in asdict(self._promoter.counters).items()},
+            **{f"demotion_{name}": n for name, n in asdict(self._demoter.counters).items()},
             **(
                 {}
-                if self._persistence is None
-                else {f"remote_{n}": c for n, c in asdict(self._persistence.counters).items()}
+                if self._remote is None
+                else {f"remote_{n}": c for n, c in asdict(self._remote.counters).items()}
             ),
         }
 
@@ -185,13 +185,13 @@ class Tiers:
         begun_s = loop.time()
         deadline_s, round_s = begun_s + self._settings.drain_s, 0.0
         try:
-            while begun_s + round_s < deadline_s and await self._copying.run_once(is_forced=True):
+            while begun_s + round_s < deadline_s and await self._demoter.run_once(is_forced=True):
                 round_s, begun_s = loop.time() - begun_s, loop.time()
         except KvorumError as error:
             _LOG.warning("final demotion failed: %s", error)
-        await self._promotion.close()
-        if self._persistence is not None:
-            await self._persistence.close()
+        await self._promoter.close()
+        if self._remote is not None:
+            await self._remote.close()
         await self._store.close()
 
     def _lose(self, handles: Sequence[int]) -> None:
@@ -200,9 +200,9 @@ class Tiers:
     async def _run(self) -> None:
         idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
-            await self._adopt()
+            await self._restore_known()
             try:
-                copied = await self._copying.run_once()
+                copied = await self._demoter.run_once()
                 if copied:
                     idle.reset()
                 wait_s = 0.0 if copied else idle.next_s()
@@ -212,7 +212,7 @@ class Tiers:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._closing.wait(), wait_s)
 
-    async def _adopt(self) -> None:
+    async def _restore_known(self) -> None:
         """Restore the blocks of newly known namespaces, and purge deleted ones remotely."""
         records = self._driver.engine.namespaces()
         is_early = asyncio.get_running_loop().time() < self._restore_from_s
@@ -221,8 +221,8 @@ class Tiers:
         self._records = records
         known = {record.id for record in records}
         for record in records:
-            if record.deleted and self._persistence is not None:
-                self._persistence.purge_soon(record.id)
+            if record.deleted and self._remote is not None:
+                self._remote.purge_soon(record.id)
         if known != self._known:
             self._known = known
             await self._store.restore(self._offer)
@@ -251,8 +251,8 @@ def build_tiers(
     """
     if not cold_dir:
         return None
-    folder = Path(cold_dir)
-    segments = SegmentSettings(folder=folder, bytes_max=cold_bytes_max)
+    directory = Path(cold_dir)
+    segments = SegmentSettings(directory=directory, bytes_max=cold_bytes_max)
     if not cold_store:
         return Tiers(driver, segments, settings or TieringSettings())
     bounds = RemoteSettings()
@@ -261,5 +261,5 @@ def build_tiers(
         driver,
         segments,
         settings or TieringSettings(),
-        lambda local: Persistence(driver, local, store, bounds, folder),
+        lambda local: RemoteTier(driver, local, store, bounds, directory),
     )

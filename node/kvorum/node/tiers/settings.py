@@ -21,7 +21,7 @@ class SegmentSettings:
     """Settings of the cold tier's segment store.
 
     Attributes:
-        folder: directory of the segment files, exclusive to one node; created if absent.
+        directory: location of the segment files, exclusive to one node; created if absent.
         bytes_max: hard limit on the total file size.
         segment_bytes: size at which a file is closed. 0 means 1/16 of `bytes_max`, between 1 and 64
             MiB, or more if that would exceed 2,048 files. A larger block gets its own file.
@@ -36,7 +36,7 @@ class SegmentSettings:
         is_direct: whether to use `O_DIRECT` where the file system supports it.
     """
 
-    folder: Path
+    directory: Path
     bytes_max: int
     segment_bytes: int = 0
     index_bytes_max: int = 8 * _MIB

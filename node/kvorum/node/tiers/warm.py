@@ -35,7 +35,7 @@ from kvorum.node.tiers.settings import invalid_setting
 
 if TYPE_CHECKING:
     from kvorum.core.codecs import FrameShape
-    from kvorum.node.tiers.warm_codec import Encoded
+    from kvorum.node.tiers.warm_codec import EncodedBlock
 
 _MIB: Final = 1 << 20
 _LOG: Final = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ _IDLE_S_MAX: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WarmthSettings:
+class WarmSettings:
     """Settings of the warm tier.
 
     Attributes:
@@ -86,10 +86,10 @@ class WarmthSettings:
             raise invalid_setting("rest", self.rest, "0 to 100")
 
 
-class Pressure:
+class MemoryPressure:
     """Decides, with hysteresis, whether the arena is full enough to encode."""
 
-    def __init__(self, settings: WarmthSettings) -> None:
+    def __init__(self, settings: WarmSettings) -> None:
         self._settings = settings
         self.is_on = False
 
@@ -100,31 +100,31 @@ class Pressure:
         return self.is_on
 
 
-class Gain:
+class SavingsTracker:
     """Measures one namespace's compression savings and pauses it if they are too small."""
 
-    def __init__(self, settings: WarmthSettings) -> None:
+    def __init__(self, settings: WarmSettings) -> None:
         self._settings = settings
         self._raw_bytes = 0
         self._saved_bytes = 0
-        self._resting_until_s = 0.0
+        self._paused_until_s = 0.0
 
-    def is_worth(self, now_s: float) -> bool:
+    def is_enabled(self, now_s: float) -> bool:
         """Return whether to encode more."""
-        return now_s >= self._resting_until_s
+        return now_s >= self._paused_until_s
 
     def saves(self, raw_bytes: int, encoded_bytes: int) -> bool:
         """Return whether encoding saved enough to keep the encoded block."""
         return encoded_bytes <= raw_bytes * (1.0 - self._settings.gain_min)
 
-    def note(self, now_s: float, raw_bytes: int, encoded_bytes: int) -> None:
+    def record(self, now_s: float, raw_bytes: int, encoded_bytes: int) -> None:
         """Record a block's sizes, and re-evaluate the namespace after each full sample."""
         self._raw_bytes += raw_bytes
         self._saved_bytes += max(raw_bytes - encoded_bytes, 0)
         if self._raw_bytes < self._settings.sample_bytes:
             return
         if self._saved_bytes < self._settings.gain_min * self._raw_bytes:
-            self._resting_until_s = now_s + self._settings.retry_s
+            self._paused_until_s = now_s + self._settings.retry_s
         self._raw_bytes = self._saved_bytes = 0
 
 
@@ -142,12 +142,12 @@ class WarmCounters:
 
 
 @dataclass(slots=True)
-class _Space:
+class _NamespaceState:
     shape: FrameShape
-    gain: Gain
+    gain: SavingsTracker
 
 
-class Warming:
+class WarmTier:
     """Runs the encoding rounds.
 
     `offload` names the zstd engine (see `docs/guides/offload.md`); `now_s` is a monotonic clock.
@@ -156,20 +156,20 @@ class Warming:
     def __init__(
         self,
         driver: Driver,
-        settings: WarmthSettings | None = None,
+        settings: WarmSettings | None = None,
         offload: str = "software",
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters = WarmCounters()
         self._driver = driver
-        self._settings = settings or WarmthSettings()
+        self._settings = settings or WarmSettings()
         self._now_s = now_s
-        self._pressure = Pressure(self._settings)
+        self._pressure = MemoryPressure(self._settings)
         self._records: tuple[NamespaceRecord, ...] = ()
-        self._spaces: dict[NamespaceId, _Space] = {}
-        self._coding: Any = None
+        self._spaces: dict[NamespaceId, _NamespaceState] = {}
+        self._encoder: Any = None
         self._offload = offload
-        self._step: Any = None
+        self._compressor: Any = None
         self._pool: ThreadPoolExecutor | None = None
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -185,20 +185,20 @@ class Warming:
             await self._task
         if self._pool is not None:
             self._pool.shutdown()
-        if self._step is not None:
-            self._step.close()
+        if self._compressor is not None:
+            self._compressor.close()
 
     def status(self) -> dict[str, int]:
         """Return the counters by name."""
-        step = {} if self._step is None else self._step.counts()
+        step = {} if self._compressor is None else self._compressor.counts()
         return {**asdict(self.counters), **{f"offload_{name}": n for name, n in step.items()}}
 
     async def run_once(self) -> int:
         """Run one round if the arena is full enough; return the number of blocks encoded."""
-        self._learn()
+        self._refresh_namespaces()
         now_s = self._now_s()
-        worth = [name for name, one in self._spaces.items() if one.gain.is_worth(now_s)]
-        if not worth or not self._is_pressed():
+        worth = [name for name, one in self._spaces.items() if one.gain.is_enabled(now_s)]
+        if not worth or not self._is_under_pressure():
             return 0
         settings = self._settings
         event = BeginRecode(worth, settings.round_bytes_max, settings.round_blocks_max)
@@ -210,13 +210,13 @@ class Warming:
                 some = [one for one in left if one.namespace == space]
                 for one, made in zip(some, await self._encode(space, some), strict=True):
                     left.remove(one)
-                    recoded += self._settle(one, made)
+                    recoded += self._commit(one, made)
         finally:
             for one in left:
                 self._driver.tell(AbortRecode(one.id))
         return recoded
 
-    def _learn(self) -> None:
+    def _refresh_namespaces(self) -> None:
         """Update the set of namespaces whose policy and layout allow encoding."""
         records = self._driver.engine.namespaces()
         if records == self._records:
@@ -226,34 +226,38 @@ class Warming:
         for record in records:
             if record.deleted or record.policy.codec not in _POLICIES:
                 continue
-            if self._coding is None:
+            if self._encoder is None:
                 # Imported lazily, because the codecs use memory that most nodes do not need.
-                self._coding = importlib.import_module("kvorum.node.tiers.warm_codec")
-                self._step = self._coding.step_of(self._offload)
-            shape = self._coding.shape_of(record.fingerprint)
+                self._encoder = importlib.import_module("kvorum.node.tiers.warm_codec")
+                self._compressor = self._encoder.new_compressor(self._offload)
+            shape = self._encoder.shape_of(record.fingerprint)
             if shape is not None:
                 old = known.get(record.id)
-                gain = old.gain if old is not None and old.shape == shape else Gain(self._settings)
-                self._spaces[record.id] = _Space(shape, gain)
+                gain = (
+                    old.gain
+                    if old is not None and old.shape == shape
+                    else SavingsTracker(self._settings)
+                )
+                self._spaces[record.id] = _NamespaceState(shape, gain)
 
-    def _is_pressed(self) -> bool:
+    def _is_under_pressure(self) -> bool:
         status = self._driver.engine.status()
         return self._pressure.update(status.used_bytes / status.arena_bytes)
 
     async def _encode(
         self, space: NamespaceId, blocks: Sequence[Recodable]
-    ) -> list[Encoded | KvorumError]:
+    ) -> list[EncodedBlock | KvorumError]:
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, thread_name_prefix="warm")
         views = [([self._driver.view(e) for e in one.extents], one.extents) for one in blocks]
         loop = asyncio.get_running_loop()
         shape = self._spaces[space].shape
-        made: list[Encoded | KvorumError] = await loop.run_in_executor(
-            self._pool, self._coding.encode_blocks, shape, views, self._step or None
+        made: list[EncodedBlock | KvorumError] = await loop.run_in_executor(
+            self._pool, self._encoder.encode_blocks, shape, views, self._compressor or None
         )
         return made
 
-    def _settle(self, one: Recodable, made: Encoded | KvorumError) -> int:
+    def _commit(self, one: Recodable, made: EncodedBlock | KvorumError) -> int:
         """Commit an encoded block if it saves enough; return 1 if so, else 0."""
         counters, gain = self.counters, self._spaces[one.namespace].gain
         raw_bytes = sum(extent.size for extent in one.extents)
@@ -261,12 +265,12 @@ class Warming:
             self._driver.tell(AbortRecode(one.id, is_futile=True))
             self._report(one, made)
             return 0
-        gain.note(self._now_s(), raw_bytes, made.size)
+        gain.record(self._now_s(), raw_bytes, made.size)
         if not gain.saves(raw_bytes, made.size):
             counters.futile_blocks += 1
             self._driver.tell(AbortRecode(one.id, is_futile=True))
             return 0
-        extents = self._driver.tell(StageRecode(one.id, made.parts, self._coding.CODEC))
+        extents = self._driver.tell(StageRecode(one.id, made.parts, self._encoder.CODEC))
         if extents is None:
             counters.outdated += 1
             self._driver.tell(AbortRecode(one.id))

@@ -18,7 +18,7 @@ from kvorum.offload import ZstdStep
 CODEC = Codec.LOSSLESS.value
 
 
-class Encoded(NamedTuple):
+class EncodedBlock(NamedTuple):
     """An encoded block: the metadata and the frames of each part."""
 
     parts: tuple[RecodedPart, ...]
@@ -38,7 +38,7 @@ def shape_of(fingerprint: Fingerprint) -> FrameShape | None:
         return None
 
 
-def step_of(engine: str) -> ZstdStep:
+def new_compressor(engine: str) -> ZstdStep:
     """Return the compressor for the codec's zstd step."""
     return ZstdStep(engine)
 
@@ -47,12 +47,12 @@ def encode_blocks(
     shape: FrameShape,
     blocks: Sequence[tuple[Sequence[memoryview], Sequence[Extent]]],
     compressor: Compressor | None = None,
-) -> list[Encoded | KvorumError]:
+) -> list[EncodedBlock | KvorumError]:
     """Encode blocks, each given as one view and one extent per part.
 
     The raw bytes are verified first, so that corrupt data never gets valid new checksums.
     """
-    made: list[Encoded | KvorumError] = []
+    made: list[EncodedBlock | KvorumError] = []
     for views, extents in blocks:
         try:
             made.append(_encode(shape, views, extents, compressor))
@@ -66,7 +66,7 @@ def _encode(
     views: Sequence[memoryview],
     extents: Sequence[Extent],
     compressor: Compressor | None,
-) -> Encoded:
+) -> EncodedBlock:
     parts, all_frames = [], []
     for view, extent in zip(views, extents, strict=True):
         check_part(view, extent.frame_sizes, extent.frame_crc32c)
@@ -79,4 +79,4 @@ def _encode(
         sums = frame_checksums(memoryview(b"".join(frames)), sizes)
         parts.append(RecodedPart(sizes, packed(sums)))
         all_frames.append(tuple(frames))
-    return Encoded(tuple(parts), tuple(all_frames))
+    return EncodedBlock(tuple(parts), tuple(all_frames))

@@ -15,7 +15,7 @@ from kvorum.node.bulk import strong_put
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.node.handover import ForwardedPut, ForwardedPutResult
-from kvorum.node.ipc.client import Areas
+from kvorum.node.ipc.client import StagingMappings
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import Client, Rig, item, refused, running
 from tests.unit.node.bulk.test_staging import committed, staged
@@ -30,7 +30,7 @@ class Control:
 
     def __init__(self) -> None:
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.areas = Areas()
+        self.areas = StagingMappings()
         self.areas.open(near)
         self.told: asyncio.Queue[ForwardedPut | int] = asyncio.Queue()
         self.forwarder = StrongPutForwarder(far, self.told.put_nowait)

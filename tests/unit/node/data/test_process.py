@@ -30,14 +30,16 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
 )
-from kvorum.node.ipc.messages import SetBehind, SetInformed
-from kvorum.node.ipc.server import PortServer
+from kvorum.node.ipc.messages import SetBehind, SetSynced
+from kvorum.node.ipc.server import IpcServer
 from kvorum.node.tiers.errors import ColdDiskError
 from tests.unit.node.ipc.connected import connected
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 
 
-def process_of(folder: Path, state: Path | None = None, *, has_peers: bool = True) -> DataProcess:
+def process_of(
+    directory: Path, state: Path | None = None, *, has_peers: bool = True
+) -> DataProcess:
     settings = DataSettings(
         name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1,
         map_digest=bytes(32), slots=((16_384, 0),),
@@ -45,7 +47,7 @@ def process_of(folder: Path, state: Path | None = None, *, has_peers: bool = Tru
         pinned_bytes_max=0, eviction="learned", bulk=False,
         bulk_host="127.0.0.1", bulk_port=0, unix_dir="", staging_bytes_max=MIB, tls_cert="",
         tls_key="", tls_ca="", tenants=(), share_arena_across_tenants=False, poll_s=0.0,
-        state_dir=str(state or folder / "state"), cold_dir=str(folder),
+        state_dir=str(state or directory / "state"), cold_dir=str(directory),
         cold_bytes_max=64 * MIB, restore_after_s=0.0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,
     )  # fmt: skip
@@ -60,10 +62,10 @@ async def test_a_delete_waits_for_its_tombstones(
     assert tiers is not None
     await tiers.start()
     process._deletes.open(0)
-    process._port = cast("PortServer", SimpleNamespace(push=lambda _: None))
+    process._ipc = cast("IpcServer", SimpleNamespace(push=lambda _: None))
     process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     asked = Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,))
-    assert process._deletes.is_unsettled  # a new file is not durable yet
+    assert process._deletes.needs_sync  # a new file is not durable yet
     assert await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked)) == (0,)
     assert process._deletes._unsynced == set()
     settled: list[str] = []
@@ -71,7 +73,7 @@ async def test_a_delete_waits_for_its_tombstones(
     async def settle() -> None:
         settled.append("yes")
 
-    monkeypatch.setattr(type(tiers), "is_unsettled", property(lambda _: True))
+    monkeypatch.setattr(type(tiers), "needs_sync", property(lambda _: True))
     monkeypatch.setattr(tiers, "settle", settle)
     answer = cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked))
     assert await answer == (0,)
@@ -126,7 +128,7 @@ async def test_a_deleted_block_stays_away_from_the_next_process(tmp_path: Path) 
     keys = [bytes([number]) * 64 for number in (2, 3, 4)]
     process = process_of(tmp_path)
     await process._start()
-    process._port = cast("PortServer", _Port(process))
+    process._ipc = cast("IpcServer", _Port(process))
     apply = process._handlers()[ApplyNamespace]
     await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
     asked = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
@@ -135,7 +137,7 @@ async def test_a_deleted_block_stays_away_from_the_next_process(tmp_path: Path) 
     process._driver.tell(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
     process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed: nothing ended
     await process._start()
-    process._port = cast("PortServer", _Port(process))
+    process._ipc = cast("IpcServer", _Port(process))
     apply = process._handlers()[ApplyNamespace]
     await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
     answers = [process._driver.tell(BeginReplica(block_of(key, clock - 9))) for key in keys]
@@ -146,7 +148,7 @@ async def test_a_deleted_block_stays_away_from_the_next_process(tmp_path: Path) 
 async def test_a_namespace_of_the_strong_tier_has_no_deletes_here(tmp_path: Path) -> None:
     process = process_of(tmp_path)
     await process._start()
-    process._port = cast("PortServer", _Port(process))
+    process._ipc = cast("IpcServer", _Port(process))
     record = NamespaceRecord(SPACE, OPAQUE, Policy(3, tier=2), 1)
     apply = process._handlers()[ApplyNamespace]
     assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
@@ -167,7 +169,7 @@ async def test_a_deleted_namespace_is_remembered_by_the_next_process(
     record = NamespaceRecord(SPACE, OPAQUE, Policy(1), 1, created=1 << 50)
     process = process_of(tmp_path)
     await process._start()
-    process._port = cast("PortServer", _Port(process))
+    process._ipc = cast("IpcServer", _Port(process))
     apply = process._handlers()[ApplyNamespace]
     assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
     gone = replace(record, revision=2, deleted=True)
@@ -176,12 +178,12 @@ async def test_a_deleted_namespace_is_remembered_by_the_next_process(
         with pytest.raises(ColdDiskError):
             await cast("Awaitable[bool]", apply(ApplyNamespace(gone)))
     assert not await cast("Awaitable[bool]", apply(ApplyNamespace(gone)))
-    await process._warming.close()
+    await process._warm_tier.close()
     await ended(process)
     process = process_of(tmp_path)
     await process._start()
     assert process._driver.engine.namespaces() == (gone,)
-    await process._warming.close()
+    await process._warm_tier.close()
     await ended(process)
 
 
@@ -193,8 +195,8 @@ async def test_a_process_is_informed_once_it_is_told(tmp_path: Path) -> None:
     process = process_of(tmp_path)
     handlers = process._handlers()
     assert not process._role.informed
-    async with connected({SetInformed: handlers[SetInformed]}) as port:
-        await port.driver.tell(SetInformed())
+    async with connected({SetSynced: handlers[SetSynced]}) as port:
+        await port.driver.tell(SetSynced())
     assert process._role.informed
 
 
@@ -212,7 +214,7 @@ async def test_the_lag_that_the_control_process_tells_is_in_the_role(tmp_path: P
 def test_a_deletion_is_passed_on_where_there_are_peers(tmp_path: Path, has_peers: bool) -> None:
     process = process_of(tmp_path, has_peers=has_peers)
     port = _Port(process)
-    process._port = cast("PortServer", port)
+    process._ipc = cast("IpcServer", port)
     process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     process._driver.tell(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))
     assert len(port.pushed) == has_peers

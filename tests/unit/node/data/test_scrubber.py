@@ -26,7 +26,7 @@ async def test_a_pass_looks_at_every_block(tmp_path: Path) -> None:
         shelves.put(number)
         await shelves.copied()
     scrubber = Scrubber(shelves.driver, shelves.tiers, FAST)
-    assert await scrubber.pass_once() == 0
+    assert await scrubber.run_pass() == 0
     status = shelves.driver.engine.status()
     assert status.counters["scrubbed_blocks"] == 70
     assert status.open_reads == 0
@@ -40,7 +40,7 @@ async def test_what_is_damaged_in_the_arena_is_read_from_its_copy(tmp_path: Path
         shelves.put(number)
     await shelves.copied()
     flip_in_arena(shelves, 3)
-    assert await Scrubber(shelves.driver, shelves.tiers, FAST).pass_once() == 1
+    assert await Scrubber(shelves.driver, shelves.tiers, FAST).run_pass() == 1
     assert isinstance(shelves.ask(3), Cold)
     assert [await shelves.get(number) for number in range(5)] == [
         payload(number, SIZE) for number in range(5)
@@ -54,7 +54,7 @@ async def test_what_is_damaged_on_disk_goes_and_is_asked_for_again(tmp_path: Pat
 
     def carry_out(effect: Effect) -> None:
         effects.append(effect)
-        shelves.tiers.carry_out(effect)
+        shelves.tiers.apply_effect(effect)
 
     shelves.driver.on_effect = carry_out
     for number in range(60):
@@ -68,7 +68,7 @@ async def test_what_is_damaged_on_disk_goes_and_is_asked_for_again(tmp_path: Pat
             with path.open("r+b") as file:
                 file.seek(data.index(wanted) + 7)
                 file.write(bytes([wanted[7] ^ 1]))
-    assert await Scrubber(shelves.driver, shelves.tiers, FAST).pass_once() == 1
+    assert await Scrubber(shelves.driver, shelves.tiers, FAST).run_pass() == 1
     assert shelves.ask(0) is Miss.CHECKSUM
     assert [one.key for one in effects if isinstance(one, Refetch)]
     assert isinstance(shelves.ask(1), Cold), "its neighbours stay"

@@ -24,16 +24,16 @@ def tombstone(number: int) -> Tombstone:
     return Tombstone(bytes([number]) * 64, number % 3, 1_000 + number, number)
 
 
-def opened(folder: Path, records_max: int = 4) -> TombstoneLog:
-    log = TombstoneLog(folder, records_max)
+def opened(directory: Path, records_max: int = 4) -> TombstoneLog:
+    log = TombstoneLog(directory, records_max)
     log.open(now_ms=9)
     return log
 
 
-def noted(folder: Path, *numbers: int) -> TombstoneLog:
-    log = opened(folder)
+def noted(directory: Path, *numbers: int) -> TombstoneLog:
+    log = opened(directory)
     for number in numbers:
-        log.note(RECORD, tombstone(number))
+        log.append(RECORD, tombstone(number))
     return log
 
 
@@ -41,20 +41,20 @@ def test_the_next_process_knows_each_delete_once(tmp_path: Path) -> None:
     noted(tmp_path, 1, 2)  # killed: it neither settles nor closes
     noted(tmp_path, 3).close()
     log = opened(tmp_path)
-    assert log.recall(replace(RECORD, created=8)) == []  # another namespace of that name
-    assert log.recall(replace(RECORD, revision=5)) == [tombstone(n) for n in (1, 2, 3)]
-    assert log.recall(RECORD) == []
+    assert log.take_restored(replace(RECORD, created=8)) == []  # another namespace of that name
+    assert log.take_restored(replace(RECORD, revision=5)) == [tombstone(n) for n in (1, 2, 3)]
+    assert log.take_restored(RECORD) == []
     assert log.forgotten == {}
 
 
 async def test_of_what_goes_the_latest_time_of_each_slot_stays(tmp_path: Path) -> None:
     log = noted(tmp_path, *range(14))
     assert len(list(tmp_path.iterdir())) == 4
-    await log.settle()
+    await log.sync()
     assert len(list(tmp_path.iterdir())) == 2
     for again in (log, opened(tmp_path)):
         assert again.forgotten == {0: 1_006, 1: 1_007, 2: 1_005}
-    assert again.recall(RECORD) == [tombstone(n) for n in range(8, 14)]
+    assert again.take_restored(RECORD) == [tombstone(n) for n in range(8, 14)]
 
 
 @pytest.mark.parametrize("left", [1, 50, RECORD_BYTES - 1])
@@ -64,7 +64,7 @@ def test_what_was_cut_off_is_cut_away(tmp_path: Path, left: int) -> None:
     os.truncate(path, RECORD_BYTES + left)
     noted(tmp_path, 3).close()
     log = opened(tmp_path)
-    assert log.recall(RECORD) == [tombstone(1), tombstone(3)]
+    assert log.take_restored(RECORD) == [tombstone(1), tombstone(3)]
     assert log.forgotten == {}
 
 
@@ -76,7 +76,7 @@ def test_after_damage_every_slot_is_in_doubt(tmp_path: Path) -> None:
     path.write_bytes(data)
     log = opened(tmp_path)
     assert log.forgotten == dict.fromkeys(range(limits.SLOTS), 9 << 16)
-    assert log.recall(RECORD) == [tombstone(1), tombstone(3)]
+    assert log.take_restored(RECORD) == [tombstone(1), tombstone(3)]
 
 
 async def test_a_sync_that_failed_is_made_good_in_another_file(
@@ -88,10 +88,10 @@ async def test_a_sync_that_failed_is_made_good_in_another_file(
         patch.setattr(os, "fsync", _fail)
         for _ in range(2):
             with pytest.raises(UnavailableError, match="EIO"):
-                await log.settle()
-            assert log.is_unsettled
-    await log.settle()
-    assert not log.is_unsettled
+                await log.sync()
+            assert log.needs_sync
+    await log.sync()
+    assert not log.needs_sync
     for path in sorted(tmp_path.iterdir())[:-1]:
         os.truncate(path, 0)
     assert opened(tmp_path).forgotten == {1: 1_001}
@@ -103,12 +103,12 @@ async def test_a_full_disk_is_no_reason_to_forget(
     log = noted(tmp_path, 1)
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", lambda _fd, data: len(data) - 1)
-        log.note(RECORD, tombstone(2))
+        log.append(RECORD, tombstone(2))
         with pytest.raises(UnavailableError, match="ENOSPC"):
-            await log.settle()
-    await log.settle()
+            await log.sync()
+    await log.sync()
     again = opened(tmp_path)
-    assert again.recall(RECORD) == [tombstone(1)]
+    assert again.take_restored(RECORD) == [tombstone(1)]
     assert again.forgotten == {2: 1_002}
 
 

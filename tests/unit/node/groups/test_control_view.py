@@ -29,7 +29,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, SetQuota
 from kvorum.node.groups import control_view
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
-from kvorum.node.ipc.messages import SetInformed
+from kvorum.node.ipc.messages import SetSynced
 from kvorum.placement import Batch, Member, SlotMap
 from tests.unit.node.stand import OPAQUE, Stand, stand
 
@@ -134,7 +134,7 @@ async def test_the_engine_is_told_once_all_that_there_was_is_known() -> None:
     tell = near.tell
 
     async def watched(event: Any) -> Any:  # any event has any reply
-        if isinstance(event, SetInformed):
+        if isinstance(event, SetSynced):
             known.append(len(follower.names()))
         return await tell(event)
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from kvorum.node.engine.events import Effect
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import GetStatus
-from kvorum.node.ipc.server import Handlers, PortServer
+from kvorum.node.ipc.server import Handlers, IpcServer
 from tests.unit.node.stand import Stand, stand
 
 
@@ -20,7 +20,7 @@ class Connected:
     """A stand, the port before it, and what came through."""
 
     made: Stand
-    server: PortServer
+    server: IpcServer
     driver: RemoteDriver
     effects: list[Effect] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
@@ -34,7 +34,7 @@ async def connected(handlers: Handlers | None = None) -> AsyncIterator[Connected
     loop = asyncio.get_running_loop()
     near, far = socket.socketpair()
     driver = RemoteDriver(made.arena, made.driver.clock)
-    server = PortServer(made.driver, own)
+    server = IpcServer(made.driver, own)
     one = Connected(made, server, driver)
     made.driver.on_effect = server.push  # type: ignore[assignment]  # the engine here has no tiers
     driver.on_effect = one.effects.append

@@ -37,7 +37,7 @@ from kvorum.node.engine.events import (
     WriteItem,
 )
 from kvorum.node.ipc import client, codec, server
-from kvorum.node.ipc.messages import FetchCold, Ping, TakeSnapshot
+from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
 from tests.unit.node.ipc.connected import Connected, connected
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
@@ -116,9 +116,9 @@ async def test_a_defect_is_a_typed_error_and_the_port_lives_on(
     def defect(_: object) -> None:
         raise ZeroDivisionError
 
-    async with connected({FetchCold: defect}) as one:
+    async with connected({PromoteCold: defect}) as one:
         with pytest.raises(InternalError):
-            await one.driver.tell(FetchCold(SPACE, ()))
+            await one.driver.tell(PromoteCold(SPACE, ()))
         await one.driver.tell(Ping())
     assert "ZeroDivisionError" in caplog.text
 
@@ -200,8 +200,8 @@ async def test_a_request_without_a_reply_fails_and_what_comes_late_is_given_back
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: a data process that does not read, beats that pass quickly."""
-    monkeypatch.setattr(client, "BEAT_S", 0.01)
-    monkeypatch.setattr(client, "SILENT_BEATS", 1_000_000)
+    monkeypatch.setattr(client, "TICK_S", 0.01)
+    monkeypatch.setattr(client, "SILENT_TICKS", 1_000_000)
     async with connected() as one:
         watching = asyncio.ensure_future(one.driver.watch())
         transport: Any = one.server._transport
@@ -214,7 +214,7 @@ async def test_a_request_without_a_reply_fails_and_what_comes_late_is_given_back
 
 
 async def test_a_silent_data_process_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "BEAT_S", 0.01)
+    monkeypatch.setattr(client, "TICK_S", 0.01)
     async with connected() as one:
         transport: Any = one.server._transport
         transport.pause_reading()
@@ -227,8 +227,8 @@ async def test_a_silent_data_process_is_given_up(monkeypatch: pytest.MonkeyPatch
 async def test_when_the_data_process_ends_all_who_wait_hear_it() -> None:
     async with connected() as one:
         never = asyncio.get_running_loop().create_future()
-        one.server._handlers[FetchCold] = lambda _: never
-        asking = asyncio.ensure_future(one.driver.tell(FetchCold(SPACE, ())))
+        one.server._handlers[PromoteCold] = lambda _: never
+        asking = asyncio.ensure_future(one.driver.tell(PromoteCold(SPACE, ())))
         watching = asyncio.ensure_future(one.driver.watch())
         await one.driver.tell(Ping())
         transport: Any = one.server._transport
@@ -251,13 +251,13 @@ async def test_effects_go_on_their_own_when_nothing_follows_and_at_once_when_the
         async with asyncio.timeout(10):
             while not one.effects:
                 await asyncio.sleep(0.001)
-        monkeypatch.setattr(server, "GATHER_MS", 1_000_000)
-        store_here(one, *range(2, 2 + server.GATHER_MAX))
+        monkeypatch.setattr(server, "BATCH_MS", 1_000_000)
+        store_here(one, *range(2, 2 + server.BATCH_MAX))
         async with asyncio.timeout(10):
-            while len(one.effects) <= server.GATHER_MAX:
+            while len(one.effects) <= server.BATCH_MAX:
                 await asyncio.sleep(0.001)
     assert [e.key for e in one.effects if isinstance(e, Replicate)] == [
-        key(number) for number in range(1, 2 + server.GATHER_MAX)
+        key(number) for number in range(1, 2 + server.BATCH_MAX)
     ]
 
 

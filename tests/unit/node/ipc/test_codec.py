@@ -9,8 +9,8 @@ from kvorum.core import errors
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine import events
 from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
-from kvorum.node.ipc.codec import ERROR, Shape, reply_type
-from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_shape, request_shape
+from kvorum.node.ipc.codec import ERROR, Codec, reply_type
+from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_codec, request_codec
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
 EXTENT = events.Extent(4_096, (5, 6), (7, 2**32 - 1), 3)
@@ -39,13 +39,13 @@ REPLIES = [
 
 @pytest.mark.parametrize("request_class", REQUESTS, ids=lambda one: one.__name__)
 def test_every_request_and_reply_can_travel(request_class: type) -> None:
-    request_shape(NUMBERS[request_class])
-    reply_shape(NUMBERS[request_class])
+    request_codec(NUMBERS[request_class])
+    reply_codec(NUMBERS[request_class])
 
 
 @pytest.mark.parametrize(("request_class", "reply"), REPLIES)
 def test_replies_come_out_as_they_went_in(request_class: type, reply: object) -> None:
-    shape = Shape(reply_type(request_class))
+    shape = Codec(reply_type(request_class))
     assert shape.decode(shape.encode(reply)) == reply
     assert type(shape.decode(shape.encode(reply))) is type(reply)
 
@@ -56,7 +56,7 @@ def test_an_event_comes_out_as_it_went_in() -> None:
         event = events.BeginWriteBatch(
             SPACE, OPAQUE.digest(), "writer", events.Condition.IF_GROUP, [item]
         )
-        shape = Shape(events.BeginWriteBatch)
+        shape = Codec(events.BeginWriteBatch)
         assert shape.decode(shape.encode(event)) == event
 
 
@@ -69,7 +69,7 @@ def test_an_event_comes_out_as_it_went_in() -> None:
     ],
 )
 def test_an_error_keeps_its_class_and_fields(error: KvorumError) -> None:
-    shape = Shape(reply_type(events.CommitReplica))
+    shape = Codec(reply_type(events.CommitReplica))
     for got in (ERROR.decode(ERROR.encode(error)), shape.decode(shape.encode(error))):
         assert type(got) is type(error)
         assert (str(got), got.retry_after_s) == (str(error), error.retry_after_s)
@@ -77,7 +77,7 @@ def test_an_error_keeps_its_class_and_fields(error: KvorumError) -> None:
 
 def test_an_error_beside_answers_is_told_from_them() -> None:
     answers = [events.WriteReply(Outcome.STAGED, 0, 1), errors.QuotaError("full")]
-    shape = Shape(reply_type(events.CommitWriteBatch))
+    shape = Codec(reply_type(events.CommitWriteBatch))
     got = shape.decode(shape.encode(answers))
     assert got[0] == answers[0]
     assert type(got[1]) is errors.QuotaError
@@ -86,4 +86,4 @@ def test_an_error_beside_answers_is_told_from_them() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([99, 1]), b"\x93\1\2\3"])
 def test_what_is_no_value_of_the_type_is_a_typed_error(data: bytes) -> None:
     with pytest.raises(errors.InternalError):
-        Shape(reply_type(events.CommitReplica)).decode(data)
+        Codec(reply_type(events.CommitReplica)).decode(data)

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import InternalError, TooLargeError
 from kvorum.node.ipc import codec
-from kvorum.node.ipc.codec import Inbox, frame, receive_frame
+from kvorum.node.ipc.codec import FrameReader, frame, receive_frame
 
 RANDOM = random.Random(5)
 MESSAGES = [(i, 2**63 + i, RANDOM.randbytes(size)) for i, size in enumerate((0, 1, 70_000, 13, 0))]
@@ -19,7 +19,7 @@ STREAM = b"".join(frame(*message) for message in MESSAGES)
 @pytest.mark.parametrize("seed", range(20))
 def test_messages_survive_every_cut(seed: int) -> None:
     """Method: pieces of random sizes, many of one byte."""
-    cuts, inbox, got, start = random.Random(seed), Inbox(), [], 0
+    cuts, inbox, got, start = random.Random(seed), FrameReader(), [], 0
     while start < len(STREAM):
         end = start + cuts.choice((1, 1, 2, 12, 13, 14, 5_000, 100_000))
         got += list(inbox.take(STREAM[start:end]))
@@ -47,4 +47,4 @@ def test_a_message_that_is_too_large_is_refused_at_both_ends(
         frame(1, 2, bytes(100))
     assert caught.value.limit == "99 bytes"
     with pytest.raises(InternalError):
-        list(Inbox().take(large))
+        list(FrameReader().take(large))

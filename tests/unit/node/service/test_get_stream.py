@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.engine.events import BeginPromote, CommitPromote, Miss, SetCold, Stat
-from kvorum.node.ipc.messages import FetchCold
+from kvorum.node.ipc.messages import PromoteCold
 from kvorum.node.service.get_stream import GetStream
 from kvorum.node.service.put_stream import PutStream
 from kvorum.v1 import cache_pb2
@@ -221,7 +221,7 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
     made = stand(memory=MIB)
     one = await cold(made)
 
-    def fetch(asked: FetchCold) -> None:
+    def fetch(asked: PromoteCold) -> None:
         assert (asked.namespace, asked.keys) == (SPACE, (one.block.key,))
         grant = made.driver.tell(BeginPromote(SPACE, one.block.key))
         assert grant is not None
@@ -236,7 +236,7 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
 async def test_a_block_that_stays_cold_is_a_miss() -> None:
     """Method: a cold tier that does nothing, and one that is too busy."""
 
-    def busy(_: FetchCold) -> None:
+    def busy(_: PromoteCold) -> None:
         raise OverloadedError("busy")
 
     made = stand(memory=MIB)

@@ -101,7 +101,7 @@ class Shop:
         return {one.group - 1 for one in self.offered.values()}
 
 
-async def open_shop(folder: Path, *, refuse: Sequence[int] = (), **settings: Any) -> Shop:
+async def open_shop(directory: Path, *, refuse: Sequence[int] = (), **settings: Any) -> Shop:
     """Open the folder as a node's start does; blocks of the numbers in `refuse` are not taken."""
     given = {"bytes_max": 64 * MIB, "segment_bytes": 4 * MIB, "compact_bytes_s": 0} | settings
     lost: list[int] = []
@@ -114,7 +114,7 @@ async def open_shop(folder: Path, *, refuse: Sequence[int] = (), **settings: Any
         offered.update((handle, one) for handle, one, is_taken in pairs if is_taken)
         return answers
 
-    store = SegmentStore(SegmentSettings(folder=folder, **given), lambda: 1, lost.extend)
+    store = SegmentStore(SegmentSettings(directory=directory, **given), lambda: 1, lost.extend)
     await store.start()
     await store.restore(offer)
     return Shop(store, offered, lost)

@@ -76,7 +76,7 @@ class LocalStore:
                 self._lose([found[0]])
         try:
             async with asyncio.timeout(timeout_s):
-                await self._store.settle()
+                await self._store.sync()
         except TimeoutError:
             return [_late() for _ in names]
         return [None for _ in names]

@@ -108,7 +108,7 @@ async def until(holds: Callable[[], bool]) -> None:
 
 
 async def open_shelves(
-    folder: Path,
+    directory: Path,
     *,
     memory: int = 4 * MIB,
     cold_bytes_max: int = 64 * MIB,
@@ -123,10 +123,10 @@ async def open_shelves(
     engine = Engine(EngineSettings(capacity_bytes=memory, eviction="radix-lru"))  # predictable
     driver = ReadThroughDriver(engine, arena, Clock(time))
     tiers = build_tiers(
-        driver, cold_dir=str(folder), cold_bytes_max=cold_bytes_max, settings=settings, **fields
+        driver, cold_dir=str(directory), cold_bytes_max=cold_bytes_max, settings=settings, **fields
     )
     assert tiers is not None
-    driver.on_effect = tiers.carry_out
+    driver.on_effect = tiers.apply_effect
     await tiers.start()
     record = NamespaceRecord(SPACE, OPAQUE, policy or Policy(2), created, created=created)
     driver.tell(ApplyNamespace(record))

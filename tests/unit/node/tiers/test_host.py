@@ -130,7 +130,7 @@ async def test_a_delete_is_durable_once_it_is_settled(
     settings = TieringSettings(demote_above=0.0, period_s=0.005, settle_s_max=0.05)
     shelves = await open_shelves(tmp_path, settings=settings)
     await fill(shelves, 10)
-    await shelves.tiers.settle()
+    await shelves.tiers.sync()
     real, let_go, synced = os.fsync, threading.Event(), list[str]()
 
     def slow(fd: int) -> None:
@@ -140,16 +140,16 @@ async def test_a_delete_is_durable_once_it_is_settled(
 
     monkeypatch.setattr(os, "fsync", slow)
     shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
-    assert shelves.tiers.is_unsettled
+    assert shelves.tiers.needs_sync
     with pytest.raises(DeadlineError) as caught:
-        await shelves.tiers.settle()
+        await shelves.tiers.sync()
     assert caught.value.limit == "0.05 s"
-    assert shelves.tiers.is_unsettled  # it is still under way
+    assert shelves.tiers.needs_sync  # it is still under way
     let_go.set()
-    await until(lambda: not shelves.tiers.is_unsettled)
+    await until(lambda: not shelves.tiers.needs_sync)
     assert any(name.endswith(".dead") for name in synced)
     assert str(tmp_path) in synced  # the tombstones' file may be new
-    await shelves.tiers.settle()
+    await shelves.tiers.sync()
     await shelves.tiers.close()
 
 
@@ -197,7 +197,7 @@ async def test_a_disk_that_fails_costs_misses_and_copies(
 
 async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path, cold_bytes_max=8 * MIB)
-    copying = shelves.tiers._copying.counters
+    copying = shelves.tiers._demoter.counters
     for number in range(200):
         shelves.put(number)
         if number % 10 == 9:

@@ -33,7 +33,7 @@ from kvorum.node.engine.events import (
     WriteItem,
     WriteSpan,
 )
-from kvorum.node.tiers.warm import Warming, WarmthSettings
+from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 
 LAYERS = 4
@@ -43,7 +43,7 @@ SHAPED = replace(
 )  # fmt: skip
 LAYOUT = BlockLayout.of(SHAPED)
 SIZES = (LAYOUT.frame_bytes,) * LAYERS
-EAGER = WarmthSettings(start_above=0.0, stop_below=0.0)
+EAGER = WarmSettings(start_above=0.0, stop_below=0.0)
 
 
 def tensor(number: int, *, is_random: bool = False) -> bytes:
@@ -105,7 +105,7 @@ async def test_blocks_get_smaller_and_decode_to_what_was_stored() -> None:
     for number in range(8):
         put(driver, number, tensor(number))
     before = driver.engine.status().used_bytes
-    warming = Warming(driver, EAGER)
+    warming = WarmTier(driver, EAGER)
     while await warming.run_once():
         pass
     status = driver.engine.status()
@@ -123,7 +123,7 @@ async def test_blocks_get_smaller_and_decode_to_what_was_stored() -> None:
 async def test_only_namespaces_that_ask_for_it(policy: CodecPolicy) -> None:
     driver = driver_of(policy)
     put(driver, 0, tensor(0))
-    warming = Warming(driver, EAGER)
+    warming = WarmTier(driver, EAGER)
     assert await warming.run_once() == (policy is CodecPolicy.AUTO)
     await warming.close()
 
@@ -135,10 +135,10 @@ async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
             NamespaceRecord(SPACE, OPAQUE, Policy(1, codec=CodecPolicy.LOSSLESS.number), 2)
         )
     )
-    assert await Warming(driver, EAGER).run_once() == 0
+    assert await WarmTier(driver, EAGER).run_once() == 0
     driver = driver_of()
     put(driver, 0, tensor(0))
-    assert await Warming(driver, WarmthSettings()).run_once() == 0
+    assert await WarmTier(driver, WarmSettings()).run_once() == 0
 
 
 async def test_what_does_not_pay_stops_by_itself() -> None:
@@ -147,7 +147,7 @@ async def test_what_does_not_pay_stops_by_itself() -> None:
     for number in range(4):
         put(driver, number, tensor(number, is_random=True))
     settings = replace(EAGER, sample_bytes=2 * LAYOUT.part_bytes, round_blocks_max=2)
-    warming = Warming(driver, settings, now_s=lambda: now_s[0])
+    warming = WarmTier(driver, settings, now_s=lambda: now_s[0])
     assert await warming.run_once() == 0
     assert warming.counters.futile_blocks == 2
     assert await warming.run_once() == 0
@@ -167,7 +167,7 @@ async def test_a_flipped_bit_gets_no_new_checksum() -> None:
     assert isinstance(span, PartSpan)
     driver.tell(EndRead(_))
     driver.span(span.offset, 1)[0] ^= 1
-    warming = Warming(driver, EAGER)
+    warming = WarmTier(driver, EAGER)
     assert await warming.run_once() == 1
     assert warming.counters.corrupt == 1
     assert get(driver, 0) is Miss.CHECKSUM

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.tiers.warm import Gain, Pressure, WarmthSettings
+from kvorum.node.tiers.warm import MemoryPressure, SavingsTracker, WarmSettings
 
-SETTINGS = WarmthSettings(
+SETTINGS = WarmSettings(
     start_above=0.9, stop_below=0.7, gain_min=0.1, sample_bytes=100, retry_s=60.0
 )
 
 
 def test_pressure_ends_lower_than_it_begins() -> None:
-    pressure = Pressure(SETTINGS)
+    pressure = MemoryPressure(SETTINGS)
     shares = [0.8, 0.9, 0.91, 0.8, 0.71, 0.7, 0.8, 0.95]
     assert [pressure.update(share) for share in shares] == [
         False, False, True, True, True, False, False, True,
@@ -23,21 +23,21 @@ def test_pressure_ends_lower_than_it_begins() -> None:
 
 
 def test_a_block_is_kept_encoded_from_the_least_gain_on() -> None:
-    gain = Gain(SETTINGS)
+    gain = SavingsTracker(SETTINGS)
     assert gain.saves(100, 90)
     assert not gain.saves(100, 91)
 
 
 def test_a_namespace_that_does_not_pay_rests_and_is_tried_again() -> None:
-    gain = Gain(SETTINGS)
-    gain.note(1.0, 50, 100)
-    assert gain.is_worth(1.0)  # too little to judge by
-    gain.note(2.0, 50, 41)
-    assert not gain.is_worth(2.0)
-    assert not gain.is_worth(61.9)
-    assert gain.is_worth(62.0)
-    gain.note(63.0, 100, 90)
-    assert gain.is_worth(63.0)
+    gain = SavingsTracker(SETTINGS)
+    gain.record(1.0, 50, 100)
+    assert gain.is_enabled(1.0)  # too little to judge by
+    gain.record(2.0, 50, 41)
+    assert not gain.is_enabled(2.0)
+    assert not gain.is_enabled(61.9)
+    assert gain.is_enabled(62.0)
+    gain.record(63.0, 100, 90)
+    assert gain.is_enabled(63.0)
 
 
 @pytest.mark.parametrize(
@@ -56,5 +56,5 @@ def test_a_namespace_that_does_not_pay_rests_and_is_tried_again() -> None:
 )
 def test_settings_out_of_range_are_named(name: str, value: Any) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
-        WarmthSettings(**{name: value})
+        WarmSettings(**{name: value})
     assert caught.value.limit

@@ -5,7 +5,7 @@ length and whether its conversation abandoned it. `reuse_model` learns a Gittins
 state and age; the lowest index is evicted first. Without data the order is LRU.
 Four rules matter most:
 - An abandoned branch (context compacted or edited) is rarely reused.
-- Partial blocks cannot be extended, so they are not admitted.
+- Partial blocks cannot be extended, so `admits` rejects them (in the simulator only).
 - A row stored again after eviction resumes its state from a bounded ghost table.
 - The most recently used 1/32 of the candidates are evicted last.
 """
@@ -182,11 +182,11 @@ class CandidatePool:
     independent of the number of candidates.
     """
 
-    def __init__(self, usage: UsageTree, worths: array[float]) -> None:
+    def __init__(self, usage: UsageTree, indices: array[float]) -> None:
         self._usage = usage
         self._used_ms = usage.used_ms
         self._ns_id = usage.ns_id
-        self._indices = worths
+        self._indices = indices
         self._first = array("I")  # offset of the row's state in the index table
         self._at = array("i")
         self._rows: dict[int, array[int]] = {}
@@ -281,9 +281,9 @@ class CandidatePool:
 
     def _entries(self, rows: array[int], now_ms: int) -> list[_Entry]:
         """Return the queue entries of all `rows`."""
-        used, first, worths = self._used_ms, self._first, self._indices
+        used, first, indices = self._used_ms, self._first, self._indices
         return [
-            (worths[first[row] + bisect_right(FINE_AFTER, now_ms - used[row])], used[row], row)
+            (indices[first[row] + bisect_right(FINE_AFTER, now_ms - used[row])], used[row], row)
             for row in rows
         ]
 
@@ -293,20 +293,20 @@ class CandidatePool:
         count = max(_QUEUE_MIN, len(rows) >> _QUEUE_SHIFT)
         used = np.frombuffer(self._used_ms, np.int64)[rows]
         cells = fine_ages(now_ms - used) + np.frombuffer(self._first, np.uint32)[rows]
-        worth = np.frombuffer(self._indices)[cells]
-        (chosen,) = (worth <= np.partition(worth, count - 1)[count - 1]).nonzero()
+        index = np.frombuffer(self._indices)[cells]
+        (chosen,) = (index <= np.partition(index, count - 1)[count - 1]).nonzero()
         if len(chosen) > count << _EQUALS_SHIFT:
-            chosen = _least(worth, used, rows, count)
-        columns = worth[chosen].tolist(), used[chosen].tolist(), rows[chosen].tolist()
+            chosen = _least(index, used, rows, count)
+        columns = index[chosen].tolist(), used[chosen].tolist(), rows[chosen].tolist()
         return list(zip(*columns, strict=True))
 
 
 def _least(
-    worth: NDArray[np.float64], used: NDArray[np.int64], rows: NDArray[np.int64], count: int
+    index: NDArray[np.float64], used: NDArray[np.int64], rows: NDArray[np.int64], count: int
 ) -> NDArray[np.intp]:
     """Return the positions of the `count` lowest rows; ties go to the least recently used."""
-    limit = np.partition(worth, count - 1)[count - 1]
-    below, equal = np.flatnonzero(worth < limit), np.flatnonzero(worth == limit)
+    limit = np.partition(index, count - 1)[count - 1]
+    below, equal = np.flatnonzero(index < limit), np.flatnonzero(index == limit)
     wanted = count - len(below)
     if wanted < len(equal):
         since = np.minimum(used[equal] - used[equal].min(), _SPAN_MAX_MS)

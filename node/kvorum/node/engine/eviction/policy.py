@@ -30,7 +30,7 @@ class EvictionPolicy(Protocol):
         """Return whether `row` is a candidate."""
 
     def admits(self, blocks: int, *, is_partial: bool) -> bool:
-        """Return whether to cache `blocks` new blocks.
+        """Return whether to cache `blocks` new blocks. Only the simulator calls this.
 
         `is_partial` marks blocks with fewer tokens than a full one; only an exact repeat of the
         prompt can use them.

@@ -416,14 +416,14 @@ class Retention:
         for row in pinned:
             if not rows.flags[row] & PINNED:
                 rows.flags[row] |= PINNED
-                self._weigh(row, 1)
+                self._add_pins(row, 1)
                 self.links.unlink(rows.root_of(row))
 
     def unpin(self, row: int) -> None:
         """Unpin a block if it is pinned."""
         if self._rows.flags[row] & PINNED:
             self._rows.flags[row] &= ~PINNED
-            self._weigh(row, -1)
+            self._add_pins(row, -1)
 
     def check_growth(self, row: int, arena_bytes: int) -> None:
         """Raise `OverloadedError` if growing a pinned block would exceed the pin limit."""
@@ -469,7 +469,7 @@ class Retention:
                 limit=f"{self._pinned_bytes_max} bytes",
             )
 
-    def _weigh(self, row: int, pins: int) -> None:
+    def _add_pins(self, row: int, pins: int) -> None:
         rows = self._rows
         for one in rows.ancestry(row):
             was_pinned = rows.pins[one] > 0

@@ -256,10 +256,10 @@ class BatchWriteHandler:
         if not wanted:
             return WriteBatch(0, [one for one in answers if one is not None])
         held = self._hold(namespace, keys[-1], columns[1])
-        told: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
+        fields: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
         if here:
-            told = [[column[position] for position in wanted] for column in told]
-        staged = self._reservations.stage_many(namespace, *told)
+            fields = [[column[position] for position in wanted] for column in fields]
+        staged = self._reservations.stage_many(namespace, *fields)
         runs = {
             position: run
             for position, run in zip(wanted, staged, strict=True)
@@ -325,8 +325,8 @@ class BatchWriteHandler:
                 self._staging.end_if_absent_groups(namespace, key)
         self._replicate(namespace, insert)
         replicas = namespace.record.policy.replicas
-        told = zip(repeat(Outcome.STORED), groups, repeat(replicas))
-        return list(map(_NEW_REPLY, told))
+        fields = zip(repeat(Outcome.STORED), groups, repeat(replicas))
+        return list(map(_NEW_REPLY, fields))
 
     def _replicate(self, namespace: Namespace, insert: InsertBatch) -> None:
         record, count = namespace.record, len(insert.keys)

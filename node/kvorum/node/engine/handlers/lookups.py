@@ -298,7 +298,7 @@ class FilterBuilder:
         self._began_ms = 0
         self._paused_until_ms = 0
 
-    def ask(self, namespace: Namespace, version: int) -> FilterView:
+    def get(self, namespace: Namespace, version: int) -> FilterView:
         """Return a namespace's filter and schedule rebuilds for it."""
         wanted = self._wanted.pop(namespace.number, None) or _Subscription(0)
         wanted.requested_ms = self._clock.now_ms

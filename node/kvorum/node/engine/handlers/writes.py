@@ -251,8 +251,8 @@ class WriteHandler:
 
     def _number(self, item: WriteItem, writer: str, runs: list[int]) -> int:
         parts = self._parts
-        told = ((parts.frame_sizes(run), parts.checksums(run)) for run in runs)
-        return group_of(item.key, writer, told)
+        fields = ((parts.frame_sizes(run), parts.checksums(run)) for run in runs)
+        return group_of(item.key, writer, fields)
 
     def _payload(self, number: int, condition: Condition, runs: list[int]) -> Payload:
         return Payload(

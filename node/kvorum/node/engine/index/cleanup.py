@@ -102,9 +102,9 @@ class CorruptionHandler:
             self.drop_corrupt(row)
             return
         self._counters.mended_blocks += 1
-        behind = self._untrack_subtree(row)[1:]
+        descendants = self._untrack_subtree(row)[1:]
         self._store.offload(row)
-        for one in behind:
+        for one in descendants:
             flags = self._rows.flags[one]
             if flags & REACHABLE and not flags & COLD:
                 self._retention.track(one)
@@ -121,17 +121,17 @@ class CorruptionHandler:
         if replicas > 1:
             size = self._parts.size_bytes(rows.run[row])
             self._effects.append(Refetch(record.id, rows.key[row], rows.slot[row], replicas, size))
-        behind = self._untrack_subtree(row)[1:]
-        for one in reversed(behind):
+        descendants = self._untrack_subtree(row)[1:]
+        for one in reversed(descendants):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
-        self._part(namespace, row)
+        self._orphan_children(namespace, row)
         self._store.drop(row, Miss.CHECKSUM)
-        for one in behind:
+        for one in descendants:
             rows.flags[one] &= ~REACHABLE
             self._retention.refresh(one)
 
-    def _part(self, namespace: Namespace, row: int) -> None:
+    def _orphan_children(self, namespace: Namespace, row: int) -> None:
         """Turn the children of a block into orphans."""
         rows = self._rows
         children = list(rows.children(row))

@@ -346,10 +346,10 @@ def group_of(key: bytes, writer: str, parts: Iterable[tuple[tuple[int, ...], byt
 
     `parts` yields (frame sizes, packed checksums) in order.
     """
-    told = [key, encode_writer(writer)]
+    fields = [key, encode_writer(writer)]
     for frames, checksums in parts:
-        told += (encode_shape(frames), checksums)
-    digest = hashlib.sha3_256(b"".join(told)).digest()
+        fields += (encode_shape(frames), checksums)
+    digest = hashlib.sha3_256(b"".join(fields)).digest()
     return int.from_bytes(digest[:8], "little") or 1
 
 
@@ -360,8 +360,8 @@ def groups_of(
     checksums: Iterable[bytes],
 ) -> list[int]:
     """Return `group_of` for many blocks of one part by one writer."""
-    told = encode_writer(writer)
-    heads = {one: told + encode_shape(one) for one in set(frames)}
+    fields = encode_writer(writer)
+    heads = {one: fields + encode_shape(one) for one in set(frames)}
     digests = [
         hashlib.sha3_256(key + heads[one] + crcs).digest()[:8]
         for key, one, crcs in zip(keys, frames, checksums, strict=True)

@@ -294,7 +294,7 @@ class BlockStore:
     def track(self, row: int) -> None:
         """Register a new block with the eviction policy, or as an orphan."""
         if self.rows.flags[row] & REACHABLE:
-            self._reach(row)
+            self._mark_reachable(row)
         self._retention.touch(row)
         self._retention.refresh(row)
 
@@ -302,7 +302,7 @@ class BlockStore:
         """Link the orphans that wait for a new block, and update their reachability."""
         self._adopt(namespace, row)
         if self.rows.flags[row] & REACHABLE:
-            self._reach(row)
+            self._mark_reachable(row)
 
     def intern_parent(self, namespace: Namespace, parent: bytes, index: int) -> bytes:
         """Return an existing object equal to `parent` if one is at hand, to save memory."""
@@ -326,7 +326,7 @@ class BlockStore:
         self._attach(namespace, row, payload)
         self._retention.grow(row, self.arena_bytes(row) - before)
         if was_cold:
-            self._warm(row)
+            self._mark_resident(row)
         self._retention.use(row, is_end=True)
         self._retention.refresh(row)
         if namespace.has_ttl:
@@ -385,7 +385,7 @@ class BlockStore:
         arena_bytes = self.arena_bytes(row)
         self._namespaces.numbered(rows.ns_id[row]).used_bytes += arena_bytes
         self._retention.grow(row, arena_bytes)
-        self._warm(row)
+        self._mark_resident(row)
         self._retention.refresh(row)
 
     def drop_copy(self, row: int) -> None:
@@ -441,7 +441,7 @@ class BlockStore:
             rows.hot[parent_row] -= 1
             self._retention.refresh(parent_row)
 
-    def _warm(self, row: int) -> None:
+    def _mark_resident(self, row: int) -> None:
         """Update flags, parent and policy for a block that is no longer cold."""
         rows = self.rows
         self.copies.unmark_cold(row)
@@ -489,7 +489,7 @@ class BlockStore:
         if mismatched:
             namespace.orphans[rows.key[row]] = mismatched
 
-    def _reach(self, row: int) -> None:
+    def _mark_reachable(self, row: int) -> None:
         """Mark a block and its descendants as reachable."""
         rows = self.rows
         reached = [row]
@@ -594,7 +594,7 @@ class BatchInserter:
             parent_of[row] = root if parent == root else parent
         namespace.rows.update(zip(insert.keys, chosen, strict=True))
         namespace.sums.add_many(insert.keys, insert.slots, insert.groups)
-        self._weigh(namespace, insert)
+        self._count_usage(namespace, insert)
         self._history.forget(namespace, insert.keys)
         self._link(namespace, insert, rows, chosen)
         self._retention.links.arrived(namespace, chosen)
@@ -616,7 +616,7 @@ class BatchInserter:
         self._parts.runs.all_newer[runs] = rows  # the `owner` column
         self._parts.runs.all_older[runs] = NO_ROW  # the `next` column
 
-    def _weigh(self, namespace: Namespace, insert: InsertBatch) -> None:
+    def _count_usage(self, namespace: Namespace, insert: InsertBatch) -> None:
         sizes = self._parts.runs.all_size[np.array(insert.runs)]
         namespace.used_bytes += int(sizes.sum()) * GRANULE_BYTES
         self._store.index_bytes += insert.index_bytes

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.tiers.cold.io import Disk, Place
-from kvorum.node.tiers.cold.recovery import TOMBSTONE_BYTES, Graves
+from kvorum.node.tiers.cold.io import RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.recovery import TOMBSTONE_BYTES, SegmentTombstones
 from kvorum.node.tiers.errors import ColdSpaceError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
@@ -57,13 +57,13 @@ class Catalog:
         self.segments: dict[int, Segment] = {}
         self.file_bytes = 0
         self.live_bytes = 0
-        self._places: dict[int, int] = {}
+        self._locations: dict[int, int] = {}
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._locations)
 
     def __contains__(self, sequence: int) -> bool:
-        return sequence in self._places
+        return sequence in self._locations
 
     def open(self, number: int, now_ms: int) -> Segment:
         """Add a new segment."""
@@ -75,7 +75,7 @@ class Catalog:
         segment.file_bytes += size
         self.file_bytes += size
 
-    def place(self, sequence: int, place: Place) -> None:
+    def place(self, sequence: int, place: RecordLocation) -> None:
         """Set a record's location; any previous copy becomes dead."""
         self.remove(sequence)
         segment = self.segments[place.segment]
@@ -83,7 +83,7 @@ class Catalog:
         segment.granules += place.granules
         segment.live_granules += place.granules
         self.live_bytes += place.granules * GRANULE_BYTES
-        self._places[sequence] = (
+        self._locations[sequence] = (
             place.segment << 2 * _BITS | place.granule << _BITS | place.granules
         )
 
@@ -101,31 +101,31 @@ class Catalog:
         segment.live_granules += total
         self.live_bytes += total * GRANULE_BYTES
         base = segment.number << 2 * _BITS
-        self._places.update(
+        self._locations.update(
             (sequence, base | start << _BITS | size)
             for sequence, start, size in zip(sequences, starts, granules, strict=True)
         )
 
-    def find(self, sequence: int) -> Place | None:
+    def find(self, sequence: int) -> RecordLocation | None:
         """Return a live record's location."""
-        packed = self._places.get(sequence)
+        packed = self._locations.get(sequence)
         if packed is None:
             return None
-        return Place(packed >> 2 * _BITS, packed >> _BITS & _MASK, packed & _MASK)
+        return RecordLocation(packed >> 2 * _BITS, packed >> _BITS & _MASK, packed & _MASK)
 
-    def remove(self, sequence: int) -> Place | None:
+    def remove(self, sequence: int) -> RecordLocation | None:
         """Mark a record as dead and return its location."""
         place = self.find(sequence)
         if place is None:
             return None
-        del self._places[sequence]
+        del self._locations[sequence]
         self.segments[place.segment].live_granules -= place.granules
         self.live_bytes -= place.granules * GRANULE_BYTES
         return place
 
     def live(self, segment: Segment) -> list[int]:
         """Return the live records of a segment, oldest first."""
-        places, number = self._places, segment.number
+        places, number = self._locations, segment.number
         return [one for one in segment.sequences if places.get(one, 0) >> 2 * _BITS == number]
 
     def close(self, segment: Segment) -> list[int]:
@@ -175,7 +175,7 @@ class SegmentCounters:
     disk_errors: int = 0
 
 
-class Shelf:
+class SegmentRetention:
     """Deletes records and segment files, and enforces the quota. Used on the event loop only.
 
     `on_lost` receives the records that disappear without a `drop`.
@@ -197,13 +197,13 @@ class Shelf:
         on_lost: Callable[[Sequence[int]], None],
     ) -> None:
         self.catalog = Catalog()
-        self.graves = Graves(settings.folder)
+        self.tombstones = SegmentTombstones(settings.directory)
         self.counters = SegmentCounters()
-        self.disk = Disk(settings.folder, is_direct=False)
+        self.disk = SegmentDirectory(settings.directory, is_direct=False)
         self.writing_to = 0
         self.compacting = 0
         self.dead: set[int] = set()
-        self.doomed = False
+        self.active_lost = False
         self.unlinked = False
         self._settings = settings
         self._now_ms = now_ms
@@ -217,26 +217,26 @@ class Shelf:
         self.counters.dropped_records += 1
         if self.dead:
             self.dead.add(sequence)
-        self.bury(place.segment, sequence)
+        self.append_tombstone(place.segment, sequence)
         self.remove_if_empty(place.segment)
 
-    def give_up(self, sequence: int) -> None:
+    def drop_unreadable(self, sequence: int) -> None:
         """Delete an unreadable record and report it to `on_lost`."""
         if sequence in self.catalog:
             self.drop(sequence)
             self._on_lost([sequence])
 
-    def bury(self, number: int, sequence: int) -> None:
+    def append_tombstone(self, number: int, sequence: int) -> None:
         """Write a tombstone; on failure remove the segment, so the record cannot reappear."""
         segment = self.catalog.segments.get(number)
         if segment is None:
             return
         try:
-            self.graves.bury(number, sequence)
+            self.tombstones.append_tombstone(number, sequence)
             self.catalog.grow(segment, TOMBSTONE_BYTES)
         except OSError as error:
-            self.count(disk_error(error, "write a tombstone"))
-            self.lose(number)
+            self.count_error(disk_error(error, "write a tombstone"))
+            self.remove_segment(number)
 
     def remove_if_empty(self, number: int) -> None:
         """Remove a closed segment that has no live record."""
@@ -244,19 +244,19 @@ class Shelf:
         if segment is None or not segment.closed or segment.pending or segment.live_granules:
             return
         if number != self.compacting:
-            self.lose(number)
+            self.remove_segment(number)
 
-    def lose(self, number: int) -> None:
+    def remove_segment(self, number: int) -> None:
         """Remove a segment and report its live records to `on_lost`."""
         segment = self.catalog.segments.get(number)
         if segment is None:
             return
         self._unlink(number)
         if number == self.writing_to:
-            self.doomed = True
+            self.active_lost = True
             return
         lost = self.catalog.close(segment)
-        self.graves.forget(number)
+        self.tombstones.forget(number)
         if lost:
             self.counters.lost_records += len(lost)
             self._on_lost(lost)
@@ -276,7 +276,7 @@ class Shelf:
         """Remove the least valuable segment; return whether there was one."""
         victim = self.catalog.least_valuable(besides=self.compacting)
         if victim is not None:
-            self.lose(victim.number)
+            self.remove_segment(victim.number)
         return victim is not None
 
     def open_segment(self, number: int) -> Segment:
@@ -288,13 +288,13 @@ class Shelf:
         """Mark the active segment as closed."""
         self.writing_to = 0
         segment.closed = True
-        if self.doomed:
-            self.doomed = False
-            self.lose(segment.number)
+        if self.active_lost:
+            self.active_lost = False
+            self.remove_segment(segment.number)
         else:
             self.remove_if_empty(segment.number)
 
-    def count(self, error: KvorumError) -> None:
+    def count_error(self, error: KvorumError) -> None:
         """Count a disk error."""
         if isinstance(error, ColdSpaceError):
             self.counters.space_errors += 1
@@ -302,10 +302,10 @@ class Shelf:
             self.counters.disk_errors += 1
 
     def _unlink(self, number: int) -> None:
-        for path in (self.disk.path(number), self.graves.path(number)):  # tombstones last
+        for path in (self.disk.path(number), self.tombstones.path(number)):  # tombstones last
             try:
                 path.unlink(missing_ok=True)
                 self.unlinked = True
             except OSError as error:
-                self.count(disk_error(error, "remove a segment"))
+                self.count_error(disk_error(error, "remove a segment"))
                 return

@@ -33,7 +33,7 @@ class DemotionCounters:
     corrupt: int = 0
 
 
-class Copying:
+class Demoter:
     """Copies blocks to the cold tier in bounded rounds.
 
     `on_copied`, if set, receives each copied block and its handle.
@@ -69,7 +69,7 @@ class Copying:
             )
             for one, answer in zip(batch.blocks, answers, strict=True):
                 if isinstance(answer, int):
-                    copied += self._settle(one, answer)
+                    copied += self._register(one, answer)
                 elif isinstance(answer, ChecksumError):
                     await self._report(one)
                 else:
@@ -85,7 +85,7 @@ class Copying:
         status = self._driver.engine.status()
         return status.used_bytes > self._settings.demote_above * status.arena_bytes
 
-    def _settle(self, one: Demotion, handle: int) -> int:
+    def _register(self, one: Demotion, handle: int) -> int:
         block = one.block
         if not self._driver.tell(SetCold(block.namespace, block.key, block.group, handle)):
             self.counters.outdated += 1
@@ -102,14 +102,14 @@ class Copying:
         self.counters.corrupt += 1
         block = one.block
         for part, extent in enumerate(one.extents):
-            if await asyncio.to_thread(_is_wrong, self._driver.view(extent), extent):
+            if await asyncio.to_thread(_is_corrupt, self._driver.view(extent), extent):
                 self._driver.tell(
                     CorruptPart(block.namespace, block.key, part, block.group, extent.offset)
                 )
                 return
 
 
-def _is_wrong(data: memoryview, extent: Extent) -> bool:
+def _is_corrupt(data: memoryview, extent: Extent) -> bool:
     try:
         check_part(data, extent.frame_sizes, extent.frame_crc32c)
     except KvorumError:

@@ -56,7 +56,7 @@ _FIXED_DTYPE: Final = np.dtype(
     ]
 )  # fmt: skip
 """`FIXED` as a NumPy dtype."""
-_FIXED_ALIKE: Final = ((0, 6), (8, 12), (48, 56), (64, 72))
+_FIXED_SHARED: Final = ((0, 6), (8, 12), (48, 56), (64, 72))
 """Byte ranges of `FIXED` that are equal for records of one namespace and shape."""
 
 
@@ -96,7 +96,7 @@ class Record(NamedTuple):
         return tuple(found)
 
 
-def describe(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
+def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
     """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
     tail = b"".join(_pack_part(block, part) for part in range(len(block.frame_sizes)))
     tenant, name = block.namespace.tenant.encode(), block.namespace.name.encode()
@@ -212,11 +212,11 @@ def read_trailer(data: memoryview) -> tuple[int, int, int]:
     """Return the index's (offset, length, CRC-32C); raise `ChecksumError` for a bad trailer."""
     if data.nbytes < _TRAILER.size + _U32.size or bytes(data[:4]) != _TRAILER_MAGIC:
         raise ChecksumError("segment has no trailer", field="cold_dir")
-    _, _, start, length, announced, _ = _TRAILER.unpack_from(data)
+    _, _, start, length, expected_crc, _ = _TRAILER.unpack_from(data)
     (own,) = _U32.unpack_from(data, _TRAILER.size)
     if crc32c(data[: _TRAILER.size]) != own:
         raise ChecksumError("segment trailer fails its CRC-32C", field="cold_dir")
-    return start, length, announced
+    return start, length, expected_crc
 
 
 class IndexRows(NamedTuple):
@@ -244,7 +244,7 @@ class _Shapes:
         codec, uniform, frames = PART.unpack_from(index, at)
         at += PART.size
         if parts != 1 or not uniform:
-            return _various(index, at - PART.size, parts)
+            return _read_parts(index, at - PART.size, parts)
         (one,) = _U32.unpack_from(index, at)
         at += _U32.size
         sizes = self._sizes.get((one, frames))
@@ -254,13 +254,13 @@ class _Shapes:
         return sizes, (index[at : at + 4 * frames],), codecs
 
 
-def read_rows(data: memoryview, announced: int) -> list[IndexRows]:
+def read_rows(data: memoryview, expected_crc: int) -> list[IndexRows]:
     """Parse an index into batches of at most `ROWS_MAX`; raise `ChecksumError` if corrupt."""
-    if crc32c(data) != announced:
+    if crc32c(data) != expected_crc:
         raise ChecksumError("segment index fails its CRC-32C", field="cold_dir")
     try:
         index = bytes(data)
-        return _read_alike(index) or _read(index)
+        return _read_uniform(index) or _read(index)
     except (UnicodeDecodeError, struct.error) as error:
         raise ChecksumError("malformed segment index", field="cold_dir") from error
 
@@ -271,7 +271,7 @@ def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
     groups: dict[tuple[Any, ...], list[tuple[Any, ...]]] = {}
     for count, (start, record) in enumerate(records):
         if count % ROWS_MAX == 0:
-            found += _flushed(groups)
+            found += _flush_groups(groups)
         block = record.block
         sums = tuple(struct.pack(f"<{len(one)}I", *one) for one in block.frame_crc32c)
         codecs = block.codecs or (0,) * len(block.frame_sizes)
@@ -281,10 +281,10 @@ def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
              block.clock, block.stored_ms, block.overwrite, block.frame_sizes, sums, codecs,
              record.sequence)
         )  # fmt: skip
-    return found + _flushed(groups)
+    return found + _flush_groups(groups)
 
 
-def _read_alike(index: bytes) -> list[IndexRows]:
+def _read_uniform(index: bytes) -> list[IndexRows]:
     """Vectorised `_read` for single-part records of one namespace and shape; else return [].
 
     This is the common case of a single model, and takes a third of the time.
@@ -302,7 +302,7 @@ def _read_alike(index: bytes) -> list[IndexRows]:
     sums_at = part_at + PART.size + _U32.size
     if head[12] != 1 or uniform != 1 or sums_at + 4 * frames + _U32.size != stride:
         return []
-    if not all(_is_one(table[:, start:end]) for start, end in _alike(part_at, sums_at)):
+    if not all(_rows_equal(table[:, start:end]) for start, end in _shared_ranges(part_at, sums_at)):
         return []
     [shared] = _read(index[:stride])
     fixed = table[:, _U32.size : _U32.size + FIXED.size].copy().view(_FIXED_DTYPE)[:, 0]
@@ -310,39 +310,39 @@ def _read_alike(index: bytes) -> list[IndexRows]:
     key_at = _U32.size + FIXED.size + _KEY
     count = len(table)
     columns: list[list[Any]] = [
-        _cut(table[:, key_at : key_at + _KEY]),
-        _cut(table[:, key_at + _KEY : key_at + 2 * _KEY]),
+        _row_bytes(table[:, key_at : key_at + _KEY]),
+        _row_bytes(table[:, key_at + _KEY : key_at + 2 * _KEY]),
         *(fixed[name].tolist() for name in ("index", "slot", "group", "clock", "stored_ms")),
         (fixed["flags"] & 1).astype(np.bool_).tolist(),
         [*shared.rows.frame_sizes] * count,
-        [(sums,) for sums in _cut(table[:, sums_at : sums_at + 4 * frames])],
+        [(sums,) for sums in _row_bytes(table[:, sums_at : sums_at + 4 * frames])],
         [(codec,)] * count,
         fixed["sequence"].tolist(),
     ]
     rows = ColdRows(*shared.rows[:3], *columns)
-    return _pieces(IndexRows(starts, fixed["granules"].tolist(), rows))
+    return _split(IndexRows(starts, fixed["granules"].tolist(), rows))
 
 
-def _alike(part_at: int, sums_at: int) -> tuple[tuple[int, int], ...]:
+def _shared_ranges(part_at: int, sums_at: int) -> tuple[tuple[int, int], ...]:
     """Return the byte ranges that must be equal in all index entries."""
     at = _U32.size
-    fields = [(at + start, at + end) for start, end in _FIXED_ALIKE]
+    fields = [(at + start, at + end) for start, end in _FIXED_SHARED]
     names_at = at + _NAMES_AT
     return (*fields, (at + FIXED.size, at + FIXED.size + _KEY), (names_at, part_at),
             (part_at, sums_at))  # fmt: skip
 
 
-def _is_one(columns: NDArray[np.uint8]) -> bool:
+def _rows_equal(columns: NDArray[np.uint8]) -> bool:
     return bool((columns == columns[0]).all())
 
 
-def _cut(columns: NDArray[np.uint8]) -> list[bytes]:
+def _row_bytes(columns: NDArray[np.uint8]) -> list[bytes]:
     """Return the bytes of each row."""
     data, width = columns.tobytes(), columns.shape[1]
     return [data[at : at + width] for at in range(0, len(data), width)]
 
 
-def _pieces(whole: IndexRows) -> list[IndexRows]:
+def _split(whole: IndexRows) -> list[IndexRows]:
     made = []
     for start in range(0, len(whole.starts), ROWS_MAX):
         part = slice(start, start + ROWS_MAX)
@@ -360,7 +360,7 @@ def _read(index: bytes) -> list[IndexRows]:
     at = count = 0
     while at < len(index):
         if count % ROWS_MAX == 0:
-            found += _flushed(groups)
+            found += _flush_groups(groups)
         count += 1
         (start,) = _U32.unpack_from(index, at)
         at += _U32.size
@@ -370,11 +370,13 @@ def _read(index: bytes) -> list[IndexRows]:
         if magic != MAGIC or version != VERSION or header_bytes < _NAMES_AT or not parts:
             raise ChecksumError(f"invalid segment index entry at byte {at}", field="cold_dir")
         key_at, end = at + FIXED.size + _KEY, at + _NAMES_AT + tenant_bytes + name_bytes
-        told = index[at + _NAMES_AT : end]
-        namespace = names.get((told, tenant_bytes))
+        name_data = index[at + _NAMES_AT : end]
+        namespace = names.get((name_data, tenant_bytes))
         if namespace is None:
-            namespace = NamespaceId(told[:tenant_bytes].decode(), told[tenant_bytes:].decode())
-            names[told, tenant_bytes] = namespace
+            namespace = NamespaceId(
+                name_data[:tenant_bytes].decode(), name_data[tenant_bytes:].decode()
+            )
+            names[name_data, tenant_bytes] = namespace
         of = (namespace, index[key_at - _KEY : key_at], created)
         groups.setdefault(of, []).append(
             (start, granules, index[key_at : key_at + _KEY], index[key_at + _KEY : at + _NAMES_AT],
@@ -382,10 +384,10 @@ def _read(index: bytes) -> list[IndexRows]:
              *shapes.parts(index, end, parts), sequence)
         )  # fmt: skip
         at += header_bytes
-    return found + _flushed(groups)
+    return found + _flush_groups(groups)
 
 
-def _flushed(groups: dict[tuple[Any, ...], list[tuple[Any, ...]]]) -> list[IndexRows]:
+def _flush_groups(groups: dict[tuple[Any, ...], list[tuple[Any, ...]]]) -> list[IndexRows]:
     made = []
     for name, entries in groups.items():
         starts, granules, *columns = map(list, zip(*entries, strict=True))
@@ -394,7 +396,7 @@ def _flushed(groups: dict[tuple[Any, ...], list[tuple[Any, ...]]]) -> list[Index
     return made
 
 
-def _various(index: bytes, at: int, parts: int) -> tuple[Any, Any, Any]:
+def _read_parts(index: bytes, at: int, parts: int) -> tuple[Any, Any, Any]:
     all_sizes, all_sums, codecs = [], [], []
     for _ in range(parts):
         codec, uniform, frames = PART.unpack_from(index, at)

@@ -36,11 +36,11 @@ _local: Final = threading.local()
 T = TypeVar("T")
 
 
-def takes_direct(folder: Path) -> bool:
+def supports_direct_io(directory: Path) -> bool:
     """Probe whether `O_DIRECT` works in a directory with arena-aligned memory."""
     if not _DIRECT:
         return False
-    path = folder / "direct.probe"
+    path = directory / "direct.probe"
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | _DIRECT, 0o600)
     except OSError:
@@ -55,17 +55,17 @@ def takes_direct(folder: Path) -> bool:
         path.unlink()
 
 
-class Disk:
+class SegmentDirectory:
     """Opens the segment files of one directory, with `O_DIRECT` if `is_direct`."""
 
-    def __init__(self, folder: Path, *, is_direct: bool) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, is_direct: bool) -> None:
+        self.directory = directory
         self.is_direct = is_direct
         self._flags = os.O_CLOEXEC | (_DIRECT if is_direct else 0)
 
     def path(self, number: int) -> Path:
         """Return the path of a segment."""
-        return self.folder / f"{number:012x}.seg"
+        return self.directory / f"{number:012x}.seg"
 
     def open(self, number: int, *, is_writer: bool = False) -> int:
         """Open a segment; a writer creates the file and syncs the directory. Raises `OSError`."""
@@ -73,7 +73,7 @@ class Disk:
             return os.open(self.path(number), os.O_RDONLY | self._flags)
         fd = os.open(self.path(number), os.O_RDWR | os.O_CREAT | self._flags, 0o600)
         try:
-            sync_path(self.folder)
+            sync_path(self.directory)
         except OSError:
             os.close(fd)
             raise
@@ -128,7 +128,7 @@ def _verify(sums: FrameSums, checksums: Sequence[int]) -> None:
         )
 
 
-class Gatherer:
+class AlignedWriter:
     """Buffers sequential writes to a file and issues them in few aligned calls.
 
     `offset`, the position of the next byte, starts on a granule. `scratch` is aligned memory of
@@ -158,7 +158,7 @@ class Gatherer:
         if missing:
             self.put(memoryview(bytes(missing)))
 
-    def lend(self, data: memoryview) -> None:
+    def put_zero_copy(self, data: memoryview) -> None:
         """Append a part, without copying if it is aligned; it must not change until `flush`.
 
         A partial last granule is copied, because the memory after the part belongs to other blocks.
@@ -202,7 +202,7 @@ class Gatherer:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RecordLocation:
     """Location of a record: segment number, first granule and length in granules."""
 
     segment: int
@@ -210,10 +210,10 @@ class Place:
     granules: int
 
 
-class Source(Protocol):
+class PayloadSource(Protocol):
     """Supplies the payload of a record being written."""
 
-    def feed(self, record: Record, target: Gatherer) -> None:
+    def feed(self, record: Record, target: AlignedWriter) -> None:
         """Verify and append the payload; each part starts on a granule unless it is inline.
 
         Raises:
@@ -229,8 +229,8 @@ class MemorySource:
     def __init__(self, parts: Sequence[memoryview]) -> None:
         self._parts = parts
 
-    def feed(self, record: Record, target: Gatherer) -> None:
-        """See `Source`."""
+    def feed(self, record: Record, target: AlignedWriter) -> None:
+        """See `PayloadSource`."""
         block = record.block
         for data, sizes, sums in zip(
             self._parts, block.frame_sizes, block.frame_crc32c, strict=True
@@ -239,18 +239,18 @@ class MemorySource:
             if record.is_inline:
                 target.put(data)
             else:
-                target.lend(data)
+                target.put_zero_copy(data)
 
 
 class FileSource:
     """Payload of the same record in another segment file."""
 
-    def __init__(self, disk: Disk, place: Place) -> None:
+    def __init__(self, disk: SegmentDirectory, place: RecordLocation) -> None:
         self._disk = disk
         self._place = place
 
-    def feed(self, record: Record, target: Gatherer) -> None:
-        """See `Source`."""
+    def feed(self, record: Record, target: AlignedWriter) -> None:
+        """See `PayloadSource`."""
         try:
             fd = self._disk.open(self._place.segment)
         except OSError as error:
@@ -261,7 +261,7 @@ class FileSource:
             self._disk.release(fd)
             os.close(fd)
 
-    def _copy(self, fd: int, record: Record, target: Gatherer) -> None:
+    def _copy(self, fd: int, record: Record, target: AlignedWriter) -> None:
         base = self._place.granule * GRANULE_BYTES
         block, scratch = record.block, scratch_buffer()
         parts = zip(
@@ -297,15 +297,17 @@ def scratch_buffer() -> memoryview:
     return found
 
 
-class Wanted(NamedTuple):
+class ReadRequest(NamedTuple):
     """A record to read: its location, its expected header and one buffer per part."""
 
-    place: Place
+    place: RecordLocation
     expected: Record
     targets: Sequence[memoryview]
 
 
-def read_records(disk: Disk, wanted: Sequence[Wanted]) -> list[KvorumError | OSError | None]:
+def read_records(
+    disk: SegmentDirectory, wanted: Sequence[ReadRequest]
+) -> list[KvorumError | OSError | None]:
     """Read and verify records; return None or an error for each.
 
     The error is `ChecksumError` for a corrupt or unexpected record, `ColdDiskError` for a truncated
@@ -320,7 +322,9 @@ def read_records(disk: Disk, wanted: Sequence[Wanted]) -> list[KvorumError | OSE
             os.close(fd)
 
 
-def _try_read(disk: Disk, files: dict[int, int], one: Wanted) -> KvorumError | OSError | None:
+def _try_read(
+    disk: SegmentDirectory, files: dict[int, int], one: ReadRequest
+) -> KvorumError | OSError | None:
     number = one.place.segment
     try:
         if number not in files:
@@ -351,7 +355,9 @@ def _identity(block: ReplicaBlock) -> tuple[object, ...]:
     return (block.namespace, block.fingerprint_digest, block.key, block.group, *frames)
 
 
-def _read(fd: int, place: Place, expected: Record, targets: Sequence[memoryview]) -> Record:
+def _read(
+    fd: int, place: RecordLocation, expected: Record, targets: Sequence[memoryview]
+) -> Record:
     base = place.granule * GRANULE_BYTES
     header = scratch_buffer()[: padded(expected.header_bytes)]
     if expected.is_inline:
@@ -400,7 +406,7 @@ def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
         copy(piece, run[: piece.nbytes])
 
 
-class Threads:
+class IoThreads:
     """The cold tier's I/O thread pool; callers bound its queue."""
 
     def __init__(self, count: int) -> None:

@@ -41,7 +41,7 @@ class PromotionCounters:
     corrupt: int = 0
 
 
-class Promotion:
+class Promoter:
     """Runs and deduplicates promotions."""
 
     def __init__(self, driver: Driver, store: SegmentStore, settings: TieringSettings) -> None:

@@ -23,9 +23,9 @@ from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, read_log
 from kvorum.node.tiers.cold.format import (
     IndexRows,
     Record,
-    describe,
     header_length,
     pack_index,
+    pack_record,
     pack_trailer,
     padded,
     read_header,
@@ -34,9 +34,9 @@ from kvorum.node.tiers.cold.format import (
     rows_of,
 )
 from kvorum.node.tiers.cold.io import (
-    Disk,
-    Place,
-    Wanted,
+    ReadRequest,
+    RecordLocation,
+    SegmentDirectory,
     read_exactly,
     read_records,
     scratch_buffer,
@@ -51,15 +51,15 @@ _OPEN_MAX: Final = 32
 _NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")
 
 
-class Graves:
+class SegmentTombstones:
     """One tombstone file per segment, removed together with it.
 
     A tombstone is one 16-byte write made when the copy is dropped, so it survives a process crash.
     The sync follows within milliseconds, and deletes are not acknowledged before it.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._open: OrderedDict[int, RecordLog] = OrderedDict()
         self._dirty: set[int] = set()
 
@@ -70,9 +70,9 @@ class Graves:
 
     def path(self, segment: int) -> Path:
         """Return the path of a segment's tombstone file."""
-        return self._folder / f"{segment:012x}.dead"
+        return self._directory / f"{segment:012x}.dead"
 
-    def bury(self, segment: int, sequence: int) -> None:
+    def append_tombstone(self, segment: int, sequence: int) -> None:
         """Append a tombstone; raise `OSError` on a failed or short write."""
         self._log(segment).append((sequence, segment & 0xFFFFFFFF))
         self._dirty.add(segment)
@@ -108,7 +108,7 @@ class Graves:
 
     def remove_orphans(self, segments: Collection[int]) -> None:
         """Remove the tombstone files of absent segments, whose numbers may be reused."""
-        for number in numbered(self._folder, ".dead"):
+        for number in file_numbers(self._directory, ".dead"):
             if number not in segments:
                 self.path(number).unlink()
 
@@ -132,17 +132,17 @@ class Graves:
         return self._open[segment]
 
 
-def numbered(folder: Path, suffix: str) -> list[int]:
+def file_numbers(directory: Path, suffix: str) -> list[int]:
     """Return the numbers of the store's files with `suffix`, ignoring foreign files."""
     return [
         int(path.stem, 16)
-        for path in folder.glob(f"*{suffix}")
+        for path in directory.glob(f"*{suffix}")
         if _NUMBER.fullmatch(path.stem) and path.is_file() and not path.is_symlink()
     ]
 
 
 @dataclass(slots=True)
-class Found:
+class RecoveredSegment:
     """The recovered contents of a segment file.
 
     Attributes:
@@ -160,12 +160,14 @@ class Found:
     corrupt: int = 0
 
 
-def segment_numbers(folder: Path) -> list[int]:
+def segment_numbers(directory: Path) -> list[int]:
     """Return the segment numbers in a directory, newest first."""
-    return sorted(numbered(folder, ".seg"), reverse=True)
+    return sorted(file_numbers(directory, ".seg"), reverse=True)
 
 
-def dead_sequences(disk: Disk, graves: Graves, numbers: list[int]) -> set[int]:
+def dead_sequences(
+    disk: SegmentDirectory, tombstones: SegmentTombstones, numbers: list[int]
+) -> set[int]:
     """Return the sequence numbers of all records with a tombstone in any segment.
 
     If a tombstone file is unreadable, all records of its segment count as dead, including copies
@@ -174,16 +176,16 @@ def dead_sequences(disk: Disk, graves: Graves, numbers: list[int]) -> set[int]:
     dead: set[int] = set()
     for number in numbers:
         try:
-            dead |= graves.read(number)
+            dead |= tombstones.read(number)
         except (ChecksumError, OSError):
             for piece in read_segment(disk, number).pieces:
                 dead.update(piece.rows.handles)
     return dead
 
 
-def read_segment(disk: Disk, number: int) -> Found:
+def read_segment(disk: SegmentDirectory, number: int) -> RecoveredSegment:
     """Return a segment's intact records, repairing an unclosed file; none if it is unreadable."""
-    found = Found(number)
+    found = RecoveredSegment(number)
     try:
         fd = disk.open(number)
     except OSError:
@@ -208,7 +210,7 @@ def _read_closed(fd: int, length: int) -> list[IndexRows]:
         raise ChecksumError("segment has no trailer", field="cold_dir")
     trailer = scratch_buffer()[:GRANULE_BYTES]
     read_exactly(fd, [trailer], length - GRANULE_BYTES)
-    start, size, announced = read_trailer(trailer)
+    start, size, expected_crc = read_trailer(trailer)
     if start % GRANULE_BYTES or start + padded(size) + GRANULE_BYTES != length:
         raise ChecksumError(
             f"segment trailer does not match the file length of {length} bytes", field="cold_dir"
@@ -217,10 +219,10 @@ def _read_closed(fd: int, length: int) -> list[IndexRows]:
         return []
     data = memoryview(mmap.mmap(-1, padded(size)))
     read_exactly(fd, [data], start)
-    return read_rows(data[:size], announced)
+    return read_rows(data[:size], expected_crc)
 
 
-def _scan(disk: Disk, fd: int, found: Found) -> None:
+def _scan(disk: SegmentDirectory, fd: int, found: RecoveredSegment) -> None:
     records: list[tuple[int, Record]] = []
     at, end = 0, found.file_bytes // GRANULE_BYTES * GRANULE_BYTES
     while at < end:
@@ -232,7 +234,7 @@ def _scan(disk: Disk, fd: int, found: Found) -> None:
         if at + size > end:
             break
         granule = at // GRANULE_BYTES
-        if _is_whole(disk, Place(found.number, granule, record.granules), record):
+        if _is_intact(disk, RecordLocation(found.number, granule, record.granules), record):
             records.append((granule, record))
         else:
             found.corrupt += 1
@@ -252,17 +254,19 @@ def _read_header_at(fd: int, at: int, end: int) -> Record:
     return read_header(data)
 
 
-def _is_whole(disk: Disk, place: Place, record: Record) -> bool:
+def _is_intact(disk: SegmentDirectory, place: RecordLocation, record: Record) -> bool:
     total = sum(map(padded, record.part_bytes))
     memory = memoryview(mmap.mmap(-1, max(total, GRANULE_BYTES)))
     targets, start = [], 0
     for size in record.part_bytes:
         targets.append(memory[start : start + size])
         start += padded(size)
-    return read_records(disk, [Wanted(place, record, targets)]) == [None]
+    return read_records(disk, [ReadRequest(place, record, targets)]) == [None]
 
 
-def _close(disk: Disk, found: Found, end: int, records: list[tuple[int, Record]]) -> None:
+def _close(
+    disk: SegmentDirectory, found: RecoveredSegment, end: int, records: list[tuple[int, Record]]
+) -> None:
     """Truncate a scanned file and append an index, so that it is scanned only once."""
     try:
         fd = disk.open(found.number, is_writer=True)
@@ -272,7 +276,7 @@ def _close(disk: Disk, found: Found, end: int, records: list[tuple[int, Record]]
     try:
         os.ftruncate(fd, end)
         headers = [
-            (granule, describe(record.block, record.sequence)[1]) for granule, record in records
+            (granule, pack_record(record.block, record.sequence)[1]) for granule, record in records
         ]
         found.file_bytes = write_footer(disk, fd, end, headers)
     except OSError:
@@ -282,7 +286,9 @@ def _close(disk: Disk, found: Found, end: int, records: list[tuple[int, Record]]
         os.close(fd)
 
 
-def write_footer(disk: Disk, fd: int, end: int, headers: list[tuple[int, bytes]]) -> int:
+def write_footer(
+    disk: SegmentDirectory, fd: int, end: int, headers: list[tuple[int, bytes]]
+) -> int:
     """Write and sync the index and trailer at byte `end`; return the file's length."""
     index = pack_index(headers)
     size = padded(len(index))

@@ -18,32 +18,37 @@ from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError,
 from kvorum.core.rate_limiter import RateLimiter
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
 from kvorum.node.storage.files import sync_existing
-from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters, Shelf
-from kvorum.node.tiers.cold.format import IndexRows, describe
+from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters, SegmentRetention
+from kvorum.node.tiers.cold.format import IndexRows, pack_record
 from kvorum.node.tiers.cold.io import (
-    Disk,
     FileSource,
+    IoThreads,
     MemorySource,
-    Place,
-    Threads,
-    Wanted,
+    ReadRequest,
+    RecordLocation,
+    SegmentDirectory,
     read_records,
-    takes_direct,
+    supports_direct_io,
 )
-from kvorum.node.tiers.cold.recovery import Found, dead_sequences, read_segment, segment_numbers
-from kvorum.node.tiers.cold.writer import Job, Log, Writing
+from kvorum.node.tiers.cold.recovery import (
+    RecoveredSegment,
+    dead_sequences,
+    read_segment,
+    segment_numbers,
+)
+from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.settings import SegmentSettings
 
 _BATCH_BYTES = 4 << 20
 _PERIOD_S = 0.25
-_Asked = tuple[int, tuple[int, ReplicaBlock, Sequence[memoryview]]]
+_ReadItem = tuple[int, tuple[int, ReplicaBlock, Sequence[memoryview]]]
 Offer = Callable[[ColdRows], "Sequence[bool] | None"]
 _SYNC_DELAY_S: Final = 0.01
 _SEQUENCE_BITS: Final = 32
 
 
-class Compaction:
+class Compactor:
     """Copies the live records of sparse segments to the active one, at a limited rate.
 
     The old file is removed only after the copies and all tombstones are durable. A crash therefore
@@ -53,16 +58,16 @@ class Compaction:
     def __init__(
         self,
         settings: SegmentSettings,
-        shelf: Shelf,
-        writing: Writing,
-        threads: Threads,
-        settle: Callable[[], Awaitable[None]],
+        retention: SegmentRetention,
+        queue: WriteQueue,
+        threads: IoThreads,
+        sync: Callable[[], Awaitable[None]],
     ) -> None:
         self._settings = settings
-        self._shelf = shelf
-        self._writing = writing
+        self._retention = retention
+        self._queue = queue
         self._threads = threads
-        self._settle = settle
+        self._sync = sync
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -80,16 +85,16 @@ class Compaction:
 
     async def compact(self) -> int:
         """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
-        segment = self._shelf.catalog.sparsest(self._settings.compact_below)
-        if segment is None or self._shelf.compacting:
+        segment = self._retention.catalog.sparsest(self._settings.compact_below)
+        if segment is None or self._retention.compacting:
             return 0
-        self._shelf.compacting = segment.number
+        self._retention.compacting = segment.number
         try:
             copied = await self._copy_live(segment.number)
-            await self._settle()
+            await self._sync()
         finally:
-            self._shelf.compacting = 0
-        self._shelf.remove_if_empty(segment.number)
+            self._retention.compacting = 0
+        self._retention.remove_if_empty(segment.number)
         return copied
 
     async def _run(self) -> None:
@@ -99,14 +104,14 @@ class Compaction:
                 await asyncio.wait_for(self._closing.wait(), _PERIOD_S)
 
     async def _copy_live(self, number: int) -> int:
-        segment = self._shelf.catalog.segments[number]
-        live = set(self._shelf.catalog.live(segment))
-        jobs = await self._threads.run(_jobs, self._shelf.disk, number, live)
+        segment = self._retention.catalog.segments[number]
+        live = set(self._retention.catalog.live(segment))
+        jobs = await self._threads.run(_jobs, self._retention.disk, number, live)
         for sequence in live - {job.record.sequence for job in jobs}:
-            self._shelf.counters.corrupt_records += 1
-            self._shelf.give_up(sequence)
+            self._retention.counters.corrupt_records += 1
+            self._retention.drop_unreadable(sequence)
         limiter = RateLimiter(self._settings.compact_bytes_s)
-        copied, batch, size = 0, list[Job](), 0
+        copied, batch, size = 0, list[WriteJob](), 0
         for job in jobs:
             batch.append(job)
             size += job.size
@@ -120,21 +125,21 @@ class Compaction:
                 batch, size = [], 0
         return copied
 
-    async def _copy(self, jobs: Sequence[Job]) -> None:
-        for job, outcome in zip(jobs, await self._writing.write(jobs), strict=True):
+    async def _copy(self, jobs: Sequence[WriteJob]) -> None:
+        for job, outcome in zip(jobs, await self._queue.write(jobs), strict=True):
             if isinstance(outcome, ChecksumError):
-                self._shelf.counters.corrupt_records += 1
-                self._shelf.give_up(job.record.sequence)
+                self._retention.counters.corrupt_records += 1
+                self._retention.drop_unreadable(job.record.sequence)
 
 
-def _jobs(disk: Disk, number: int, live: set[int]) -> list[Job]:
+def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]:
     jobs = []
     for starts, _, rows in read_segment(disk, number).pieces:
         for position, sequence in enumerate(rows.handles):
             if sequence in live:
-                record, header = describe(rows.block(position), sequence)
-                place = Place(number, starts[position], record.granules)
-                jobs.append(Job(record, header, FileSource(disk, place)))
+                record, header = pack_record(rows.block(position), sequence)
+                place = RecordLocation(number, starts[position], record.granules)
+                jobs.append(WriteJob(record, header, FileSource(disk, place)))
     return jobs
 
 
@@ -153,12 +158,12 @@ class SegmentStore:
         self.settings = settings
         self.on_lost = on_lost
         self._now_ms = now_ms
-        self._threads = Threads(settings.threads)
-        self._shelf = Shelf(settings, now_ms, on_lost)
-        self._log = Log(settings, self._shelf, self._threads)
-        self._writing = Writing(settings, self._log.append)
-        self._compaction = Compaction(
-            settings, self._shelf, self._writing, self._threads, self.settle
+        self._threads = IoThreads(settings.threads)
+        self._retention = SegmentRetention(settings, now_ms, on_lost)
+        self._log = SegmentLog(settings, self._retention, self._threads)
+        self._queue = WriteQueue(settings, self._log.append)
+        self._compactor = Compactor(
+            settings, self._retention, self._queue, self._threads, self.sync
         )
         self._sync_lock = asyncio.Lock()
         self._sync_task: asyncio.Task[None] | None = None
@@ -168,17 +173,17 @@ class SegmentStore:
     @property
     def counters(self) -> SegmentCounters:
         """Counts since startup."""
-        return self._shelf.counters
+        return self._retention.counters
 
     @property
     def catalog(self) -> Catalog:
         """The index of segments and records."""
-        return self._shelf.catalog
+        return self._retention.catalog
 
     @property
     def is_direct(self) -> bool:
         """Whether the page cache is bypassed."""
-        return self._shelf.disk.is_direct
+        return self._retention.disk.is_direct
 
     async def start(self) -> None:
         """Lock the directory and accept writes; existing records appear only with `restore`.
@@ -186,24 +191,30 @@ class SegmentStore:
         Raises:
             InvalidArgumentError: the directory is unusable or locked by another process.
         """
-        self._claim()
-        folder = self.settings.folder
-        disk = Disk(folder, is_direct=self.settings.is_direct and takes_direct(folder))
-        self._shelf.disk = disk
-        numbers = segment_numbers(folder)
-        self._shelf.graves.remove_orphans(numbers)
+        self._lock_directory()
+        directory = self.settings.directory
+        disk = SegmentDirectory(
+            directory, is_direct=self.settings.is_direct and supports_direct_io(directory)
+        )
+        self._retention.disk = disk
+        numbers = segment_numbers(directory)
+        self._retention.tombstones.remove_orphans(numbers)
         for number in numbers:
-            self._take_stock(number)
+            self._add_existing(number)
         if numbers:
-            dead = await self._threads.run(dead_sequences, disk, self._shelf.graves, numbers)
-            self._shelf.dead = dead | {0}  # non-empty, so that drops are recorded during restore
+            dead = await self._threads.run(
+                dead_sequences, disk, self._retention.tombstones, numbers
+            )
+            self._retention.dead = dead | {
+                0
+            }  # non-empty, so that drops are recorded during restore
         self._log.next_segment = max(numbers, default=0) + 1
         # Every process writes to a new file, so sequence numbers are unique. A number recurs only
         # if its file is gone and no later file exists to which its records could have moved.
         self._next_sequence = self._log.next_segment << _SEQUENCE_BITS
-        self._shelf.make_room(0)
-        self._writing.start()
-        self._compaction.start()
+        self._retention.make_room(0)
+        self._queue.start()
+        self._compactor.start()
 
     async def restore(self, offer: Offer) -> None:
         """Pass the records found at startup to `offer`, newest file first.
@@ -213,10 +224,10 @@ class SegmentStore:
         """
         waiting = [one for one in self.catalog.segments.values() if one.pending]
         for segment in sorted(waiting, key=lambda one: -one.number):
-            found = await self._threads.run(read_segment, self._shelf.disk, segment.number)
+            found = await self._threads.run(read_segment, self._retention.disk, segment.number)
             await self._restore(segment, found, offer)
         if not any(one.pending for one in self.catalog.segments.values()):
-            self._shelf.dead = set()
+            self._retention.dead = set()
 
     async def write(
         self, items: Sequence[tuple[ReplicaBlock, Sequence[memoryview]]]
@@ -225,7 +236,7 @@ class SegmentStore:
 
         The views must not change until this returns.
         """
-        jobs: list[Job] = []
+        jobs: list[WriteJob] = []
         answers: list[int | KvorumError] = []
         for block, parts in items:
             try:
@@ -233,7 +244,7 @@ class SegmentStore:
                 answers.append(jobs[-1].record.sequence)
             except KvorumError as error:
                 answers.append(error)
-        outcomes = iter(await self._writing.write(jobs))
+        outcomes = iter(await self._queue.write(jobs))
         for position, answer in enumerate(answers):
             if isinstance(answer, int):
                 outcome = next(outcomes)
@@ -263,59 +274,63 @@ class SegmentStore:
             if isinstance(answer, ChecksumError):
                 self.counters.corrupt_records += 1
             else:
-                self._shelf.count(answer)
+                self._retention.count_error(answer)
             self.drop(handle)
         return answers
 
     def drop(self, handle: int) -> None:
         """Delete a record, writing its tombstone before returning."""
-        self._shelf.drop(handle)
-        if self.is_unsettled and self._sync_task is None:
+        self._retention.drop(handle)
+        if self.needs_sync and self._sync_task is None:
             loop = asyncio.get_running_loop()
-            self._sync_task = loop.create_task(self._settle_soon(), name="cold-tombstones")
+            self._sync_task = loop.create_task(self._sync_soon(), name="cold-tombstones")
 
     @property
-    def is_unsettled(self) -> bool:
+    def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped record."""
-        return self._shelf.graves.dirty or self._shelf.unlinked or self._sync_lock.locked()
+        return (
+            self._retention.tombstones.dirty or self._retention.unlinked or self._sync_lock.locked()
+        )
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Wait until all drops so far are durable."""
         async with self._sync_lock:
-            paths = self._shelf.graves.take_dirty()
-            if not paths and not self._shelf.unlinked:
+            paths = self._retention.tombstones.take_dirty()
+            if not paths and not self._retention.unlinked:
                 return
-            self._shelf.unlinked = False
+            self._retention.unlinked = False
             try:
-                await self._threads.run(sync_existing, [*paths, self.settings.folder])
+                await self._threads.run(sync_existing, [*paths, self.settings.directory])
             except OSError as error:
-                self._shelf.count(disk_error(error, "sync tombstones"))
+                self._retention.count_error(disk_error(error, "sync tombstones"))
                 for path in paths:
-                    self._shelf.lose(int(path.stem, 16))
+                    self._retention.remove_segment(int(path.stem, 16))
 
     async def compact(self) -> int:
         """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
-        return await self._compaction.compact()
+        return await self._compactor.compact()
 
     async def close(self) -> None:
         """Finish queued writes, seal the active file and unlock the directory."""
-        await self._compaction.close()
-        await self._writing.close()
+        await self._compactor.close()
+        await self._queue.close()
         if self._sync_task is not None:
             await asyncio.shield(self._sync_task)
-        await self.settle()
+        await self.sync()
         await self._log.seal()
         await self._threads.close()
-        self._shelf.graves.close()
+        self._retention.tombstones.close()
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
 
-    def _claim(self) -> None:
-        folder = self.settings.folder
+    def _lock_directory(self) -> None:
+        directory = self.settings.directory
         try:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock_fd = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._lock_fd = os.open(
+                directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
+            )
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             raise InvalidArgumentError(
@@ -324,17 +339,17 @@ class SegmentStore:
                 hint="it must be writable and not in use by another node",
             ) from error
 
-    def _take_stock(self, number: int) -> None:
-        segment = self._shelf.open_segment(number)
-        self._shelf.writing_to = 0
+    def _add_existing(self, number: int) -> None:
+        segment = self._retention.open_segment(number)
+        self._retention.writing_to = 0
         segment.closed = segment.pending = True
         with contextlib.suppress(FileNotFoundError):
-            status = self._shelf.disk.path(number).stat()
+            status = self._retention.disk.path(number).stat()
             segment.used_ms = status.st_mtime_ns // 1_000_000
             self.catalog.grow(segment, status.st_size)
-            self.catalog.grow(segment, self._shelf.graves.path(number).stat().st_size)
+            self.catalog.grow(segment, self._retention.tombstones.path(number).stat().st_size)
 
-    async def _restore(self, segment: Segment, found: Found, offer: Offer) -> None:
+    async def _restore(self, segment: Segment, found: RecoveredSegment, offer: Offer) -> None:
         number = segment.number
         if number not in self.catalog.segments:
             return  # evicted meanwhile
@@ -347,10 +362,10 @@ class SegmentStore:
             await asyncio.sleep(0)
             if number not in self.catalog.segments:
                 return
-        self._shelf.remove_if_empty(number)
+        self._retention.remove_if_empty(number)
 
     def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> None:
-        dead, catalog = self._shelf.dead, self.catalog
+        dead, catalog = self._retention.dead, self.catalog
         is_new = [one not in dead and one not in catalog for one in piece.rows.handles]
         if not all(is_new):
             piece = piece.selected(is_new)
@@ -372,10 +387,10 @@ class SegmentStore:
                 if not is_taken:
                     self.drop(handle)
 
-    def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> Job:
+    def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> WriteJob:
         sequence, self._next_sequence = self._next_sequence, self._next_sequence + 1
-        record, header = describe(block, sequence)
-        job = Job(record, header, MemorySource(parts))
+        record, header = pack_record(block, sequence)
+        job = WriteJob(record, header, MemorySource(parts))
         if job.size > self.settings.bytes_max // 4:
             raise TooLargeError(
                 f"record of {job.size} bytes is too large for the cold tier",
@@ -386,16 +401,16 @@ class SegmentStore:
 
     async def _read(
         self,
-        asked: list[_Asked],
+        request: list[_ReadItem],
         answers: list[KvorumError | None],
         *,
         is_last: bool,
         is_use: bool,
-    ) -> list[_Asked]:
+    ) -> list[_ReadItem]:
         """Read the records; return those that moved and need a retry."""
-        wanted: list[Wanted] = []
-        going: list[_Asked] = []
-        for position, item in asked:
+        wanted: list[ReadRequest] = []
+        going: list[_ReadItem] = []
+        for position, item in request:
             place = self.catalog.find(item[0])
             if place is None:
                 answers[position] = ColdDiskError(
@@ -404,12 +419,12 @@ class SegmentStore:
                 continue
             if is_use:
                 self.catalog.segments[place.segment].used_ms = self._now_ms()
-            wanted.append(Wanted(place, describe(item[1], item[0])[0], item[2]))
+            wanted.append(ReadRequest(place, pack_record(item[1], item[0])[0], item[2]))
             going.append((position, item))
         if not wanted:
             return []
         moved = []
-        outcomes = await self._threads.run(read_records, self._shelf.disk, wanted)
+        outcomes = await self._threads.run(read_records, self._retention.disk, wanted)
         for (position, item), one, outcome in zip(going, wanted, outcomes, strict=True):
             if isinstance(outcome, OSError):
                 answers[position] = disk_error(outcome, "read a record")
@@ -420,7 +435,7 @@ class SegmentStore:
                 answers[position] = outcome
         return moved
 
-    async def _settle_soon(self) -> None:
+    async def _sync_soon(self) -> None:
         await asyncio.sleep(_SYNC_DELAY_S)
         self._sync_task = None
-        await self.settle()
+        await self.sync()

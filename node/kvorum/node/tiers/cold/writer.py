@@ -10,32 +10,32 @@ from dataclasses import dataclass
 
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
 from kvorum.node.storage.group_commit import GroupCommit
-from kvorum.node.tiers.cold.catalog import Shelf
+from kvorum.node.tiers.cold.catalog import SegmentRetention
 from kvorum.node.tiers.cold.format import Record
 from kvorum.node.tiers.cold.io import (
     SCRATCH_BYTES,
-    Disk,
+    AlignedWriter,
     FileSource,
-    Gatherer,
-    Place,
-    Source,
-    Threads,
+    IoThreads,
+    PayloadSource,
+    RecordLocation,
+    SegmentDirectory,
 )
 from kvorum.node.tiers.cold.recovery import write_footer
 from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
 _FOOTER_SPARE = 3 * GRANULE_BYTES
-Outcomes = list["Place | KvorumError"]
+Outcomes = list["RecordLocation | KvorumError"]
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class WriteJob:
     """A record to write, with its packed header and payload source."""
 
     record: Record
     header: bytes
-    source: Source
+    source: PayloadSource
 
     @property
     def size(self) -> int:
@@ -52,7 +52,7 @@ class ActiveFile:
         counted: bytes already charged to the quota.
     """
 
-    def __init__(self, disk: Disk, number: int) -> None:
+    def __init__(self, disk: SegmentDirectory, number: int) -> None:
         self.number = number
         self.end = 0
         self.index_bytes = 0
@@ -62,25 +62,25 @@ class ActiveFile:
         self._scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES))
         self._headers: list[tuple[int, bytes]] = []
 
-    def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
+    def append(self, jobs: Sequence[WriteJob]) -> list[RecordLocation | KvorumError]:
         """Write and sync records; return each one's location or error.
 
         Raises:
             OSError: the write failed; no record of the batch remains in the file.
         """
-        gatherer = Gatherer(self._fd, self.end, self._scratch)
+        writer = AlignedWriter(self._fd, self.end, self._scratch)
         try:
-            placed = [self._write(job, gatherer) for job in jobs]
-            gatherer.flush()
+            placed = [self._write(job, writer) for job in jobs]
+            writer.flush()
             self._disk.sync(self._fd)
         except OSError:
             os.ftruncate(self._fd, self.end)
             raise
         for job, place in zip(jobs, placed, strict=True):
-            if isinstance(place, Place):
+            if isinstance(place, RecordLocation):
                 self._headers.append((place.granule, job.header))
                 self.index_bytes += len(job.header) + 4
-        self.end = gatherer.offset
+        self.end = writer.offset
         return placed
 
     def seal(self) -> int:
@@ -99,31 +99,33 @@ class ActiveFile:
         os.close(self._fd)
         self._scratch = memoryview(b"")
 
-    def _write(self, job: Job, gatherer: Gatherer) -> Place | KvorumError:
-        start = gatherer.offset
+    def _write(self, job: WriteJob, writer: AlignedWriter) -> RecordLocation | KvorumError:
+        start = writer.offset
         try:
-            gatherer.put(memoryview(job.header))
+            writer.put(memoryview(job.header))
             if not job.record.is_inline:
-                gatherer.pad()
-            job.source.feed(job.record, gatherer)
-            gatherer.pad()
+                writer.pad()
+            job.source.feed(job.record, writer)
+            writer.pad()
         except KvorumError as error:
-            gatherer.rewind(start)
+            writer.rewind(start)
             return error
-        return Place(self.number, start // GRANULE_BYTES, job.record.granules)
+        return RecordLocation(self.number, start // GRANULE_BYTES, job.record.granules)
 
 
-class Log:
+class SegmentLog:
     """Appends batches to the active segment, rotating files and enforcing the quota."""
 
-    def __init__(self, settings: SegmentSettings, shelf: Shelf, threads: Threads) -> None:
+    def __init__(
+        self, settings: SegmentSettings, retention: SegmentRetention, threads: IoThreads
+    ) -> None:
         self.next_segment = 1
         self._settings = settings
-        self._shelf = shelf
+        self._retention = retention
         self._threads = threads
         self._active: ActiveFile | None = None
 
-    async def append(self, jobs: Sequence[Job]) -> list[Place | KvorumError]:
+    async def append(self, jobs: Sequence[WriteJob]) -> list[RecordLocation | KvorumError]:
         """Write one batch and return a location or error per job; never raises."""
         try:
             active = await self._ready(sum(job.size for job in jobs))
@@ -131,15 +133,15 @@ class Log:
         except OSError as error:
             return await self._fail(jobs, error)
         except ColdStoreError as error:
-            self._shelf.count(error)
+            self._retention.count_error(error)
             return [error] * len(jobs)
-        segment = self._shelf.catalog.segments[active.number]
-        self._shelf.catalog.grow(segment, active.end - active.counted)
+        segment = self._retention.catalog.segments[active.number]
+        self._retention.catalog.grow(segment, active.end - active.counted)
         active.counted = active.end
         for job, outcome in zip(jobs, outcomes, strict=True):
-            if isinstance(outcome, Place):
+            if isinstance(outcome, RecordLocation):
                 self._place(job, outcome)
-        if self._shelf.doomed:
+        if self._retention.active_lost:
             await self._abandon()
         return outcomes
 
@@ -148,25 +150,25 @@ class Log:
         active, self._active = self._active, None
         if active is None:
             return
-        segment = self._shelf.catalog.segments[active.number]
+        segment = self._retention.catalog.segments[active.number]
         try:
             length = await self._threads.run(active.seal)
-            self._shelf.catalog.grow(segment, length - active.end)
+            self._retention.catalog.grow(segment, length - active.end)
         except OSError as error:
-            self._shelf.count(disk_error(error, "close a segment"))
-        self._shelf.close_segment(segment)
+            self._retention.count_error(disk_error(error, "close a segment"))
+        self._retention.close_segment(segment)
 
-    def _place(self, job: Job, place: Place) -> None:
-        sequence, counters = job.record.sequence, self._shelf.counters
+    def _place(self, job: WriteJob, place: RecordLocation) -> None:
+        sequence, counters = job.record.sequence, self._retention.counters
         if not isinstance(job.source, FileSource):
             counters.written_records += 1
             counters.written_bytes += sum(job.record.part_bytes)
-        elif sequence in self._shelf.catalog:
+        elif sequence in self._retention.catalog:
             counters.compacted_records += 1
         else:  # dropped during compaction
-            self._shelf.bury(place.segment, sequence)
+            self._retention.append_tombstone(place.segment, sequence)
             return
-        self._shelf.catalog.place(sequence, place)
+        self._retention.catalog.place(sequence, place)
 
     async def _ready(self, size: int) -> ActiveFile:
         """Return a file with room for `size` bytes, within the quota."""
@@ -176,20 +178,22 @@ class Log:
             if is_full or active.index_bytes >= settings.index_bytes_max:
                 await self.seal()
         index_bytes = self._active.index_bytes if self._active else 0
-        self._shelf.make_room(size + index_bytes + _FOOTER_SPARE)
+        self._retention.make_room(size + index_bytes + _FOOTER_SPARE)
         if self._active is None:
             number, self.next_segment = self.next_segment, self.next_segment + 1
-            self._active = await self._threads.run(ActiveFile, self._shelf.disk, number)
-            self._shelf.open_segment(number)
+            self._active = await self._threads.run(ActiveFile, self._retention.disk, number)
+            self._retention.open_segment(number)
         return self._active
 
-    async def _fail(self, jobs: Sequence[Job], error: OSError) -> list[Place | KvorumError]:
+    async def _fail(
+        self, jobs: Sequence[WriteJob], error: OSError
+    ) -> list[RecordLocation | KvorumError]:
         """Fail a batch and abandon the file; after ENOSPC also evict a segment."""
         typed = disk_error(error, "write a segment")
-        self._shelf.count(typed)
+        self._retention.count_error(typed)
         await self._abandon()
         if isinstance(typed, ColdSpaceError):
-            self._shelf.evict()
+            self._retention.evict()
         return [typed] * len(jobs)
 
     async def _abandon(self) -> None:
@@ -197,14 +201,14 @@ class Log:
         active, self._active = self._active, None
         if active is not None:
             await self._threads.run(active.close)
-            self._shelf.close_segment(self._shelf.catalog.segments[active.number])
+            self._retention.close_segment(self._retention.catalog.segments[active.number])
 
 
-class Writing:
+class WriteQueue:
     """A bounded queue that group-commits records through `append`, which must not raise."""
 
     def __init__(
-        self, settings: SegmentSettings, append: Callable[[Sequence[Job]], Awaitable[Outcomes]]
+        self, settings: SegmentSettings, append: Callable[[Sequence[WriteJob]], Awaitable[Outcomes]]
     ) -> None:
         self._settings = settings
         self._is_open = False
@@ -219,7 +223,7 @@ class Writing:
         """Start accepting writes."""
         self._is_open = True
 
-    async def write(self, jobs: Sequence[Job]) -> Outcomes:
+    async def write(self, jobs: Sequence[WriteJob]) -> Outcomes:
         """Write records durably and return one outcome each.
 
         Must not be cancelled, and the payloads must not change until it returns.
@@ -232,7 +236,7 @@ class Writing:
         self._is_open = False
         await self._commits.drain()
 
-    def _submit(self, job: Job) -> asyncio.Future[Place | KvorumError] | KvorumError:
+    def _submit(self, job: WriteJob) -> asyncio.Future[RecordLocation | KvorumError] | KvorumError:
         if not self._is_open:
             return UnavailableError("cold tier is closed", field="cold_dir")
         pending_bytes = self._commits.pending_bytes

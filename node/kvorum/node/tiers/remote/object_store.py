@@ -73,9 +73,9 @@ class ObjectBackend:
         except (NotFoundError, FileNotFoundError):
             return
 
-    async def paths(self, folder: str) -> AsyncIterator[str]:
+    async def paths(self, directory: str) -> AsyncIterator[str]:
         """See `Backend`."""
-        async for chunk in obstore.list(self._store, folder, chunk_size=_LIST_CHUNK):
+        async for chunk in obstore.list(self._store, directory, chunk_size=_LIST_CHUNK):
             for found in chunk:
                 yield found["path"]
 

@@ -51,9 +51,9 @@ class RedisBackend:
         """See `Backend`."""
         await self._redis.delete(_PREFIX + path)
 
-    async def paths(self, folder: str) -> AsyncIterator[str]:
+    async def paths(self, directory: str) -> AsyncIterator[str]:
         """See `Backend`."""
-        pattern = f"{_PREFIX}{folder}/*"  # names contain no glob characters
+        pattern = f"{_PREFIX}{directory}/*"  # names contain no glob characters
         async for found in self._redis.scan_iter(pattern, count=_SCAN_COUNT):
             yield found.decode().removeprefix(_PREFIX)
 

@@ -21,7 +21,7 @@ from kvorum.core.backoff import Backoff
 from kvorum.core.circuit_breaker import CircuitBreaker
 from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
 from kvorum.node.engine.events import NamespaceId, ReplicaBlock
-from kvorum.node.tiers.cold.format import describe
+from kvorum.node.tiers.cold.format import pack_record
 from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.remote.base import ColdName, ColdValue
@@ -38,15 +38,15 @@ U = TypeVar("U")
 
 def path_of(name: ColdName) -> str:
     """Return a block's path in the store."""
-    return f"{folder_of(name.namespace)}/{name.key.hex()}"
+    return f"{prefix_of(name.namespace)}/{name.key.hex()}"
 
 
-def folder_of(namespace: NamespaceId) -> str:
+def prefix_of(namespace: NamespaceId) -> str:
     """Return the path prefix of a namespace, without the trailing slash."""
     return f"t-{namespace.tenant}/n-{namespace.name}"
 
 
-def seal(value: ColdValue) -> bytes:
+def pack_envelope(value: ColdValue) -> bytes:
     """Serialise a block.
 
     Raises:
@@ -90,7 +90,7 @@ def seal(value: ColdValue) -> bytes:
     return envelope.SerializeToString()
 
 
-def unseal(name: ColdName, data: bytes) -> ColdValue:
+def parse_envelope(name: ColdName, data: bytes) -> ColdValue:
     """Parse the envelope stored under `name`; raise `ChecksumError` if it is invalid."""
     try:
         envelope = cold_pb2.ColdEnvelope.FromString(data)
@@ -150,7 +150,7 @@ def _header_crc32c(block: ReplicaBlock) -> int:
     if any(len(name) != limits.KEY_BYTES for name in names):
         raise ChecksumError("malformed envelope: invalid key length", field="cold_store")
     try:
-        header = describe(block, 0)[1]
+        header = pack_record(block, 0)[1]
     except (struct.error, KvorumError) as error:  # a field is out of range
         raise ChecksumError(
             "malformed envelope: a field is out of range", field="cold_store"
@@ -173,8 +173,8 @@ class Backend(Protocol):
         """Delete a value if it exists."""
         ...
 
-    def paths(self, folder: str) -> AsyncIterator[str]:
-        """Yield the paths under `folder`."""
+    def paths(self, directory: str) -> AsyncIterator[str]:
+        """Yield the paths under `directory`."""
         ...
 
     async def close(self) -> None:
@@ -202,7 +202,7 @@ class RemoteStore:
         """See `ColdStore`."""
 
         async def put_one(value: ColdValue) -> None:
-            data = await asyncio.to_thread(seal, value)
+            data = await asyncio.to_thread(pack_envelope, value)
             await self._call(lambda: self._backend.put(path_of(value.name), data))
 
         return await self._each(put_one, values, timeout_s)
@@ -214,7 +214,7 @@ class RemoteStore:
 
         async def get_one(name: ColdName) -> ColdValue | None:
             data = await self._call(lambda: self._backend.get(path_of(name)))
-            return None if data is None else await asyncio.to_thread(unseal, name, data)
+            return None if data is None else await asyncio.to_thread(parse_envelope, name, data)
 
         return await self._each(get_one, names, timeout_s)
 
@@ -228,14 +228,14 @@ class RemoteStore:
 
     async def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
         """See `ColdStore`. Foreign paths are skipped."""
-        folder = folder_of(namespace)
-        paths = self._backend.paths(folder)
+        directory = prefix_of(namespace)
+        paths = self._backend.paths(directory)
         while True:
             path = await self._call(lambda: anext(paths, None), attempts_max=1)
             if path is None:
                 return
             try:
-                key = bytes.fromhex(path.removeprefix(f"{folder}/"))
+                key = bytes.fromhex(path.removeprefix(f"{directory}/"))
             except ValueError:
                 continue
             if path == path_of(ColdName(namespace, key)):

@@ -41,16 +41,16 @@ _ABSENT_MAX: Final = 65_536
 _ABSENT_MS: Final = 30_000
 
 
-class Floor:
+class DeleteWatermark:
     """The time up to which remote blocks may have missed a delete and must not be read back.
 
     A marker file exists while deletes are pending. Finding it at startup, or overflowing the delete
     queue, raises `floor_ms` (Unix time, 0 for none) to the present.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._marker = folder / "deletes.waiting"
-        self._file = folder / "recall.floor"
+    def __init__(self, directory: Path) -> None:
+        self._marker = directory / "deletes.waiting"
+        self._file = directory / "recall.floor"
         self._is_marked = False
         self.floor_ms = 0
 
@@ -93,7 +93,7 @@ class Floor:
 
 
 @dataclass(slots=True)
-class PersistenceCounters:
+class RemoteCounters:
     """Block and byte counts since startup."""
 
     stored_blocks: int = 0
@@ -108,7 +108,7 @@ class PersistenceCounters:
     corrupt: int = 0
 
 
-class Persistence:
+class RemoteTier:
     """Runs the upload, delete and download queues of a remote store."""
 
     def __init__(
@@ -117,14 +117,14 @@ class Persistence:
         segments: SegmentStore,
         store: ColdStore,
         settings: RemoteSettings,
-        folder: Path,
+        directory: Path,
     ) -> None:
-        self.counters = PersistenceCounters()
+        self.counters = RemoteCounters()
         self._driver = driver
         self._segments = segments
         self._store = store
         self._settings = settings
-        self._floor = Floor(folder)
+        self._watermark = DeleteWatermark(directory)
         self._puts: OrderedDict[ColdName, tuple[int, ReplicaBlock, int]] = OrderedDict()
         self._deletes: OrderedDict[ColdName, None] = OrderedDict()
         self._recalls: OrderedDict[ColdName, None] = OrderedDict()
@@ -138,7 +138,7 @@ class Persistence:
 
     def start(self) -> None:
         """Load the delete watermark and start the background tasks."""
-        self._floor.start(self._driver.clock.now_ms())
+        self._watermark.start(self._driver.clock.now_ms())
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="cold-persistence"),
@@ -165,16 +165,16 @@ class Persistence:
         self._forget_put(name)
         self._recalls.pop(name, None)
         self._deletes[name] = None
-        self._floor.mark()
+        self._watermark.mark()
         if len(self._deletes) > self._settings.deletes_max:
             self._deletes.popitem(last=False)
             self.counters.deletes_lost += 1
-            self._floor.raise_to(self._driver.clock.now_ms())
+            self._watermark.raise_to(self._driver.clock.now_ms())
         self._wake.set()
 
     def purge_soon(self, namespace: NamespaceId) -> None:
         """Queue the deletion of a namespace, and block its downloads until then."""
-        self._floor.mark()
+        self._watermark.mark()
         self._purges[namespace] = None
         self._wake.set()
 
@@ -185,13 +185,13 @@ class Persistence:
             name = ColdName(namespace, key)
             if self._absent.get(name, 0) > now_ms:
                 continue
-            if len(self._recalls) >= self._settings.recalls_max or self._is_doomed(name):
+            if len(self._recalls) >= self._settings.recalls_max or self._has_pending_delete(name):
                 self.counters.recall_refused += 1
             else:
                 self._recalls[name] = None
         self._wake.set()
 
-    def _is_doomed(self, name: ColdName) -> bool:
+    def _has_pending_delete(self, name: ColdName) -> bool:
         return name in self._deletes or name.namespace in self._purges
 
     async def close(self) -> None:
@@ -210,18 +210,18 @@ class Persistence:
     async def _run(self) -> None:
         while not self._closing.is_set():
             if self._purges:
-                is_well = await self._purge(next(iter(self._purges)))
+                succeeded = await self._purge(next(iter(self._purges)))
             elif self._deletes:
-                is_well = await self._delete_some()
+                succeeded = await self._delete_some()
             elif self._puts:
-                is_well = await self._put_some()
+                succeeded = await self._put_some()
             else:
-                self._floor.unmark()
+                self._watermark.unmark()
                 self._idle.set()
                 await self._wait()
                 self._idle.clear()
                 continue
-            if not is_well:
+            if not succeeded:
                 await self._pause()
 
     async def _delete_some(self) -> bool:
@@ -298,7 +298,7 @@ class Persistence:
             names = list(self._recalls)[: self._settings.batch_items_max]
             answers = await self._store.get(names, self._settings.call_s_max)
             for name, answer in zip(names, answers, strict=True):
-                wanted = name in self._recalls and not self._is_doomed(name)
+                wanted = name in self._recalls and not self._has_pending_delete(name)
                 self._recalls.pop(name, None)
                 if isinstance(answer, ColdValue) and wanted:
                     await self._take(name, answer)
@@ -318,7 +318,7 @@ class Persistence:
 
     async def _take(self, name: ColdName, value: ColdValue) -> None:
         """Insert a block as a replica write, so that the engine applies tombstones and versions."""
-        if value.block.stored_ms <= self._floor.floor_ms:
+        if value.block.stored_ms <= self._watermark.floor_ms:
             self.counters.recall_refused += 1
             return
         try:
@@ -334,7 +334,7 @@ class Persistence:
         except BaseException:
             self._driver.tell(AbortReplica(grant.id))
             raise
-        if self._is_doomed(name):
+        if self._has_pending_delete(name):
             self._driver.tell(AbortReplica(grant.id))
             return
         self.counters.recalled += self._driver.tell(CommitReplica(grant.id)) is Outcome.STORED

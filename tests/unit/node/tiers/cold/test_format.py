@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.core.errors import ChecksumError, TooLargeError
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.tiers.cold.format import HEADER_BYTES_MAX, describe, read_header
+from kvorum.node.tiers.cold.format import HEADER_BYTES_MAX, pack_record, read_header
 from kvorum.node.tiers.cold.io import SCRATCH_BYTES
 from kvorum.node.tiers.settings import GRANULE_BYTES
 from tests.unit.node.tiers.blocks import block
@@ -26,7 +26,7 @@ SHAPES = [
 @pytest.mark.parametrize("sizes", SHAPES, ids=str)
 def test_a_header_says_all_about_its_block(sizes: tuple[tuple[int, ...], ...]) -> None:
     made, _ = block(7, sizes, overwrite=True, namespace=NamespaceId("tänant", "n" * 128))
-    record, header = describe(made, 12)
+    record, header = pack_record(made, 12)
     assert read_header(memoryview(header.ljust(GRANULE_BYTES, b"\xff"))) == record
     assert record.block == made
     assert record.sequence == 12
@@ -35,15 +35,15 @@ def test_a_header_says_all_about_its_block(sizes: tuple[tuple[int, ...], ...]) -
 def test_codecs_are_kept_and_none_is_the_same_as_all_raw() -> None:
     made, _ = block(1, ((10,), (20,)))
     coded = replace(made, codecs=(1, 0))
-    assert read_header(memoryview(describe(coded, 1)[1])).block == coded
+    assert read_header(memoryview(pack_record(coded, 1)[1])).block == coded
     raw = replace(made, codecs=(0, 0))
-    assert read_header(memoryview(describe(raw, 1)[1])).block == made
+    assert read_header(memoryview(pack_record(raw, 1)[1])).block == made
 
 
 @pytest.mark.parametrize("sizes", SHAPES, ids=str)
 def test_parts_lie_apart_behind_the_header(sizes: tuple[tuple[int, ...], ...]) -> None:
     made, _ = block(3, sizes)
-    record, header = describe(made, 1)
+    record, header = pack_record(made, 1)
     at = len(header)
     for offset, size in zip(record.offsets, record.part_bytes, strict=True):
         assert offset >= at
@@ -53,12 +53,12 @@ def test_parts_lie_apart_behind_the_header(sizes: tuple[tuple[int, ...], ...]) -
 
 
 def test_small_blocks_share_the_granule_of_their_header() -> None:
-    assert describe(block(1, ((1024,),))[0], 1)[0].granules == 1
-    assert describe(block(1, ((4096,),))[0], 1)[0].granules == 2
+    assert pack_record(block(1, ((1024,),))[0], 1)[0].granules == 1
+    assert pack_record(block(1, ((4096,),))[0], 1)[0].granules == 2
 
 
 def test_every_flipped_bit_of_a_header_is_found() -> None:
-    _, header = describe(block(1, ((10, 20),))[0], 5)
+    _, header = pack_record(block(1, ((10, 20),))[0], 5)
     for position in range(len(header) * 8):
         damaged = bytearray(header)
         damaged[position // 8] ^= 1 << position % 8
@@ -68,7 +68,7 @@ def test_every_flipped_bit_of_a_header_is_found() -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 60, 200])
 def test_a_header_that_is_cut_off_is_none(length: int) -> None:
-    _, header = describe(block(1)[0], 5)
+    _, header = pack_record(block(1)[0], 5)
     with pytest.raises(ChecksumError):
         read_header(memoryview(header)[:length])
 
@@ -77,6 +77,6 @@ def test_a_block_with_too_many_frames_is_refused() -> None:
     made, _ = block(1, ((1,),))
     huge = replace(made, frame_sizes=((1,) * 60_000,) * 5, frame_crc32c=((0,) * 60_000,) * 5)
     with pytest.raises(TooLargeError) as caught:
-        describe(huge, 1)
+        pack_record(huge, 1)
     assert caught.value.field == "frame_sizes"
     assert HEADER_BYTES_MAX <= SCRATCH_BYTES  # a header is read into the scratch buffer

@@ -10,7 +10,7 @@ import pytest
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
 from kvorum.node.engine.events import NamespaceId, ReplicaBlock
-from kvorum.node.tiers.cold.format import ROWS_MAX, IndexRows, describe, pack_index, read_rows
+from kvorum.node.tiers.cold.format import ROWS_MAX, IndexRows, pack_index, pack_record, read_rows
 from tests.unit.node.tiers.blocks import block
 
 COUNT = 2 * ROWS_MAX + 7
@@ -45,7 +45,7 @@ def test_an_index_says_what_its_headers_say(other: dict[str, Any]) -> None:
                       frame_crc32c=((number, 2**32 - 1),), created=7)
               for number in range(COUNT)]  # fmt: skip
     blocks[COUNT // 2] = replace(blocks[COUNT // 2], **other)
-    records = [describe(one, 2**40 + number) for number, one in enumerate(blocks)]
+    records = [pack_record(one, 2**40 + number) for number, one in enumerate(blocks)]
     index = pack_index((3 * at, header) for at, (_, header) in enumerate(records))
     wanted = {
         record.sequence: (3 * at, record.granules, one)
@@ -59,7 +59,7 @@ def test_an_index_of_nothing_names_nothing() -> None:
 
 
 def test_what_is_no_index_is_refused() -> None:
-    header = describe(block(1)[0], 5)[1]
+    header = pack_record(block(1)[0], 5)[1]
     for index in (
         b"\0" * 300,
         pack_index([(0, b"XXXX" + header[4:])]),

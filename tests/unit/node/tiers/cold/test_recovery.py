@@ -27,7 +27,7 @@ async def test_a_start_reads_indexes_and_no_payload(
     read that is a third of a second.
     """
     settings = SegmentSettings(
-        folder=tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB, compact_bytes_s=0
+        directory=tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB, compact_bytes_s=0
     )
     shop = await open_shop(tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB)
     for number in range(0, FILES * EACH, EACH):

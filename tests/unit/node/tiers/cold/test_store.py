@@ -18,7 +18,7 @@ from kvorum.core.errors import (
     OverloadedError,
     TooLargeError,
 )
-from kvorum.node.tiers.cold.io import Disk
+from kvorum.node.tiers.cold.io import SegmentDirectory
 from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
 from tests.unit.node.tiers.blocks import MIB, block, crash, empty_like, open_shop, payload, read_one
 
@@ -67,7 +67,7 @@ async def test_memory_that_is_not_aligned_is_copied(tmp_path: Path, shift: int) 
 async def test_a_start_offers_all_that_was_written(tmp_path: Path, how: str) -> None:
     shop = await open_shop(tmp_path)
     handles = await shop.write(*range(100))
-    await (shop.store.close() if how == "close" else shop.store.settle())
+    await (shop.store.close() if how == "close" else shop.store.sync())
     if how == "crash":
         crash(shop)
     again = await open_shop(tmp_path)
@@ -245,7 +245,7 @@ async def test_another_block_than_asked_for_is_never_served(tmp_path: Path) -> N
 
 async def test_the_quota_is_hard_and_the_longest_unread_go(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
-    shop.store._now_ms = shop.store._shelf._now_ms = iter(range(10_000)).__next__
+    shop.store._now_ms = shop.store._retention._now_ms = iter(range(10_000)).__next__
     [kept] = await shop.write(0)
     for number in range(1, 200):
         await shop.write(number)
@@ -291,7 +291,7 @@ async def test_a_block_dropped_while_it_is_copied_stays_away(tmp_path: Path) -> 
         shop.store.drop(handles[0])
         return await append(jobs)  # type: ignore[arg-type]
 
-    shop.store._writing._commits._commit = drop_meanwhile  # type: ignore[assignment]
+    shop.store._queue._commits._commit = drop_meanwhile  # type: ignore[assignment]
     await shop.store.compact()
     crash(shop)
     again = await open_shop(tmp_path)
@@ -355,11 +355,11 @@ async def test_bounds_are_typed_errors(tmp_path: Path) -> None:
 async def test_the_page_cache_is_bypassed_or_emptied(tmp_path: Path) -> None:
     """Method: ask the kernel which pages of the file it holds."""
     for is_direct in (True, False):
-        folder = tmp_path / str(is_direct)
-        shop = await open_shop(folder, is_direct=is_direct)
+        directory = tmp_path / str(is_direct)
+        shop = await open_shop(directory, is_direct=is_direct)
         [handle] = await shop.write(0, size=3 * MIB)
         assert await shop.read(handle, 0, 3 * MIB) == payload(0, 3 * MIB)
-        [path] = folder.glob("*.seg")
+        [path] = directory.glob("*.seg")
         assert cached_bytes(path) == 0
         await shop.store.close()
 
@@ -392,7 +392,7 @@ async def test_a_file_of_many_small_blocks_is_closed_for_its_index(tmp_path: Pat
 
 
 async def test_a_disk_opens_what_it_wrote(tmp_path: Path) -> None:
-    disk = Disk(tmp_path, is_direct=False)
+    disk = SegmentDirectory(tmp_path, is_direct=False)
     os.close(disk.open(3, is_writer=True))
     os.close(disk.open(3))
     assert disk.path(3).exists()

@@ -45,9 +45,9 @@ class Shelf:
         await self._maybe_fail()
         self.values.pop(path, None)
 
-    async def paths(self, folder: str) -> AsyncIterator[str]:
+    async def paths(self, directory: str) -> AsyncIterator[str]:
         for path in list(self.values):
-            if path.startswith(folder + "/"):
+            if path.startswith(directory + "/"):
                 yield path
 
     async def close(self) -> None:
@@ -59,8 +59,8 @@ def value(number: int = 1) -> ColdValue:
 
 
 async def test_a_failure_is_tried_again() -> None:
-    shelf = Shelf(failures=2)
-    store = RemoteStore(shelf, SETTINGS)
+    retention = Shelf(failures=2)
+    store = RemoteStore(retention, SETTINGS)
     assert await store.put([value()], 5.0) == [None]
     [found] = await store.get([value().name], 5.0)
     assert isinstance(found, ColdValue)
@@ -69,12 +69,12 @@ async def test_a_failure_is_tried_again() -> None:
 
 
 async def test_a_store_that_is_down_is_left_alone_and_says_no_secret() -> None:
-    shelf = Shelf(failures=1_000)
-    store = RemoteStore(shelf, SETTINGS)
+    retention = Shelf(failures=1_000)
+    store = RemoteStore(retention, SETTINGS)
     answers = [(await store.get([value().name], 5.0))[0] for _ in range(10)]
     assert all(isinstance(answer, ColdStoreError) for answer in answers)
     assert "secret" not in "".join(map(str, answers))
-    assert shelf.calls == 4
+    assert retention.calls == 4
     assert store.skipped >= 8
 
 
@@ -85,22 +85,22 @@ async def test_a_store_that_hangs_costs_its_deadline() -> None:
 
 
 async def test_damage_is_an_error_of_its_own_and_no_failure_of_the_store() -> None:
-    shelf = Shelf()
-    store = RemoteStore(shelf, SETTINGS)
+    retention = Shelf()
+    store = RemoteStore(retention, SETTINGS)
     await store.put([value()], 5.0)
-    [path] = shelf.values
-    shelf.values[path] = shelf.values[path][:-1] + b"\0"
+    [path] = retention.values
+    retention.values[path] = retention.values[path][:-1] + b"\0"
     [found] = await store.get([value().name], 5.0)
     assert isinstance(found, ChecksumError)
     assert store.failures == 0
 
 
 async def test_names_that_are_none_are_left_out() -> None:
-    shelf = Shelf()
-    store = RemoteStore(shelf, SETTINGS)
+    retention = Shelf()
+    store = RemoteStore(retention, SETTINGS)
     await store.put([value(1), value(2)], 5.0)
-    shelf.values["t-default/n-ns/not-a-key"] = b""
-    shelf.values["t-default/n-ns/AB"] = b""
+    retention.values["t-default/n-ns/not-a-key"] = b""
+    retention.values["t-default/n-ns/AB"] = b""
     names = {name async for name in store.names(SPACE)}
     assert names == {value(1).name, value(2).name}
     assert all(isinstance(name, ColdName) for name in names)

@@ -16,7 +16,7 @@ from kvorum.node.engine.events import (
     Policy,
 )
 from kvorum.node.tiers.remote.store import RemoteStore
-from kvorum.node.tiers.remote.write_behind import Floor
+from kvorum.node.tiers.remote.write_behind import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores import ColdName, open_store
 from tests.unit.node.stand import OPAQUE, SPACE
@@ -67,7 +67,7 @@ async def test_a_deleted_block_goes_everywhere_and_stays_away(tmp_path: Path) ->
     await until(lambda: first.tiers.status()["remote_deleted"] == 2)
     assert await objects(tmp_path) == {key(2), key(3)}
     assert not first.is_present(0)
-    persistence = first.tiers._persistence
+    persistence = first.tiers._remote
     assert persistence is not None
     persistence.recall_soon(SPACE, [key(0)])
     await until(lambda: first.tiers.status()["remote_recall_misses"] == 1)
@@ -107,9 +107,9 @@ async def test_what_was_stored_before_lost_deletes_is_not_taken_back(tmp_path: P
     first.put(0)
     await stored(first, 1)
     await first.tiers.close()
-    folder = tmp_path / "second"
-    folder.mkdir()
-    (folder / "deletes.waiting").touch()
+    directory = tmp_path / "second"
+    directory.mkdir()
+    (directory / "deletes.waiting").touch()
     second = await open_persistent(tmp_path, "second")
     assert not second.is_present(0)
     await until(lambda: second.tiers.status()["remote_recall_refused"] == 1)
@@ -122,7 +122,7 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
 ) -> None:
     monkeypatch.setattr("kvorum.node.tiers.remote.write_behind._PAUSE_S", 0.01)
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._persistence
+    persistence = first.tiers._remote
     assert persistence is not None
     assert isinstance(persistence._store, RemoteStore)
     backend = persistence._store._backend
@@ -143,7 +143,7 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
 
 async def test_the_queue_is_bounded_and_lets_the_oldest_go(tmp_path: Path) -> None:
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._persistence
+    persistence = first.tiers._remote
     assert persistence is not None
     object.__setattr__(persistence._settings, "queue_bytes_max", 2 * SIZE)
     for number in range(6):
@@ -155,25 +155,25 @@ async def test_the_queue_is_bounded_and_lets_the_oldest_go(tmp_path: Path) -> No
 
 
 def test_the_floor_stays_after_a_start(tmp_path: Path) -> None:
-    floor = Floor(tmp_path)
+    floor = DeleteWatermark(tmp_path)
     floor.start(5)
     assert floor.floor_ms == 0
     floor.mark()
-    again = Floor(tmp_path)
+    again = DeleteWatermark(tmp_path)
     again.start(7)
     assert again.floor_ms == 7
-    third = Floor(tmp_path)
+    third = DeleteWatermark(tmp_path)
     third.start(9)
     assert third.floor_ms == 7
 
 
 async def test_lost_deletes_raise_the_floor(tmp_path: Path) -> None:
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._persistence
+    persistence = first.tiers._remote
     assert persistence is not None
     object.__setattr__(persistence._settings, "deletes_max", 1)
     for number in range(3):
         persistence.delete_soon(*ColdName(SPACE, key(number)))
     assert first.tiers.status()["remote_deletes_lost"] == 2
-    assert persistence._floor.floor_ms == first.driver.clock.now_ms()
+    assert persistence._watermark.floor_ms == first.driver.clock.now_ms()
     await first.tiers.close()
