@@ -41,7 +41,6 @@ from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.handover import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
-    CloseSession,
     EndWrites,
     GetStatus,
     OpenSession,
@@ -181,7 +180,6 @@ class DataProcess:
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms
             ),
-            CloseSession: lambda request: sessions.close(request.digest),
             SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
             SetSynced: lambda _: setattr(self._role, "informed", True),

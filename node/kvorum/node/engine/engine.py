@@ -219,7 +219,6 @@ class Engine:
             events.BeginPromote: self._cold_tier.begin_promote,
             events.CommitPromote: self._cold_tier.commit_promote,
             events.AbortPromote: self._cold_tier.abort_promote,
-            events.RestoreCold: self._cold_tier.restore,
             events.RestoreColdBatch: self._cold_restore.restore,
             events.ForgetCold: self._cold_tier.forget,
             events.BeginRecode: self._recode.begin,

@@ -67,13 +67,6 @@ class OpenSession(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class CloseSession(Event[None]):
-    """Close a bulk session."""
-
-    digest: bytes
-
-
-@dataclass(frozen=True, slots=True)
 class SyncDeletes(Event[None]):
     """Reply once all deletes so far are durable."""
 
@@ -147,7 +140,6 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     TakeSnapshot,
     PromoteCold,
     OpenSession,
-    CloseSession,
     SetDraining,
     EndWrites,
     SyncDeletes,

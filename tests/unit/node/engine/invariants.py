@@ -39,7 +39,7 @@ def _blocks(engine: Engine) -> list[Block]:
     held = {row for group in state.staging for row in group.held}
     held |= {row for grant in engine._replicas._grants.values() for row in grant.held}
     held |= {grant.row for grant in engine._cold_tier._grants.values()}
-    held |= set(engine._batch_writes.held())
+    held |= {row for batch in engine._batch_writes._batches.values() for row in batch.held}
     assert len(state.rows) == len({block.row for block in blocks} | held)
     return blocks
 
@@ -122,8 +122,10 @@ def _staged(engine: Engine) -> list[int]:
     staged += [grant.run for grant in engine._writes._grants.values()]
     staged += [run for grant in engine._replicas._grants.values() for run in grant.runs]
     staged += [run for grant in engine._cold_tier._grants.values() for run in grant.runs]
-    staged += engine._batch_writes.staged()
-    staged += engine._recode.staged()
+    staged += [
+        run for batch in engine._batch_writes._batches.values() for run in batch.runs.values()
+    ]
+    staged += [run for grant in engine._recode._grants.values() for run in grant.runs]
     opened = Counter(grant.group for grant in engine._writes._grants.values())
     assert {group: group.open for group in groups if group.open} == dict(opened)
     assert set(engine._state.staging._waiting) == set(groups)
@@ -185,7 +187,7 @@ def _holds(engine: Engine) -> Counter[int]:
     for replica in engine._replicas._grants.values():
         holds.update(replica.held)
     holds.update(grant.row for grant in engine._cold_tier._grants.values())
-    holds.update(engine._batch_writes.held())
+    holds.update(row for batch in engine._batch_writes._batches.values() for row in batch.held)
     holds.update(engine._state.retention.links.anchors.values())
     return holds
 

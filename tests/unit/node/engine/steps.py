@@ -18,6 +18,7 @@ from kvorum.node.engine.events import (
     NamespaceId,
     PartSpan,
     Policy,
+    ReplicaBlock,
     WriteBatch,
     WriteReply,
     WriteSpan,
@@ -93,3 +94,10 @@ def lookup(
         NamespaceId("t", name), fingerprint().digest(), keys, (True,) * len(keys), lease_ms
     )
     return engine.handle(event, now_ms)[0]
+
+
+def restore_one(engine: Engine, block: ReplicaBlock, handle: int, now_ms: int) -> bool:
+    """Restore a cold block by the per-block fallback of `RestoreColdBatch`."""
+    engine.catch_up()
+    engine._clock.advance(now_ms)
+    return engine._cold_tier.restore(block, handle)

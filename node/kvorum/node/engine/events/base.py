@@ -98,10 +98,6 @@ class Extent:
         """Total size in bytes."""
         return sum(self.frame_sizes)
 
-    def is_same(self, frame_sizes: tuple[int, ...], frame_crc32c: tuple[int, ...]) -> bool:
-        """Return whether the extent has these frame sizes and checksums."""
-        return self.frame_sizes == frame_sizes and self.frame_crc32c == frame_crc32c
-
 
 class Condition(enum.Enum):
     """Precondition of a write."""

@@ -59,15 +59,14 @@ class BeginDemote(Event[DemotionBatch]):
 class SetCold(Event[bool]):
     """Register a durable cold copy; eviction then frees only the block's arena bytes.
 
-    Reply: False if the block is gone, has another group, or its current handle is not `replaces`;
-    the tier must then delete the copy. No `DropCold` follows for a replaced handle.
+    Reply: False if the block is gone, has another group or already has a copy; the tier must
+    then delete this one.
     """
 
     namespace: NamespaceId
     key: bytes
     group: int
     handle: int
-    replaces: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,22 +103,6 @@ class AbortPromote(Event[None]):
     """Cancel a promotion; the block stays cold. Send `ForgetCold` if its copy is corrupt."""
 
     grant_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class RestoreCold(Event[bool]):
-    """Register a cold block found at startup.
-
-    Reply: False if its namespace is unknown or has another fingerprint, or the block is present,
-    deleted or expired; the tier must then delete the copy.
-
-    Raises:
-        InvalidArgumentError: the block does not fit its namespace.
-        OverloadedError: the index is full.
-    """
-
-    block: ReplicaBlock
-    handle: int
 
 
 class ColdRows(NamedTuple):
@@ -173,8 +156,10 @@ class ColdRows(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RestoreColdBatch(Event[list[bool]]):
-    """Batch form of `RestoreCold` that answers False instead of raising.
+    """Register cold blocks found at startup. Reply: whether each was accepted; never raises.
 
+    A block is rejected if it does not fit a known namespace, is present, deleted or expired, or the
+    index is full; the tier must then delete its copy.
     Of two blocks with the same key, the later one is restored.
     """
 

@@ -83,18 +83,6 @@ class TtlPredictor:
         more = max(bounds.absolute_ms - bounds.idle_ms, 0)
         return bounds.idle_ms + int(more * min(1.0, chance))
 
-    def ends_ms(
-        self, pattern: AccessPattern, bounds: TtlBounds, stored_ms: int, used_ms: int
-    ) -> int:
-        """Return the expiry time if the block is not used again; 0 for never."""
-        idle_ms = self.idle_ms(pattern, bounds)
-        ends = []
-        if idle_ms:
-            ends.append(used_ms + idle_ms)
-        if bounds.absolute_ms:
-            ends.append(stored_ms + bounds.absolute_ms)
-        return min(ends, default=0)
-
     def _count(self, state: int, used: float) -> None:
         self._used[state] += used
         self._seen[state] += 1.0

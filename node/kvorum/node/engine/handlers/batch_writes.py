@@ -158,14 +158,6 @@ class BatchWriteHandler:
             self._abort_one(batch, position, is_corrupt=event.is_corrupt)
         self._close(event.grant_id)
 
-    def held(self) -> list[int]:
-        """Return the rows held by open batches, once per hold."""
-        return [row for batch in self._batches.values() for row in batch.held]
-
-    def staged(self) -> list[int]:
-        """Return the runs of open direct items."""
-        return [run for batch in self._batches.values() for run in batch.runs.values()]
-
     # Begin
 
     def _begin_general(self, event: BeginWriteBatch) -> WriteBatch:

@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
     Miss,
     PromoteGrant,
     Recodable,
-    RestoreCold,
+    ReplicaBlock,
     RestoreColdBatch,
     SetCold,
     StageRecode,
@@ -114,10 +114,8 @@ class ColdTierHandler:
         row = None if namespace is None else self._store.find(namespace, event.key)
         if row is None or self._rows.group[row] != event.group:
             return False
-        if self._copies.handle(row) != event.replaces:
+        if self._copies.handle(row):
             return False
-        if event.replaces:
-            self._copies.remove(row)
         self._copies.set(row, event.handle)
         return True
 
@@ -165,10 +163,9 @@ class ColdTierHandler:
         """Cancel a promotion."""
         self._discard(self._close(event.grant_id))
 
-    def restore(self, event: RestoreCold) -> bool:
-        """Register a cold block found at startup."""
-        block = event.block
-        self._check_handle(event.handle)
+    def restore(self, block: ReplicaBlock, handle: int) -> bool:
+        """Register one cold block found at startup; raise if it is invalid or does not fit."""
+        self._check_handle(handle)
         namespace = self._namespaces.find(block.namespace)
         if namespace is None or namespace.digest != block.fingerprint_digest:
             return False
@@ -188,7 +185,7 @@ class ColdTierHandler:
             ),
         )
         place = (block.parent, block.index, block.slot)
-        self._store.add(namespace, block.key, place, payload, handle=event.handle)
+        self._store.add(namespace, block.key, place, payload, handle=handle)
         self._counters.restored_blocks += 1
         return True
 
@@ -297,9 +294,10 @@ class ColdRestoreHandler:
     def _restore_singly(self, rows: ColdRows) -> list[bool]:
         answers = [False] * len(rows.keys)
         for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
-            event = RestoreCold(rows.block(position), rows.handles[position])
             try:
-                answers[position] = self._cold_tier.restore(event)
+                answers[position] = self._cold_tier.restore(
+                    rows.block(position), rows.handles[position]
+                )
             except KvorumError:  # reported as False
                 continue
         return answers
@@ -445,10 +443,6 @@ class RecodeHandler:
 
     def __len__(self) -> int:
         return len(self._grants)
-
-    def staged(self) -> list[int]:
-        """Return the runs reserved by open recodes."""
-        return [run for grant in self._grants.values() for run in grant.runs]
 
     def begin(self, event: BeginRecode) -> tuple[Recodable, ...]:
         """Open reads of the next blocks to encode."""

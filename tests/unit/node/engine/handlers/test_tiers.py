@@ -28,7 +28,6 @@ from kvorum.node.engine.events import (
     Pin,
     Policy,
     PromoteGrant,
-    RestoreCold,
     SetCold,
     Snapshot,
     Tick,
@@ -37,7 +36,7 @@ from kvorum.node.engine.index.parts import index_bytes
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
-from tests.unit.node.engine.steps import define, lookup, put
+from tests.unit.node.engine.steps import define, lookup, put, restore_one
 
 SPACE = NamespaceId("t", "chat")
 DIGEST = fingerprint().digest()
@@ -224,11 +223,9 @@ def test_a_copy_is_taken_for_what_it_is_of_and_once() -> None:
     assert engine.handle(SetCold(SPACE, key, group + 1, 1), 0)[0] is False
     assert engine.handle(SetCold(SPACE, key_of("b"), group, 1), 0)[0] is False
     assert engine.handle(SetCold(NamespaceId("t", "no"), key, group, 1), 0)[0] is False
-    assert engine.handle(SetCold(SPACE, key, group, 1, replaces=4), 0)[0] is False
     assert engine.handle(SetCold(SPACE, key, group, 1), 0)[0] is True
     assert engine.handle(SetCold(SPACE, key, group, 2), 0)[0] is False
-    assert engine.handle(SetCold(SPACE, key, group, 2, replaces=1), 0)[0] is True
-    for wrong in (0, -1, 2, 1 << 63):
+    for wrong in (0, -1, 1, 1 << 63):
         with pytest.raises(InvalidArgumentError):
             engine.handle(SetCold(SPACE, key, group, wrong), 0)
     check_invariants(engine)
@@ -243,11 +240,11 @@ def test_blocks_that_the_tier_found_come_back_in_any_order() -> None:
         assert isinstance(snapshot, Snapshot)
         blocks.append(snapshot.block)
     engine = engine_of()
-    assert engine.handle(RestoreCold(blocks[1], 1), 0)[0] is True
+    assert restore_one(engine, blocks[1], 1, 0) is True
     assert lookup(engine, "chat", "aa").present == 0
     check_invariants(engine)
-    assert engine.handle(RestoreCold(blocks[0], 2), 0)[0] is True
-    assert engine.handle(RestoreCold(blocks[0], 3), 0)[0] is False  # stored already
+    assert restore_one(engine, blocks[0], 2, 0) is True
+    assert restore_one(engine, blocks[0], 3, 0) is False  # stored already
     assert lookup(engine, "chat", "aa").present == 2
     assert read(engine, "aa") == Cold(key_of("aa"), 0)
     check_invariants(engine)
@@ -256,7 +253,7 @@ def test_blocks_that_the_tier_found_come_back_in_any_order() -> None:
     assert engine.handle(CommitPromote(grant.id), 0)[0] is True
     check_invariants(engine)
     engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 1)
-    assert engine.handle(RestoreCold(blocks[0], 5), 1)[0] is False  # deleted later
+    assert restore_one(engine, blocks[0], 5, 1) is False  # deleted later
     check_invariants(engine)
 
 
@@ -279,7 +276,7 @@ def test_descriptions_of_cold_blocks_are_bounded_too() -> None:
     snapshot = other.snapshot(SPACE, key_of("q"), 0)
     assert isinstance(snapshot, Snapshot)
     with pytest.raises(OverloadedError):
-        engine.handle(RestoreCold(snapshot.block, 99), 0)
+        restore_one(engine, snapshot.block, 99, 0)
 
 
 def _put_told(engine: Engine, word: str) -> list[Effect]:

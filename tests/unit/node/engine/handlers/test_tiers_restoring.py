@@ -15,7 +15,6 @@ from kvorum.node.engine.events import (
     NamespaceId,
     Policy,
     ReplicaBlock,
-    RestoreCold,
     RestoreColdBatch,
     Snapshot,
 )
@@ -23,7 +22,7 @@ from kvorum.node.engine.index.parts import index_bytes, packed
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of
-from tests.unit.node.engine.steps import define, lookup, put
+from tests.unit.node.engine.steps import define, lookup, put, restore_one
 
 SPACE = NamespaceId("t", "chat")
 WORDS = ["a", "ab", "abc", "abd", "b", "bc", "bcd", "c", "cd", "x"]
@@ -104,9 +103,7 @@ def test_many_at_once_are_as_one_by_one(words: list[str], cut: int, data: st.Dat
         for word in hot:
             put(engine, "chat", word)
     blocks = [BLOCKS[word] for word in words]
-    one_by_one = [
-        single.handle(RestoreCold(block, handle), 0)[0] for handle, block in enumerate(blocks, 1)
-    ]
+    one_by_one = [restore_one(single, block, handle, 0) for handle, block in enumerate(blocks, 1)]
     at_once = []
     for start, end in ((0, cut), (cut, len(blocks))):
         if start < end:
@@ -140,7 +137,7 @@ def test_what_another_namespace_of_the_name_had_stays_away() -> None:
     engine = engine_of()
     old = [replace(block, created=7) for block in BLOCKS.values()]
     assert restore(engine, rows_of(old)) == [False] * len(old)
-    assert engine.handle(RestoreCold(old[0], 1), 0)[0] is False
+    assert restore_one(engine, old[0], 1, 0) is False
     unknown = [replace(block, created=0) for block in BLOCKS.values()]
     assert restore(engine, rows_of(unknown)) == [True] * len(old)
 
@@ -159,5 +156,5 @@ def test_what_is_too_old_stays_away(at_once: bool) -> None:
     if at_once:
         assert restore(engine, rows_of(blocks), 10_000) == [True, False]
     else:
-        answers = [engine.handle(RestoreCold(one, n), 10_000)[0] for n, one in enumerate(blocks, 1)]
+        answers = [restore_one(engine, one, n, 10_000) for n, one in enumerate(blocks, 1)]
         assert answers == [True, False]
