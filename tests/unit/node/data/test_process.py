@@ -74,7 +74,7 @@ async def test_a_delete_waits_for_its_tombstones(
         settled.append("yes")
 
     monkeypatch.setattr(type(tiers), "needs_sync", property(lambda _: True))
-    monkeypatch.setattr(tiers, "settle", settle)
+    monkeypatch.setattr(tiers, "sync", settle)
     answer = cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked))
     assert await answer == (0,)
     assert settled == ["yes"]
@@ -82,7 +82,7 @@ async def test_a_delete_waits_for_its_tombstones(
     async def late() -> None:
         raise DeadlineError("not yet")
 
-    monkeypatch.setattr(tiers, "settle", late)
+    monkeypatch.setattr(tiers, "sync", late)
     with pytest.raises(DeadlineError):
         await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked))
     monkeypatch.undo()
