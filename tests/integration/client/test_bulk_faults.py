@@ -130,7 +130,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
             before.target_port = int(ways[0].address.rpartition(":")[2])
             return [Endpoint(Transport.TCP, before.address)]
 
-        monkeypatch.setattr(pool, "choose", through)
+        monkeypatch.setattr(pool, "choose_endpoints", through)
         yield before
 
 
