@@ -123,17 +123,17 @@ def _shard() -> Iterable[Step]:
 def _moves() -> Iterable[Step]:
     """Slots 5 and 6 go to another shard, and come back with what they had."""
     at = Proposal(stamp_ms=8_000, deadline_ms=9_000)
-    slots, moved = (5, 6), TransitionSlots(Fence(40, 1), (5, 6), Transition.HOLD)
+    slots, moved = (5, 6), TransitionSlots(Fence(40, 1), (5, 6), Transition.FREEZE)
     item = CommitItem(
         9, KEY, Condition.OVERWRITE, 0, DIGEST, 4 << 20, 2, 0b011, 5, 1, 2**63 + 1, WRITE
     )
     yield "writes wait", Kind.TURN_SLOTS, moved.encode(), at
     yield "a write that waits", Kind.COMMIT, encode_commit(4, [item]), at
-    leave = moved._replace(fence=Fence(40, 2), turn=Transition.LEAVE, epoch=6)
+    leave = moved._replace(fence=Fence(40, 2), turn=Transition.RELEASE, epoch=6)
     yield "slots leave", Kind.TURN_SLOTS, leave.encode(), at
     yield "an overtaken turn", Kind.TURN_SLOTS, moved.encode(), at
     yield "nothing is left of them", Kind.DISCARD, Discard(Fence(40, 3), slots).encode(), at
-    back = TransitionSlots(Fence(41, 1), slots, Transition.ADMIT, origin=3, shift_ms=-5_000)
+    back = TransitionSlots(Fence(41, 1), slots, Transition.IMPORT, origin=3, shift_ms=-5_000)
     yield "slots come", Kind.TURN_SLOTS, back.encode(), at
     manifest = Manifest(900, DIGEST, 4 << 20, 2, 0b011, 5, 1, 9, WRITE, 1_000)
     (page,) = pack_pages(BLOCK, [(manifest_key(9, KEY), manifest.encode())])
@@ -142,12 +142,12 @@ def _moves() -> Iterable[Step]:
     rows = [(named_key(9, "größe/1"), value.encode()), (named_key(9, "gone"), b"")]
     (page,) = pack_pages(NAMED, rows)
     yield "a named value comes", Kind.IMPORT, Import(Fence(41, 1), slots, page).encode(), at
-    show = back._replace(turn=Transition.SHOW, revision=1_000, clock_ms=13_500)
+    show = back._replace(turn=Transition.SERVE_READS, revision=1_000, clock_ms=13_500)
     yield "they are read", Kind.TURN_SLOTS, show.encode(), at
     yield (
         "they are owned",
         Kind.TURN_SLOTS,
-        back._replace(turn=Transition.OPEN, epoch=9).encode(),
+        back._replace(turn=Transition.ACTIVATE, epoch=9).encode(),
         at,
     )
     yield "a write that waits no more", Kind.COMMIT, encode_commit(8, [item]), at

@@ -1,4 +1,4 @@
-"""What a quorum of zones agrees on: a replicated log, and the state machine behind it."""
+"""Consensus across zones: a replicated log and the state machines that it drives."""
 
 from kvorum.consensus.errors import (
     CorruptLogError,

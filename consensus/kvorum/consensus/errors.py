@@ -1,46 +1,50 @@
-"""Why a replica doesn't start or stops itself: for whoever runs it, never for its clients.
+"""Errors shared by the consensus backends.
 
-A client sees `ReplicaStoppedError` with the same text. None of these is `retryable`: each needs a
-change of the world (a disk, a setting, a version) before starting again makes sense.
-
-InternalError
-├── UnknownCommandError     the log holds a command of a later version than this program's
-├── EngineMismatchError     the installed pysyncobj isn't the one that was hardened
-├── CorruptLogError         the log on disk is damaged where that can lose what was acknowledged
-├── CorruptSnapshotError    a snapshot is damaged, or not one
-├── IdentityError           the disk belongs to another node, group or cluster, or lost its past
-├── DiskFullError           no room: nothing was damaged, free some and start again
-└── DiskFailedError         a write, a read or a sync failed: what is on the disk isn't known
+The classes prevent a replica from starting, or halt it; clients then see a `ReplicaStoppedError`
+with the same text. None is retryable: the disk, a setting or a version must change first.
 """
 
 from __future__ import annotations
 
-from kvorum.core.errors import InternalError
+from kvorum.core.errors import InternalError, InvalidArgumentError, OutcomeUnknownError
 
 
 class UnknownCommandError(InternalError):
-    """The log or a snapshot holds something of a later version than this program's."""
+    """The log or a snapshot contains data from a newer release."""
 
 
 class EngineMismatchError(InternalError):
-    """The installed pysyncobj isn't, byte for byte, the one that was audited and hardened."""
+    """The installed pysyncobj is not identical to the audited release."""
 
 
 class CorruptLogError(InternalError):
-    """The log on disk is damaged where cutting it could lose what was acknowledged."""
+    """The log is corrupt, and truncating it could lose acknowledged entries."""
 
 
 class CorruptSnapshotError(InternalError):
-    """A snapshot is damaged or isn't one; nothing of it was installed."""
+    """A snapshot is corrupt or invalid. Nothing from it was installed."""
 
 
 class IdentityError(InternalError):
-    """The disk belongs to another node, group or cluster, or it lost what the group remembers."""
+    """The disk belongs to another node, group or cluster, or has lost acknowledged state."""
 
 
 class DiskFullError(InternalError):
-    """The disk has no room left. Nothing was damaged: free some and start again."""
+    """The disk is full. Nothing is corrupt: free some space and restart."""
 
 
 class DiskFailedError(InternalError):
-    """The disk failed a write, a read or a sync: what it holds now isn't known."""
+    """A read, write or sync failed, so the state of the disk is unknown."""
+
+
+def outcome_unknown(reason: str) -> OutcomeUnknownError:
+    """Return the error for a command that may be in the log now or later."""
+    return OutcomeUnknownError(f"{reason}: the command may have been applied, or may still be")
+
+
+def check_deadline(deadline_s: float) -> None:
+    """Raise `InvalidArgumentError` unless a timeout is positive."""
+    if not deadline_s > 0:
+        raise InvalidArgumentError(
+            f"invalid deadline {deadline_s} s", field="deadline_s", limit="> 0 s"
+        )

@@ -1,13 +1,12 @@
-"""The narrow interface between whoever needs agreement and whatever provides it.
+"""The interface between a consensus backend and its users.
 
-A `Consensus` is one replica of one group. It orders commands, makes each durable on a quorum of
-zones, and applies them in that order to a `StateMachine`. Nothing here knows how: the embedded
-engine and etcd stand behind the same interface, under the same tests.
+A `Consensus` is one replica of one group. It orders commands, makes each durable on a quorum and
+applies them in that order to a `StateMachine`. The embedded and etcd backends implement it and pass
+the same tests.
 
-What a call can end with
-    `propose` returns `Applied`, or refuses, or doesn't know. A refusal (`NotLeaderError`,
-    `OverloadedError`, `TooLargeError`, `ReplicaStoppedError`, `DeadlineError`) is definite: this
-    call's command was not proposed and never will be. Anything else is `OutcomeUnknownError`.
+`propose` returns `Applied` or raises. `NotLeaderError`, `OverloadedError`, `TooLargeError`,
+`ReplicaStoppedError` and `DeadlineError` are definite: the command was not proposed and never will
+be. Any other failure is an `OutcomeUnknownError`.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
 SNAPSHOT_CHUNK_BYTES_MAX: Final = 256 << 10
-"""Bytes of one chunk of a state machine's snapshot."""
+"""Maximum size of one chunk of a state machine's snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """A command that is durable on a quorum and was applied by the replica that proposed it.
+    """A command that is durable on a quorum and applied on the proposing replica.
 
     Attributes:
-        index: its place in the group's log, from 1.
-        term: the term of the leader that put it there.
-        result: what `StateMachine.apply` returned for it; errors of the application are in here.
+        index: its log index, from 1.
+        term: the term in which it was appended.
+        result: the return value of `StateMachine.apply`, including application errors.
     """
 
     index: int
@@ -37,7 +36,7 @@ class Applied:
 
 
 class Role(enum.Enum):
-    """What a replica does in its group."""
+    """A replica's Raft role."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -46,13 +45,13 @@ class Role(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What a replica knows of another one of its group.
+    """A replica's view of another replica in its group.
 
     Attributes:
-        connected: whether there is a connection on which both have shown who they are.
-        match_index: last index known to be durable there; 0 unless this replica leads.
-        silent_s: seconds since its last answer; 0.0 unless this replica leads.
-        refused: why it was refused the last time it tried to connect; empty if it wasn't.
+        connected: whether a connection has completed its handshake.
+        match_index: the highest index known to be durable there; 0 unless this is the leader.
+        silent_s: time since its last response; 0.0 unless this is the leader.
+        refused: why its last handshake was rejected; empty if it was not.
     """
 
     connected: bool
@@ -63,21 +62,21 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """One replica, as it sees itself at one moment.
+    """A replica's current state.
 
     Attributes:
-        node: its name; `group`: the name of its group.
-        is_voter: False while it is caught up after its disk was lost, and may not vote.
-        term: the highest term it has seen; `leader`: who leads in it, None if not known.
-        first_index, last_index: bounds of the log it keeps; 0 if it keeps none.
-        durable_index: last index that a crash of this replica can't lose.
-        commit_index: last index known to be durable on a quorum.
-        applied_index: last index that its state machine has applied.
-        snapshot_index: last index that its newest snapshot holds; 0 if there is none.
-        log_bytes: bytes of the log on its disk.
-        pending: proposals whose outcome is awaited.
-        halted: why it stopped itself; empty while it runs.
-        peers: the other voters of the group by name.
+        is_voter: False while it catches up after losing its disk.
+        term: the highest term seen.
+        leader: the leader in that term, or None if unknown.
+        first_index, last_index: bounds of its log; 0 if it has none.
+        durable_index: the highest index that survives a crash of this replica.
+        commit_index: the highest index known to be durable on a quorum.
+        applied_index: the highest index applied to the state machine.
+        snapshot_index: the last index in its newest snapshot; 0 if there is none.
+        log_bytes: size of the log on its disk.
+        pending: number of proposals that have no outcome yet.
+        halted: why it halted; empty while it runs.
+        peers: the other voters, by name.
     """
 
     node: str
@@ -100,7 +99,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """The replica learnt who leads; `leader` is None when it no longer knows of one."""
+    """Event: the known leader changed. `leader` is None if none is known."""
 
     leader: str | None
     term: int
@@ -108,11 +107,9 @@ class LeaderChanged:
 
 @dataclass(frozen=True, slots=True)
 class AppliedThrough:
-    """The state machine now holds everything up to `index`.
+    """Event: everything up to `index` is applied.
 
-    Attributes:
-        index: last index applied.
-        restored: True if a snapshot brought it there, so that no `apply` was called for some.
+    `restored` means that a snapshot was installed, so `apply` was not called for some entries.
     """
 
     index: int
@@ -121,7 +118,7 @@ class AppliedThrough:
 
 @dataclass(frozen=True, slots=True)
 class Halted:
-    """The replica stopped itself for `reason` and takes no part any longer."""
+    """Event: the replica stopped permanently because of `reason`."""
 
     reason: str
 
@@ -131,149 +128,139 @@ Subscriber: TypeAlias = Callable[[Event], None]
 
 
 class Consensus(Protocol):
-    """One replica of one group. Its methods are called on one event loop, and never block it."""
+    """One replica of one group. Call its methods on one event loop; they never block it."""
 
     async def propose(self, command: bytes, deadline_s: float) -> Applied:
-        """Replicate `command` and return what applying it answered.
-
-        Only the leader proposes; whoever asks another replica is told where the leader is.
+        """Replicate `command` from the leader and return the result of applying it.
 
         Args:
-            command: what the state machine gets, 1 byte to `command_bytes_max`.
-            deadline_s: seconds from now, above 0.
+            command: 1 byte to `command_bytes_max`.
+            deadline_s: timeout in seconds, above 0.
 
         Raises:
-            NotLeaderError: this replica doesn't lead; `leader` is a hint.
-            OverloadedError: too many proposals wait; or the disk has no room left to reserve.
-            TooLargeError: the command is over its limit.
-            InvalidArgumentError: the command is empty, or the deadline isn't above 0.
-            ReplicaStoppedError: the replica was closed or stopped itself.
+            NotLeaderError: this replica is not the leader; `leader` is a hint.
+            OverloadedError: too many proposals are pending, or the disk is nearly full.
+            TooLargeError: the command exceeds its limit.
+            InvalidArgumentError: the command is empty, or `deadline_s` is not positive.
+            ReplicaStoppedError: the replica is closed or halted.
             DeadlineError: the deadline passed before the command entered the log.
-            OutcomeUnknownError: it entered the log, and what became of it isn't known.
+            OutcomeUnknownError: it entered the log, but its outcome is unknown.
         """
         ...
 
     async def read_barrier(self, deadline_s: float) -> int:
-        """Return once this replica has applied all that was acknowledged before the call.
+        """Wait until this replica has applied everything acknowledged before the call.
 
-        A read of this replica's state machine, made after that and before the event loop does
-        anything else, is linearizable.
+        A read of the state machine is then linearizable, provided there is no `await` in between.
 
         Returns:
-            The index up to which it had to apply; it may have applied more.
+            The read index. The replica may have applied more.
 
         Raises:
-            NotLeaderError: this replica doesn't lead, or stopped to lead meanwhile.
-            OverloadedError: too many barriers wait.
-            ReplicaStoppedError: the replica was closed or stopped itself.
-            DeadlineError: a quorum didn't confirm in time that this replica leads.
+            NotLeaderError: this replica is not the leader, or lost leadership.
+            OverloadedError: too many barriers are pending.
+            ReplicaStoppedError: the replica is closed or halted.
+            DeadlineError: a quorum did not confirm leadership in time.
         """
         ...
 
     def leader(self) -> str | None:
-        """Return who leads as far as this replica knows; it may be wrong by the time you look."""
+        """Return the leader known to this replica, which may be out of date."""
         ...
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica takes itself for the leader; another may already lead."""
+        """Whether this replica believes that it is the leader. It may already be deposed."""
         ...
 
     def spread(self) -> None:
-        """Have the other replicas apply soon what this one has committed as the leader.
-
-        They hear of it sooner or later in any case; it is for one on which somebody waits.
-        """
+        """On the leader, send the commit index to followers now, for one that is waiting on it."""
         ...
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
-        """Call `callback` with every event from now on, in order, on the event loop.
+        """Call `callback` with every later event, in order, on the event loop.
 
-        It must return soon and must not raise: an exception halts the replica.
+        It must return quickly. An exception halts the replica.
 
         Returns:
-            What ends the subscription when called; calling it again does nothing.
+            An idempotent function that ends the subscription.
         """
         ...
 
     def status(self) -> Status:
-        """Return what this replica knows of itself and of its group."""
+        """Return this replica's status."""
         ...
 
     async def transfer(self, to: str, deadline_s: float) -> None:
-        """Hand leadership to `to`: nothing is proposed here until it leads or the deadline passes.
+        """Transfer leadership to `to`. Proposals are rejected until it completes or times out.
 
         Raises:
-            NotLeaderError: this replica doesn't lead.
-            InvalidArgumentError: `to` isn't another voter of the group.
-            UnavailableError: `to` isn't connected.
-            DeadlineError: it didn't come to lead in time; this replica may still lead.
+            NotLeaderError: this replica is not the leader.
+            InvalidArgumentError: `to` is not another voter.
+            UnavailableError: `to` is not connected.
+            DeadlineError: the transfer timed out; this replica may still be the leader.
         """
         ...
 
     async def close(self) -> None:
-        """Stop for good. What waits ends with `OutcomeUnknownError` or a refusal."""
+        """Stop permanently. Pending requests fail, with `OutcomeUnknownError` if in the log."""
         ...
 
 
 class Restoration(Protocol):
-    """A snapshot on its way into a state machine, which keeps its old state until `finish`."""
+    """A snapshot being loaded. The state machine keeps its old state until `finish`."""
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next chunk; they come whole and in the order in which `snapshot` made them.
+        """Load the next chunk, whole and in the order in which `snapshot` yielded it.
 
         Raises:
-            CorruptSnapshotError: no snapshot of this state machine looks like this.
-            UnknownCommandError: its format is of a later version.
+            CorruptSnapshotError: the chunk is invalid.
+            UnknownCommandError: the snapshot is from a newer release.
         """
         ...
 
     def finish(self) -> None:
-        """Replace the state by what was fed, all at once.
+        """Atomically replace the state with the loaded one.
 
         Raises:
-            CorruptSnapshotError: something is missing; the old state stays.
+            CorruptSnapshotError: the snapshot is incomplete; the old state is kept.
         """
         ...
 
 
 class StateMachine(Protocol):
-    """What the group agrees on. Pure: no I/O, no clock, no randomness, no set or hash order.
+    """The replicated state. Pure: no I/O, clock, randomness or dependence on hash order.
 
-    Two replicas that applied the same commands have equal states and gave equal results,
-    whatever machine, Python or hash seed they run on.
+    Replicas that applied the same commands have equal states and results, on any machine, Python
+    version and hash seed.
     """
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one command and return its result. Called with rising indexes, none twice.
+        """Apply one command and return its result.
 
-        Indexes may have gaps: the engine keeps entries of its own in the same log.
-
-        A bad command is not an exception but a result that says so: every replica must come to
-        the same one.
+        Indexes strictly increase, with gaps for the backend's own entries. An invalid command must
+        produce an error result rather than an exception.
 
         Raises:
-            UnknownCommandError: the command is of a later version. The replica then halts, at
-                this index, rather than diverge from replicas that know the version.
+            UnknownCommandError: the command is from a newer release. The replica halts at this
+                index rather than diverge from replicas that understand it.
         """
         ...
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the state of this very moment as chunks of at most `SNAPSHOT_CHUNK_BYTES_MAX`.
+        """Return the current state as chunks of at most `SNAPSHOT_CHUNK_BYTES_MAX`.
 
-        The iterator is consumed over seconds while `apply` goes on; what it yields must not show
-        that: take what has to be frozen by copy on write. Neither this call nor one step of the
-        iterator may take longer than 50 ms with a million keys. At most one iterator is open at
-        a time. The engine calls `close()` if the iterator has one and it isn't consumed to its
-        end.
+        The iterator is consumed over seconds while `apply` continues, and must not reflect those
+        changes; use copy-on-write. This call and each step may take at most 50 ms with a million
+        keys. At most one iterator is open at a time. If it is abandoned, the backend calls its
+        `close` method, if it has one.
         """
         ...
 
     def restore(self) -> Restoration:
-        """Begin to replace the state by a snapshot's.
+        """Start loading a snapshot.
 
-        `apply` may still be called before `finish`, which then discards its effects. A
-        restoration that is dropped leaves no trace. One `feed` must not take longer than 50 ms,
-        nor may `finish`.
+        `apply` may be called before `finish`, which discards its effects. An abandoned restoration
+        has no effect. Each `feed`, and `finish`, may take at most 50 ms.
         """
         ...

@@ -1,1 +1,1 @@
-"""The embedded back end: the Raft core of pysyncobj 0.3.17, hardened, over injected effects."""
+"""The embedded backend: Raft built on pysyncobj 0.3.17, with injected time, disk and network."""

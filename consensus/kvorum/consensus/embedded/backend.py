@@ -1,7 +1,4 @@
-"""Coroutines around a replica: the embedded back end as a `Consensus`.
-
-The embedded back end on a real machine: asyncio's clock, a folder, and streams.
-"""
+"""The embedded backend as an asyncio `Consensus`, wired to a real clock, disk and gRPC."""
 
 from __future__ import annotations
 
@@ -15,6 +12,7 @@ from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.storage.local_disk import LocalDisk
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, StreamLinks
+from kvorum.consensus.errors import check_deadline
 from kvorum.consensus.interface import Applied
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
@@ -28,28 +26,28 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _RELEASE_S: Final = 5.0
-"""Seconds that `close` waits for the disk to end what is under way."""
+"""How long `close` waits for pending disk operations."""
 
 
 class EmbeddedConsensus:
-    """A replica whose loop is the asyncio loop that its ports live on; see `Consensus`."""
+    """Implements `Consensus` with coroutines over a callback-based `Replica`."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
 
     async def propose(self, command: bytes, deadline_s: float) -> Applied:
         """See `Consensus.propose`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
         return await _outcome(lambda done: self.replica.propose(command, deadline_s, done))
 
     async def read_barrier(self, deadline_s: float) -> int:
         """See `Consensus.read_barrier`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
         return await _outcome(lambda done: self.replica.read_barrier(deadline_s, done))
 
     async def transfer(self, to: str, deadline_s: float) -> None:
         """See `Consensus.transfer`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
 
         def ask(done: Callable[[KvorumError | None], None]) -> None:
             self.replica.transfer(to, deadline_s, done)
@@ -57,21 +55,16 @@ class EmbeddedConsensus:
         await _outcome(ask)
 
     async def readmit(self, node: str, incarnation: int, deadline_s: float) -> None:
-        """Let the group know a voter that lost its disk by its new incarnation.
+        """Readmit a voter that lost its disk, under its new incarnation.
 
-        Only for a disk that is gone for good: whoever stands on the old one is refused from then
-        on. docs/consensus.md has the procedure.
-
-        Args:
-            node: another voter of the group.
-            incarnation: what its status says that it is now.
-            deadline_s: seconds from now, above 0.
+        Use it only if the disk is permanently lost: the old incarnation is rejected from then on.
+        See docs/design/consensus.md for the procedure.
 
         Raises:
-            InvalidArgumentError: `node` isn't another voter, or the deadline isn't above 0.
+            InvalidArgumentError: `node` is not another voter, or `deadline_s` is not positive.
             KvorumError: see `Consensus.propose`.
         """
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
 
         def ask(done: Callable[[Applied | KvorumError], None]) -> None:
             self.replica.readmission(node, incarnation, deadline_s, done)
@@ -106,11 +99,11 @@ class EmbeddedConsensus:
 
 
 async def _outcome(ask: Callable[[Callable[[_T | KvorumError], None]], None]) -> _T:
-    """Ask, and wait for what is called back."""
+    """Start a callback-based operation and await its result."""
     future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
 
     def done(outcome: _T | KvorumError) -> None:
-        if future.done():  # whoever waited was cancelled
+        if future.done():  # the caller was cancelled
             return
         if isinstance(outcome, KvorumError):
             future.set_exception(outcome)
@@ -121,13 +114,8 @@ async def _outcome(ask: Callable[[Callable[[_T | KvorumError], None]], None]) ->
     return await future
 
 
-def _check_deadline(deadline_s: float) -> None:
-    if not deadline_s > 0:
-        raise InvalidArgumentError("the deadline isn't above 0", field="deadline_s", limit="> 0 s")
-
-
 class LoopClock:
-    """The clock of an asyncio loop; see `Clock`."""
+    """Implements `Clock` on an asyncio loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -143,7 +131,7 @@ class LoopClock:
 
 
 class RunningConsensus(EmbeddedConsensus):
-    """A replica that takes part, with what it has to let go of in the end."""
+    """A started replica that releases its disk and streams on `close`."""
 
     def __init__(
         self, replica: Replica, folder: LocalDisk, links: StreamLinks, service: RaftService
@@ -154,7 +142,7 @@ class RunningConsensus(EmbeddedConsensus):
         self._service = service
 
     async def close(self) -> None:
-        """Stop, and wait until the folder is free for the next one."""
+        """Stop, and wait until the directory is unlocked."""
         await super().close()
         self._service.remove(self._links)
         await asyncio.to_thread(self._folder.wait_released, _RELEASE_S)
@@ -167,27 +155,26 @@ async def start(
     peers: PeerConfig,
     service: RaftService,
 ) -> RunningConsensus:
-    """Read a replica back from its folder, and let it take part.
+    """Recover a replica from disk and start it.
 
     Args:
-        settings: of the replica.
-        machine: a fresh state machine.
-        folder: where its log and snapshots are; created if its parent is there.
-        peers: how to reach the others.
-        service: where their streams come in; the caller serves it.
+        settings: the replica's settings.
+        machine: an empty state machine.
+        folder: directory of the log and snapshots; created if its parent exists.
+        peers: addresses and credentials of the other voters.
+        service: accepts their streams; the caller serves it.
 
     Raises:
-        InvalidArgumentError: a setting is out of its bounds, or an address could be reached
-            from other machines and there is no TLS.
-        IdentityError, CorruptLogError, CorruptSnapshotError, DiskFullError, DiskFailedError:
-            see `kvorum.consensus.errors`.
+        InvalidArgumentError: a setting is invalid, or a peer is not on loopback and TLS is off.
+        IdentityError, CorruptLogError, CorruptSnapshotError, DiskFullError, DiskFailedError: see
+            `kvorum.consensus.errors`.
     """
     check_exposure(peers)
     if set(peers.addresses) != set(settings.peers):
         raise InvalidArgumentError(
-            f"there are addresses of {sorted(peers.addresses)}",
+            f"addresses were given for {sorted(peers.addresses)}",
             field="consensus.peers",
-            limit=f"of {list(settings.peers)}",
+            limit=f"exactly {list(settings.peers)}",
         )
     loop = asyncio.get_running_loop()
     disk = LocalDisk(folder, loop)
@@ -205,11 +192,7 @@ async def start(
 
 
 def check_exposure(peers: PeerConfig) -> None:
-    """Check that without TLS all peers are on this machine.
-
-    Raises:
-        InvalidArgumentError: names the peer whose address isn't a loopback one.
-    """
+    """Check that, without TLS, every peer has a loopback address."""
     for peer, address in () if peers.credentials else peers.addresses.items():
         host = address.rpartition(":")[0].strip("[]")
         try:
@@ -218,7 +201,7 @@ def check_exposure(peers: PeerConfig) -> None:
             is_loopback = host == "localhost"
         if not is_loopback:
             raise InvalidArgumentError(
-                f"{peer} is at {address} and there is no TLS",
+                f"address {address} of {peer} is not loopback and TLS is off",
                 field="consensus.peers",
-                limit="a loopback address, or TLS",
+                hint="use a loopback address or enable TLS",
             )

@@ -1,12 +1,11 @@
-"""All that the embedded engine touches outside itself: time, chance, one disk folder, its peers.
+"""The embedded engine's interfaces to time, randomness, disk and network.
 
-The engine is single-threaded. Every callback named here is called on the engine's own thread,
-from the loop and never from inside the call that asked for it; none is called after `close`.
+The engine is single-threaded. Every callback runs on its event loop, never inside the call that
+registered it, and never after `close`.
 
-What a crash leaves on a `Disk`, which a simulated one has to show
-    Bytes appended and synced stay. Of bytes appended and not synced, any prefix stays, and what
-    follows it up to the file's length may be anything. A name created, renamed or unlinked is
-    certain only once a `SyncDirectory` after it is done; until then either outcome stays, per name.
+Crash model, which a simulated `Disk` must reproduce: synced bytes survive. Of unsynced bytes any
+prefix survives, and the rest of the file's length may hold anything. A create, rename or unlink is
+durable only after a later `SyncDirectory`; until then each name may be in either state.
 """
 
 from __future__ import annotations
@@ -22,44 +21,44 @@ DiskError: TypeAlias = DiskFailedError | DiskFullError
 
 
 class Timer(Protocol):
-    """A call that lies ahead."""
+    """A scheduled callback."""
 
     def cancel(self) -> None:
-        """Forget it; does nothing if it was made already."""
+        """Cancel the callback unless it has run."""
         ...
 
 
 class Clock(Protocol):
-    """Time that never goes back, and the loop that the engine lives on."""
+    """A monotonic clock and the engine's event loop."""
 
     def now_s(self) -> float:
-        """Return seconds since some fixed moment; differences are all that counts."""
+        """Return seconds since an arbitrary origin."""
         ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Call back once what runs now has returned, in the order of these calls."""
+        """Run `callback` after the current one returns, in FIFO order."""
         ...
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
-        """Call back after `delay_s` seconds, or somewhat later."""
+        """Run `callback` after at least `delay_s` seconds."""
         ...
 
 
 class RandomSource(Protocol):
-    """Randomness; a `random.Random` is one."""
+    """The part of `random.Random` that the engine uses."""
 
     def random(self) -> float:
-        """Return a number from 0 up to 1, 1 left out."""
+        """Return a number in [0, 1)."""
         ...
 
     def getrandbits(self, k: int, /) -> int:
-        """Return a whole number of `k` random bits."""
+        """Return an integer with `k` random bits."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Write `data` at the end of file `name`, which is created if it isn't there."""
+    """Append `data` to file `name`, creating it if needed."""
 
     name: str
     data: bytes
@@ -74,7 +73,7 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
-    """Cut file `name` to `size_bytes`."""
+    """Truncate file `name` to `size_bytes`."""
 
     name: str
     size_bytes: int
@@ -82,7 +81,7 @@ class Truncate:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Give file `source` the name `target`, which is replaced if it is there."""
+    """Rename `source` to `target`, replacing any existing file."""
 
     source: str
     target: str
@@ -90,21 +89,21 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Unlink:
-    """Remove file `name`; nothing happens if it isn't there."""
+    """Remove file `name` if it exists."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class SyncDirectory:
-    """Make durable which names there are."""
+    """Make the directory's entries durable."""
 
 
 Operation: TypeAlias = Append | Sync | Truncate | Rename | Unlink | SyncDirectory
 
 
 class Lane(Enum):
-    """Batches of one lane run in order, and each after the one before; lanes don't wait."""
+    """An I/O queue. Batches in one lane run in order; lanes run concurrently."""
 
     LOG = "log"
     SNAPSHOT = "snapshot"
@@ -115,11 +114,10 @@ ReadDone: TypeAlias = Callable[["bytes | DiskError"], None]
 
 
 class Disk(Protocol):
-    """One flat folder of files that belongs to one replica.
+    """The flat directory of one replica.
 
-    An operation that fails ends its batch. `DiskFullError` means that there was no room; any
-    other failure is `DiskFailedError`, and what the folder then holds isn't known: the engine
-    halts, and never tries a sync again.
+    A failed operation ends its batch. After `DiskFailedError` the directory's state is unknown, so
+    the engine halts and never retries a sync.
     """
 
     def names(self) -> list[str]:
@@ -127,95 +125,92 @@ class Disk(Protocol):
         ...
 
     def size(self, name: str) -> int:
-        """Return the bytes of file `name`; 0 if it isn't there. Raises DiskFailedError."""
+        """Return the size of file `name`, or 0 if it is missing. Raises DiskFailedError."""
         ...
 
     def read(self, name: str, offset: int, size_bytes: int) -> bytes:
-        """Return up to `size_bytes` from `offset`, fewer at the end of the file.
+        """Read up to `size_bytes` at `offset`. Blocking; for recovery only.
 
-        Blocks; only for use before the replica takes part. Raises DiskFailedError.
+        Raises:
+            DiskFailedError: the read failed.
         """
         ...
 
     def run(self, operations: Sequence[Operation]) -> None:
-        """Do them now, in order. Blocks; only for use before the replica takes part.
+        """Run the operations in order. Blocking; for recovery only.
 
         Raises:
-            DiskFullError, DiskFailedError: and those after the one that failed were not begun.
+            DiskFullError, DiskFailedError: an operation failed; later ones were not started.
         """
         ...
 
     def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
-        """Do them in order, elsewhere, after what the lane was given before; then call `done`."""
+        """Queue the operations on `lane` and call `done` when they finish."""
         ...
 
     def submit_read(
         self, lane: Lane, name: str, offset: int, size_bytes: int, done: ReadDone
     ) -> None:
-        """Read as `read` does, elsewhere, in the order of the lane; then call `done`."""
+        """Queue a `read` on `lane` and pass the result to `done`."""
         ...
 
     def free_bytes(self) -> int:
-        """Return how many bytes may still be written, to the best of the disk's knowledge.
-
-        Raises:
-            DiskFailedError: it doesn't say.
-        """
+        """Return an estimate of the free space. Raises DiskFailedError."""
         ...
 
     def close(self) -> None:
-        """Let go of the folder; what was submitted and isn't done may or may not happen."""
+        """Release the directory. Pending operations may or may not complete."""
         ...
 
 
 class LinkHandler(Protocol):
-    """The engine, as its links see it.
+    """Receives connection events and frames from `Links`.
 
-    For each peer: `connected`, then any number of frames, then `disconnected`, then all over
-    again with a higher `epoch`. Frames of one epoch come whole, in order, and none twice; some
-    at the end of an epoch may be missing.
+    For each peer the sequence is `connected`, any number of frames, then `disconnected`, repeated
+    with a higher `epoch`. Within an epoch, frames arrive whole, in order and at most once; the last
+    ones may be lost.
     """
 
     def connected(self, peer: str, epoch: int) -> None:
-        """A connection stands, with whoever proved to be `peer`."""
+        """Handle a new connection to the authenticated `peer`."""
         ...
 
     def disconnected(self, peer: str, epoch: int) -> None:
-        """It is gone."""
+        """Handle the end of a connection."""
         ...
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
-        """`peer` sent `frame`."""
+        """Handle a frame from `peer`."""
         ...
 
 
 class Links(Protocol):
-    """Connections to the other voters of the group, made and remade without being asked to."""
+    """Automatically reconnecting connections to the group's other voters."""
 
     def start(self, handler: LinkHandler) -> None:
-        """Begin to connect, and tell `handler` what happens."""
+        """Start connecting, and report events to `handler`."""
         ...
 
     def send(self, peer: str, epoch: int, frame: bytes) -> None:
-        """Send a frame of at most `FRAME_BYTES_MAX`; never blocks.
+        """Send a frame of at most `FRAME_BYTES_MAX` without blocking.
 
-        Lost if the connection of that epoch is gone or breaks. A connection over which more
-        than its bound waits to be sent is broken.
+        The frame is lost if the connection of `epoch` ends. A connection whose send queue overflows
+        is closed.
         """
         ...
 
     def disconnect(self, peer: str, epoch: int) -> None:
-        """Break the connection, because of what came over it; `disconnected` follows."""
+        """Close a connection; `disconnected` follows."""
         ...
 
     def close(self) -> None:
-        """Break all connections and make no more."""
+        """Close all connections and stop reconnecting."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """The world of one replica."""
+    """All external dependencies of one replica."""
 
     clock: Clock
     chance: RandomSource

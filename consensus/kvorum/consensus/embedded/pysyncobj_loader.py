@@ -1,14 +1,14 @@
-"""The Raft core of pysyncobj: checked to be the audited one, and a copy of it that is ours alone.
+"""Loads a private, verified copy of pysyncobj's Raft core.
 
-The overrides of this package reach private members, so any other version of pysyncobj, even a
-patched one, might silently not have the member that a cure needs. Hence the digests below.
+`Raft` depends on private members that any other version, even a patched one, might silently lack,
+so the sources are checked against pinned digests.
 
-What is returned is a second copy of `pysyncobj.syncobj`, run under a name of its own: the names
-that it takes from its module (time, chance, pickle, the journal, the poller) are replaced in the
-copy, and whoever else uses pysyncobj in this process sees nothing of that.
+`pysyncobj.syncobj` is executed a second time under another module name. Its clock, randomness,
+pickle, journal and poller are replaced in that copy, which leaves other users of pysyncobj in the
+process unaffected.
 
-Importing pysyncobj replaces `socket.inet_ntop` by a function that works on Windows alone, for
-everybody in the process. That is undone here.
+Importing pysyncobj replaces `socket.inet_ntop` process-wide with a Windows-only function. This
+module restores the original.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ SHA256: Final[dict[str, str]] = {
     "syncobj.py": "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4",
     "transport.py": "0c9d89f9c4781ec9772df8011d7975a1a4a1a5f541357e12eae85a813e92b50b",
 }
-"""Of the files that run, or whose classes ours extend, as released."""
+"""Digests of the released files that are executed or subclassed."""
 
 _world: ContextVar[Ports] = ContextVar("_world")
 
 
 @contextmanager
 def use_ports(ports: Ports) -> Iterator[None]:
-    """Let the core read time and draw chance from `ports` while the block runs."""
+    """Make pysyncobj use the clock and randomness of `ports` within the context."""
     token = _world.set(ports)
     try:
         yield
@@ -61,24 +61,24 @@ def use_ports(ports: Ports) -> Iterator[None]:
 
 
 def verify_sources(folder: Path, expected: Mapping[str, str] = SHA256) -> None:
-    """Check that the files of pysyncobj in `folder` are those that were audited.
+    """Check the pysyncobj sources in `folder` against the pinned digests.
 
     Raises:
-        EngineMismatchError: a file is missing or has another SHA-256; the message names it.
+        EngineMismatchError: a file is missing or has a different SHA-256.
     """
     for name, digest in expected.items():
         path = folder / name
         found = hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "no file"
         if found != digest:
             raise EngineMismatchError(
-                f"pysyncobj isn't the audited one: SHA-256 of {path} is {found}",
+                f"pysyncobj differs from the audited release: SHA-256 of {path} is {found}",
                 field=f"pysyncobj/{name}",
                 limit=f"pysyncobj=={VERSION}, SHA-256 {digest}",
             )
 
 
 class _NoPickle:
-    """Stands where the core has pickle: nothing that this engine stores or receives is one."""
+    """Replaces `pickle`, which the engine must never use."""
 
     @staticmethod
     def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
@@ -88,7 +88,7 @@ class _NoPickle:
 
 
 class _Random:
-    """Stands where the core has the module `random`."""
+    """Replaces the `random` module."""
 
     @staticmethod
     def random() -> float:
@@ -96,20 +96,20 @@ class _Random:
 
 
 class _NoPoller:
-    """Stands where the core has its socket poller."""
+    """Replaces the socket poller."""
 
     def poll(self, _timeout_s: float) -> None:
-        """There are no sockets."""
+        """Do nothing."""
 
 
 class _NoResolver:
-    """Stands where the core has its DNS cache."""
+    """Replaces the DNS cache."""
 
     def setTimeouts(self, *_seconds: float) -> None:
-        """There are no names to resolve."""
+        """Do nothing."""
 
     def setPreferredAddrFamily(self, _family: str) -> None:
-        """There are no addresses to prefer."""
+        """Do nothing."""
 
 
 def _now_s() -> float:
@@ -127,18 +127,18 @@ def _load() -> ModuleType:
         installed = "none"
     if installed != VERSION:
         raise EngineMismatchError(
-            f"pysyncobj {installed} is installed", field="pysyncobj", limit=f"=={VERSION}"
+            f"unsupported pysyncobj version: {installed}", field="pysyncobj", limit=f"=={VERSION}"
         )
     found = importlib.util.find_spec("pysyncobj.syncobj")
     if found is None or found.origin is None:
         raise EngineMismatchError(
-            "pysyncobj has no source", field="pysyncobj", limit=f"=={VERSION}"
+            "cannot find the source of pysyncobj", field="pysyncobj", limit=f"=={VERSION}"
         )
     path = Path(found.origin)
     verify_sources(path.parent)
     spec = importlib.util.spec_from_file_location("pysyncobj.syncobj_of_kvorum", path)
     if spec is None or spec.loader is None:
-        raise EngineMismatchError(f"{path} can't be loaded", field="pysyncobj", limit=VERSION)
+        raise EngineMismatchError(f"cannot load {path}", field="pysyncobj", limit=VERSION)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     replaced: dict[str, Any] = {
@@ -153,18 +153,20 @@ def _load() -> ModuleType:
     }
     missing = [name for name in replaced if not hasattr(module, name)]
     if missing:
-        raise EngineMismatchError(f"pysyncobj has no {missing}", field="pysyncobj", limit=VERSION)
+        raise EngineMismatchError(
+            f"pysyncobj lacks the attributes {missing}", field="pysyncobj", limit=VERSION
+        )
     vars(module).update(replaced)
     return module
 
 
 @contextmanager
 def _without(package: str) -> Iterator[None]:
-    """Keep a package from being imported meanwhile: the core would, for 7 MB, and never use it."""
+    """Block the import of `package`, which pysyncobj would load (7 MB) but never use."""
     if package in sys.modules:
         yield
         return
-    sys.modules[package] = None  # type: ignore[assignment]  # how the import system is told so
+    sys.modules[package] = None  # type: ignore[assignment]  # makes the import fail
     try:
         yield
     finally:
@@ -210,9 +212,9 @@ __all__ = [
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
 LEADER: Final = 2
-"""Values of the core's `_RAFT_STATE`."""
+"""Values of pysyncobj's `_RAFT_STATE`."""
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
 READMIT: Final = b"\x04"
-"""First byte of an entry: the core's `_COMMAND_TYPE`, and one that is ours."""
+"""First byte of a log entry: pysyncobj's `_COMMAND_TYPE`, plus Kvorum's `READMIT`."""

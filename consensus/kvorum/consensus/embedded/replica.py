@@ -1,11 +1,8 @@
-"""One replica: the engine, its log, its connections, and the door by which all comes in.
+"""One Raft replica: recovers its state and connects `Raft` to the WAL, peers and callers.
 
-Free of asyncio: every outcome is told to a callback, so that a simulation can drive a replica
-through virtual time. `kvorum.consensus.embedded.backend` puts coroutines around it.
-
-Ports whose callbacks all come in by one door, so that no failure goes unseen.
-
-What waits to be sent until what it promises is durable.
+It has no asyncio dependency. Results go to callbacks, so that the simulation can drive it in
+virtual time. Every external callback passes through one guard, which halts the replica on an error.
+Outgoing messages wait in the `Outbox` until the state that they depend on is durable.
 """
 
 from __future__ import annotations
@@ -46,25 +43,25 @@ if TYPE_CHECKING:
     from kvorum.consensus.interface import Event, StateMachine, Subscriber
 
 WAITING_MAX: Final = 4_096
-"""Frames to one peer; when more wait, the connection is given up."""
+"""Frames queued per peer. Beyond it, the connection is closed."""
 
 log = logging.getLogger(__name__)
 
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 _ROOM_S: Final = 1.0
-"""Seconds between two looks at how full the disk is."""
+"""Interval between checks of free disk space."""
 
 
 class Guard(Protocol):
-    """Runs what comes from outside, unless the replica has stopped."""
+    """Runs an external callback unless the replica has stopped."""
 
     def __call__(self, action: Callable[[], None], /) -> None:
-        """Run it."""
+        """Run `action`."""
         ...
 
 
 class GuardedClock:
-    """A clock whose callbacks come in by the door."""
+    """A `Clock` whose callbacks run through a `Guard`."""
 
     def __init__(self, clock: Clock, door: Guard) -> None:
         self._clock = clock
@@ -81,7 +78,7 @@ class GuardedClock:
 
 
 class GuardedDisk:
-    """A disk whose callbacks come in by the door."""
+    """A `Disk` whose callbacks run through a `Guard`."""
 
     def __init__(self, disk: Disk, door: Guard) -> None:
         self._disk = disk
@@ -109,12 +106,12 @@ class GuardedDisk:
 
 
 class Outbox:
-    """Frames by peer, in order, each with the mark of the log that it has to wait for.
+    """Per-peer FIFO queues of frames, each held until the WAL is durable up to its mark.
 
     Args:
-        durable: says how far the log is durable.
-        send: sends a frame to a peer over its connection of an epoch.
-        give_up: breaks that connection.
+        durable: returns the WAL's durable mark.
+        send: sends a frame on a peer's connection of a given epoch.
+        disconnect: closes that connection.
     """
 
     def __init__(
@@ -130,17 +127,17 @@ class Outbox:
         self._epochs: dict[str, int] = {}
 
     def open(self, peer: str, epoch: int) -> None:
-        """Begin anew with a connection."""
+        """Start an empty queue for a new connection."""
         self._epochs[peer] = epoch
         self._waiting[peer] = deque()
 
     def close(self, peer: str) -> None:
-        """Forget what waits: the connection is gone."""
+        """Drop the queue of a closed connection."""
         self._epochs.pop(peer, None)
         self._waiting.pop(peer, None)
 
     def post(self, peer: str, frame: bytes, mark: int) -> None:
-        """Send a frame, once the log is durable up to `mark`; lost without a connection."""
+        """Send a frame once the WAL is durable up to `mark`; drop it if there is no connection."""
         waiting = self._waiting.get(peer)
         if waiting is None:
             return
@@ -152,7 +149,7 @@ class Outbox:
             waiting.append((mark, frame))
 
     def release(self) -> None:
-        """Send all that has waited for what is durable now."""
+        """Send the frames whose mark is now durable."""
         durable = self._durable()
         for peer, waiting in self._waiting.items():
             while waiting and waiting[0][0] <= durable:
@@ -160,15 +157,12 @@ class Outbox:
 
 
 class Replica:
-    """One replica of a group, from the moment that its disk was read back.
+    """One replica of a group. The constructor recovers it, and is the only call that blocks.
 
-    Args:
-        settings: of the replica; checked here.
-        machine: a fresh state machine; the replica brings it to where its snapshot ends.
-        ports: the world. `Disk` may block in here, and nowhere else.
+    `machine` must be empty; it is restored from the latest snapshot.
 
     Raises:
-        InvalidArgumentError: the settings don't go together.
+        InvalidArgumentError: the settings are invalid.
         IdentityError, CorruptLogError, CorruptSnapshotError: see `kvorum.consensus.errors`.
         DiskFullError, DiskFailedError: see `Disk`.
     """
@@ -223,9 +217,9 @@ class Replica:
         if settings.rejoin and self.wal.standing is VoterState.NEWBORN:
             self.wal.stand(VoterState.JOINING)
         if self.wal.standing is VoterState.JOINING:
-            # The peers refuse it by this number; but not if they never met the one before.
+            # Peers log this number when they reject it, unless they never saw the old incarnation.
             log.warning(
-                "without a vote until it is readmitted: group=%s node=%s incarnation=%d",
+                "not voting until readmitted: group=%s node=%s incarnation=%d",
                 settings.group,
                 settings.node,
                 self.identity.incarnation,
@@ -237,19 +231,19 @@ class Replica:
             self._handshakes.readmit(node, admission)
 
     def start(self) -> None:
-        """Take part: connect to the peers, and let time pass."""
+        """Connect to the peers and start the tick timer."""
         self._links.start(self)
         self._ports.clock.call_soon(self._tick)
 
-    # The door.
+    # Guarded entry.
 
     def _enter(self, action: Callable[[], None]) -> None:
-        """Let something happen, and let the engine work on it soon."""
+        """Run an external action, then schedule `Raft.work`."""
         self._run(action)
         self.wake()
 
     def _run(self, action: Callable[[], None]) -> None:
-        """Do something unless the replica has stopped; what goes wrong stops it."""
+        """Run `action` unless the replica has stopped. Any exception halts it."""
         if self.stopped:
             return
         with use_ports(self._ports):
@@ -258,16 +252,16 @@ class Replica:
             except KvorumError as error:
                 self.halt(str(error))
             except Exception as error:
-                self.halt(f"a defect: {error!r}")
+                self.halt(f"internal error: {error!r}")
                 raise
 
     @property
     def stopped(self) -> bool:
-        """Whether it takes no part any longer."""
+        """Whether the replica is closed or halted."""
         return self._closed or bool(self.halted)
 
     def wake(self) -> None:
-        """Let the engine work soon."""
+        """Schedule `Raft.work`."""
         if not self._awake and not self.stopped:
             self._awake = True
             self._clock.call_soon(lambda: self._run(self._work))
@@ -292,7 +286,7 @@ class Replica:
         self.halt(str(error))
 
     def halt(self, reason: str) -> None:
-        """Stop for good, because going on could do harm (fail-stop)."""
+        """Stop permanently because continuing would be unsafe (fail-stop)."""
         if not self.stopped:
             log.critical(
                 "replica halted: group=%s node=%s: %s",
@@ -305,7 +299,7 @@ class Replica:
             self.publish(Halted(reason))
 
     def close(self) -> None:
-        """Stop for good, because it was asked to."""
+        """Stop permanently."""
         if not self._closed:
             self._closed = True
             self._stop(ReplicaStoppedError("the replica was closed"))
@@ -317,7 +311,7 @@ class Replica:
         with use_ports(self._ports):
             self.raft.stop(error)
 
-    # What its peers say: a `LinkHandler`.
+    # `LinkHandler`.
 
     def connected(self, peer: str, epoch: int) -> None:
         """See `LinkHandler`."""
@@ -358,7 +352,7 @@ class Replica:
         if mine is not None:
             self.raft.receive(peer, mine)
 
-    # What the engine and the handshakes ask for: a `RaftHost` and a `Doorman`.
+    # `RaftHost` and `HandshakeHost`.
 
     def post(self, peer: str, message: RaftMessage, mark: int) -> None:
         """See `RaftHost`."""
@@ -366,7 +360,7 @@ class Replica:
             self._outbox.post(peer, encode(message), mark)
 
     def speak(self, peer: str, message: Message, mark: int) -> None:
-        """See `Doorman`."""
+        """See `HandshakeHost`."""
         if not self.stopped:
             self._outbox.post(peer, encode(message), mark)
 
@@ -377,15 +371,15 @@ class Replica:
             self._links.disconnect(peer, epoch)
 
     def peer_up(self, peer: str) -> None:
-        """See `Doorman`."""
+        """See `HandshakeHost`."""
         self.raft.peer_up(peer)
 
     def peer_down(self, peer: str) -> None:
-        """See `Doorman`."""
+        """See `HandshakeHost`."""
         self.raft.peer_down(peer)
 
     def peer_replaced(self, peer: str) -> None:
-        """See `Doorman`."""
+        """See `HandshakeHost`."""
         self.raft.reset_progress(peer)
 
     def readmit(self, node: str, admission: Admission) -> None:
@@ -397,10 +391,10 @@ class Replica:
         for subscriber in list(self._subscribers.values()):
             subscriber(event)
 
-    # What its users ask for; see `Consensus`.
+    # Callback forms of `Consensus`. `deadline_s` is relative, and `done` is called once.
 
     def propose(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
-        """Propose; `deadline_s` is seconds from now, and `done` hears of the outcome, once."""
+        """Propose a command."""
         self._ask(
             done, lambda: self.raft.proposals.propose(command, self._moment(deadline_s), done)
         )
@@ -408,7 +402,7 @@ class Replica:
     def readmission(
         self, node: str, incarnation: int, deadline_s: float, done: ProposeDone
     ) -> None:
-        """Propose to know a voter that lost its disk by its new incarnation."""
+        """Propose readmitting a voter that lost its disk, under its new incarnation."""
         entry = Readmission(node, incarnation, self._handshakes.founders())
         self._ask(
             done,
@@ -416,11 +410,11 @@ class Replica:
         )
 
     def read_barrier(self, deadline_s: float, done: BarrierDone) -> None:
-        """Ask for a barrier; `done` hears of its index or of a refusal, once."""
+        """Request a read barrier; `done` receives the read index or an error."""
         self._ask(done, lambda: self.raft.reads.add(self._moment(deadline_s), done))
 
     def transfer(self, to: str, deadline_s: float, done: TransferDone) -> None:
-        """Hand leadership over; `done` hears None or a refusal, once."""
+        """Transfer leadership; `done` receives None or an error."""
         self._ask(done, lambda: self.raft.transfer(to, self._moment(deadline_s), done))
 
     def _ask(

@@ -1,10 +1,11 @@
-"""H7, H8: proposals and what becomes of them, and the state machine that nothing wedges.
+"""Pending client requests on a replica: proposals (H7, H8) and read barriers (H10).
 
-Linearizable reads that do not write to the log (ReadIndex; fixes H10).
+`Proposals` tracks each command from the queue through the log to the state machine.
 
-A barrier records the commit index, waits for a quorum to confirm that this replica is still the
-leader, and then waits until that index is applied. One heartbeat round confirms all barriers
-requested before it. No clock is trusted (Ongaro, "Consensus: Bridging Theory and Practice", 6.4).
+`ReadIndex` serves linearizable reads without writing to the log. A barrier records the commit
+index, waits for a quorum to confirm that this replica is still the leader, and then waits until
+that index is applied. One heartbeat round confirms all barriers requested before it. No clock is
+trusted (Ongaro, "Consensus: Bridging Theory and Practice", 6.4).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvorum.consensus.embedded.raft_state import RaftState
 from kvorum.consensus.embedded.settings import APPLY_ENTRIES_MAX
 from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission
 from kvorum.consensus.embedded.transport.messages import Incarnation, Name
-from kvorum.consensus.errors import UnknownCommandError
+from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.interface import Applied, AppliedThrough
 from kvorum.core.errors import (
     DeadlineError,
@@ -31,7 +32,6 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
     NotLeaderError,
-    OutcomeUnknownError,
     OverloadedError,
     TooLargeError,
 )
@@ -45,10 +45,10 @@ BarrierDone: TypeAlias = Callable[["int | KvorumError"], None]
 
 
 class Readmission(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """An entry of the engine's own: a voter that lost its disk is known by a new incarnation.
+    """A log entry that readmits a voter that lost its disk, under a new incarnation.
 
-    `founders` has the incarnations of the voters that were never replaced. The lost disk knew them,
-    and without them the new one would welcome whoever comes first under their names.
+    `founders` lists the incarnations of the voters that were never replaced. Without it, the new
+    disk would accept any incarnation that first connects under those names.
     """
 
     node: Name
@@ -62,7 +62,7 @@ _readmission: Final = msgspec.msgpack.Decoder(Readmission)
 
 @dataclass(slots=True, eq=False)
 class _Proposal:
-    """A command and who waits for it; `index` is 0 until it is in the log."""
+    """A command and its callback. `index` is 0 until it is appended to the log."""
 
     command: bytes
     done: ProposeDone | None
@@ -70,10 +70,10 @@ class _Proposal:
 
 
 class Proposals:
-    """The way of a command from whoever proposes it through the log into the state machine.
+    """Queues, appends and applies commands, and reports each proposal's outcome.
 
     Attributes:
-        log_capacity_bytes: bytes to which the log may grow before the disk's reserve is touched.
+        log_capacity_bytes: the size that the log may reach before it uses the disk reserve.
     """
 
     def __init__(self, raft: RaftState) -> None:
@@ -86,19 +86,13 @@ class Proposals:
 
     @property
     def pending(self) -> int:
-        """Proposals whose outcome is awaited."""
+        """Number of proposals that have no outcome yet."""
         return self._count
 
     # Proposing.
 
     def propose(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
-        """Put a command into the log if this replica leads; see `Consensus.propose`.
-
-        Args:
-            command: what the state machine gets.
-            deadline_s: a moment of the clock.
-            done: called once, with the outcome.
-        """
+        """Queue a command with an absolute deadline; see `Consensus.propose`."""
         refusal = self._refusal(command)
         if refusal is not None:
             done(refusal)
@@ -108,31 +102,33 @@ class Proposals:
     def propose_readmission(
         self, readmission: Readmission, deadline_s: float, done: ProposeDone
     ) -> None:
-        """Let the group know a voter that lost its disk by its new incarnation."""
+        """Queue a readmission entry."""
         node, payload = readmission.node, _encode(readmission)
         refusal = self._refusal(payload)
         if node not in self._raft.progress:
-            refusal = InvalidArgumentError(f"{node!r} isn't another voter", field="node")
+            refusal = InvalidArgumentError(f"{node!r} is not another voter", field="node")
         if refusal is not None:
             done(refusal)
         else:
             self._enqueue(READMIT + payload, deadline_s, done)
 
     def _refusal(self, command: bytes) -> KvorumError | None:
-        """Return why a command can't be proposed now, if it can't."""
+        """Return the error that prevents proposing `command` now, if any."""
         raft = self._raft
         limit = raft.settings.command_bytes_max
         if not command:
             return InvalidArgumentError("the command is empty", field="command")
         if len(command) > limit:
             return TooLargeError(
-                f"a command of {len(command)} bytes", field="command", limit=f"{limit} bytes"
+                f"command is too large: {len(command)} bytes",
+                field="command",
+                limit=f"{limit} bytes",
             )
         if not raft.is_leader:
             return raft.not_leader()
         target = raft.transfer_target
         if target is not None:
-            return NotLeaderError(f"leadership is on its way to {target}", leader=target)
+            return NotLeaderError(f"leadership is being transferred to {target}", leader=target)
         return self._overload(len(command))
 
     def _overload(self, size_bytes: int) -> OverloadedError | None:
@@ -140,17 +136,17 @@ class Proposals:
         for is_over, what, limit in (
             (
                 self._count >= settings.proposals_max,
-                f"{self._count} proposals wait",
+                f"too many pending proposals: {self._count}",
                 f"{settings.proposals_max} proposals",
             ),
             (
                 self._bytes + size_bytes > settings.proposals_bytes_max,
-                f"proposals of {self._bytes} bytes wait",
+                f"too many pending proposal bytes: {self._bytes}",
                 f"{settings.proposals_bytes_max} bytes",
             ),
             (
                 self._raft.wal.size_bytes > settings.log_bytes_max,
-                "the log is full until a snapshot is done",
+                "the log is full until a snapshot completes",
                 f"{settings.log_bytes_max} bytes",
             ),
             (
@@ -169,7 +165,7 @@ class Proposals:
         self._bytes += len(command)
         self._number += 1
         if len(self._deadlines) > 2 * self._count + _ANSWERED_MAX:
-            # Answered long before their deadlines: they must not wait for those in memory.
+            # Drop completed proposals rather than keep them until their deadlines.
             self._deadlines = [each for each in self._deadlines if each[2].done is not None]
             heapq.heapify(self._deadlines)
         heapq.heappush(self._deadlines, (deadline_s, self._number, proposal))
@@ -177,7 +173,7 @@ class Proposals:
         self._raft.host.wake()
 
     def _settle(self, proposal: _Proposal, outcome: Applied | KvorumError) -> None:
-        """Tell whoever waits for a proposal what became of it, once."""
+        """Report a proposal's outcome, at most once."""
         done, proposal.done = proposal.done, None
         if done is not None:
             self._count -= 1
@@ -186,7 +182,7 @@ class Proposals:
             done(outcome)
 
     def append_queued(self) -> None:
-        """Put what waits into the log, or say that nothing was proposed."""
+        """Append the queued proposals to the log, or fail them if this is not the leader."""
         raft = self._raft
         while self._queue:
             proposal = self._queue.popleft()
@@ -201,21 +197,21 @@ class Proposals:
             self._waiting[index] = (raft.term, proposal)
 
     def expire(self) -> None:
-        """Answer those whose deadline has passed, and forget those that were answered."""
+        """Fail the proposals whose deadline has passed, and drop completed ones."""
         deadlines = self._deadlines
         while deadlines and (deadlines[0][0] <= self._raft.now_s or deadlines[0][2].done is None):
             proposal = heapq.heappop(deadlines)[2]
             if proposal.index:
-                self._settle(proposal, _unknown("the deadline passed"))
+                self._settle(proposal, outcome_unknown("deadline exceeded"))
             else:
-                self._settle(proposal, DeadlineError("the deadline passed; nothing was proposed"))
+                self._settle(proposal, DeadlineError("deadline exceeded; nothing was proposed"))
 
     def fail_all(self, refusal: KvorumError) -> None:
-        """End all waiting, because this replica stops."""
+        """Fail every pending proposal because the replica is stopping."""
         for proposal in self._queue:
             self._settle(proposal, refusal)
         for _, proposal in list(self._waiting.values()):
-            self._settle(proposal, _unknown(str(refusal)))
+            self._settle(proposal, outcome_unknown(str(refusal)))
         self._queue.clear()
         self._waiting.clear()
         self._deadlines.clear()
@@ -223,7 +219,7 @@ class Proposals:
     # Applying.
 
     def apply_committed(self) -> None:
-        """Apply what is committed, a bounded part of it at a time."""
+        """Apply up to `APPLY_ENTRIES_MAX` committed entries."""
         raft = self._raft
         first = raft.applied_index + 1
         count = min(raft.commit_index - raft.applied_index, APPLY_ENTRIES_MAX)
@@ -236,7 +232,7 @@ class Proposals:
             waiting = self._waiting.pop(index, None)
             if waiting is None:
                 continue
-            # H8: another leader's entry took the place of what was proposed here.
+            # A different term means that another leader's entry replaced the proposal (H8).
             lost = raft.not_leader("the entry was overwritten by a new leader")
             self._settle(waiting[1], outcome if waiting[0] == term else lost)
         raft.host.publish(AppliedThrough(raft.applied_index))
@@ -251,13 +247,13 @@ class Proposals:
             self._readmit(index, command[1:])
             return Applied(index, term, b"")
         if kind != REGULAR:
-            raise UnknownCommandError(f"entry {index} is of kind {kind!r}", field="log")
+            raise UnknownCommandError(f"entry {index} has unknown kind {kind!r}", field="log")
         try:
             return Applied(index, term, self._raft.machine.apply(index, command[1:]))
         except (UnknownCommandError, MemoryError):
             raise
         except Exception as error:
-            # H7: it fails on every replica alike, so it is a result; the log goes on.
+            # The failure is deterministic, so it is the entry's result and the log continues (H7).
             log.exception(
                 "state machine failed: group=%s index=%d", self._raft.settings.group, index
             )
@@ -280,15 +276,11 @@ class Proposals:
             raft.host.readmit(readmission.node, admission)
 
     def skip_to(self, index: int) -> None:
-        """H8: a snapshot holds everything up to `index`; what became of these isn't known."""
+        """Skip to an installed snapshot. Proposals that it covers have unknown outcomes (H8)."""
         self._raft.applied_index = index
         for at in [at for at in self._waiting if at <= index]:
-            self._settle(self._waiting.pop(at)[1], _unknown("a snapshot took its place"))
+            self._settle(self._waiting.pop(at)[1], outcome_unknown("a snapshot replaced the entry"))
         self._raft.host.publish(AppliedThrough(index, restored=True))
-
-
-def _unknown(why: str) -> OutcomeUnknownError:
-    return OutcomeUnknownError(f"{why}: the command may have been applied, or may still be")
 
 
 @dataclass(slots=True, eq=False)

@@ -1,4 +1,4 @@
-"""Settings of one replica of the embedded back end, and the bounds that are not settings."""
+"""Settings and fixed limits of the embedded backend."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError
 
 FORMAT_VERSION: Final = 2
-"""Of the frames between replicas and of the files of one."""
+"""Version of the wire and disk formats."""
 
 FRAME_BYTES_MAX: Final = 2 << 20
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -17,37 +17,36 @@ COMMAND_BYTES_LIMIT: Final = 1 << 20
 SNAPSHOT_PIECE_BYTES: Final = 256 << 10
 VOTERS_MAX: Final = 7
 APPLY_ENTRIES_MAX: Final = 256
-"""Entries that are applied before the loop gets to do something else."""
+"""Entries applied before yielding to the event loop."""
 
 
 @dataclass(frozen=True, slots=True)
 class EmbeddedSettings:
-    """One replica and its group.
+    """Settings of one replica and its group.
 
     Attributes:
-        cluster: name of the cluster; frames and files of another one are refused.
-        group: name of the group.
-        node: name of this replica; one of `voters`.
-        voters: names of all replicas of the group, fixed for ever; of an even number no
-            more may fail than of one less.
-        rejoin: whether this replica starts with an empty disk because it lost the one it had.
-        heartbeat_s: seconds between two words of a leader.
-        election_min_s, election_max_s: a follower that has not heard of a leader for a time
-            drawn from between them stands for election.
-        quorum_silence_s: a leader that a quorum hasn't answered for this long steps down.
-        tick_s: seconds between two looks at the clock.
-        command_bytes_max: bytes of one command.
-        proposals_max, proposals_bytes_max: proposals that wait for their outcome, and theirs.
-        reads_max: read barriers that wait.
-        inflight_max: messages with entries on their way to one peer.
-        segment_bytes: bytes after which a new file of the log is begun.
-        snapshot_entries, snapshot_log_bytes: a snapshot is made once the log has grown by so
-            many entries, or so many bytes, since the last one.
-        keep_entries, keep_bytes: entries before a snapshot that are kept for replicas that lag a
-            little, in memory too: at most so many, and so many bytes.
-        log_bytes_max: proposals are refused while the log is larger.
-        snapshot_bytes_max: bytes of one snapshot.
-        disk_reserve_bytes: proposals are refused while the disk has less room.
+        cluster: the cluster's name; frames and files of other clusters are rejected.
+        group: the group's name.
+        node: this replica's name; one of `voters`.
+        voters: names of all replicas, fixed for the group's lifetime. An even number tolerates no
+            more failures than one voter fewer.
+        rejoin: whether this replica starts with an empty disk after losing its previous one.
+        heartbeat_s: interval between the leader's heartbeats.
+        election_min_s, election_max_s: range of the randomized election timeout.
+        quorum_silence_s: time without responses from a quorum after which a leader steps down.
+        tick_s: timer resolution.
+        command_bytes_max: maximum size of one command.
+        proposals_max, proposals_bytes_max: maximum number and total size of pending proposals.
+        reads_max: maximum number of pending read barriers.
+        inflight_max: maximum unacknowledged messages with entries per peer.
+        segment_bytes: size at which the WAL starts a new segment.
+        snapshot_entries, snapshot_log_bytes: log growth, in entries or bytes, that triggers a
+            snapshot.
+        keep_entries, keep_bytes: maximum number and size of the entries before a snapshot that are
+            kept, also in memory, for slightly lagging replicas.
+        log_bytes_max: proposals are rejected while the log is larger.
+        snapshot_bytes_max: maximum size of one snapshot.
+        disk_reserve_bytes: proposals are rejected while less disk space is free.
     """
 
     cluster: str
@@ -76,7 +75,7 @@ class EmbeddedSettings:
 
     @property
     def quorum(self) -> int:
-        """How many voters are a majority."""
+        """The size of a majority."""
         return len(self.voters) // 2 + 1
 
     @property
@@ -85,15 +84,17 @@ class EmbeddedSettings:
         return tuple(sorted(set(self.voters) - {self.node}))
 
     def validate(self) -> None:
-        """Check each setting and how they relate.
+        """Check each setting and the constraints between settings.
 
         Raises:
-            InvalidArgumentError: names the setting and the limit that it breaks.
+            InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
         for name, holds, limit in self._rules():
             if not holds:
                 raise InvalidArgumentError(
-                    f"{name} is out of its bounds", field=f"consensus.{name}", limit=limit
+                    f"invalid {name}: {getattr(self, name)!r:.200}",
+                    field=f"consensus.{name}",
+                    limit=limit,
                 )
 
     def _rules(self) -> tuple[tuple[str, bool, str], ...]:
@@ -101,7 +102,7 @@ class EmbeddedSettings:
             ("cluster", _is_name(self.cluster), _NAME_LIMIT),
             ("group", _is_name(self.group), _NAME_LIMIT),
             ("voters", all(map(_is_name, self.voters)), _NAME_LIMIT),
-            ("voters", len(set(self.voters)) == len(self.voters), "different names"),
+            ("voters", len(set(self.voters)) == len(self.voters), "distinct names"),
             (
                 "voters",
                 1 <= len(self.voters) <= VOTERS_MAX,

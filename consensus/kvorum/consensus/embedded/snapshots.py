@@ -1,4 +1,8 @@
-"""H3, H4: snapshots that are made without a stall, never go back, and are verified before use."""
+"""Creates, sends, installs and recovers Raft snapshots (H3, H4).
+
+Snapshots are written incrementally so that they do not stall the loop, never move the state
+backwards, and are verified before use.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +32,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SYNC_EVERY_BYTES: Final = 8 << 20
-"""Bytes of a snapshot between two syncs, so that none of them holds up the disk for long."""
+"""Bytes between syncs of a snapshot, so that no single sync blocks the disk for long."""
 _RESEND_S: Final = 2.0
-"""Seconds after which a piece is sent again that wasn't answered."""
+"""Timeout before an unacknowledged piece is resent."""
 _CREATE_RETRY_S: Final = 10.0
-"""Seconds before a snapshot is tried again for which there was no room."""
+"""Delay before retrying a snapshot that was aborted, such as for lack of space."""
 _RECEIVE_RETRY_S: Final = 1.0
 """Delay before requesting a snapshot again after corruption or a full disk."""
 
 
 @dataclass(slots=True, frozen=True)
 class Snapshot:
-    """A whole snapshot on disk; index 0 stands for none."""
+    """A complete snapshot on disk. Index 0 means that there is none."""
 
     index: int = 0
     term: int = 0
@@ -47,7 +51,7 @@ class Snapshot:
 
     @property
     def name(self) -> str:
-        """Name of its file."""
+        """The snapshot's file name."""
         return snapshot_format.file_name(self.index, self.term)
 
 
@@ -63,10 +67,10 @@ class _Build:
 
 @dataclass(slots=True)
 class _Transfer:
-    """A snapshot on its way to a peer: one piece at a time, the next one when it has arrived.
+    """A snapshot being sent to a peer, one piece at a time.
 
     Attributes:
-        offset: where the piece begins that is on its way, since the moment `since_s`.
+        offset: offset of the piece in flight, which was sent at `since_s`.
     """
 
     snapshot: Snapshot
@@ -75,7 +79,7 @@ class _Transfer:
 
 
 class SnapshotStore:
-    """Making snapshots, and transfer them to replicas that lag behind the log."""
+    """Creates snapshots, compacts the log and sends snapshots to lagging peers."""
 
     def __init__(self, raft: RaftState, snapshot: Snapshot) -> None:
         self._raft = raft
@@ -86,10 +90,10 @@ class SnapshotStore:
         self._not_before_s = float("-inf")
         self._log_bytes = self._raft.wal.size_bytes
 
-    # Making.
+    # Creating.
 
     def maybe_create(self) -> None:
-        """Begin to make a snapshot if the log has grown enough since the last one."""
+        """Start a snapshot if the log has grown enough since the last one."""
         raft = self._raft
         settings = raft.settings
         grown = raft.applied_index - self.latest.index
@@ -104,7 +108,7 @@ class SnapshotStore:
         index = raft.applied_index
         term = raft.journal.term_at(index)
         if term is None:
-            raise InvariantError(f"entry {index} was applied and is not in the log")
+            raise InvariantError(f"applied entry {index} is not in the log")
         settings = raft.settings
         salt = raft.ports.chance.getrandbits(62)
         writer = SnapshotWriter(
@@ -175,11 +179,13 @@ class SnapshotStore:
         self.compact()
 
     def _failed(self, build: _Build, error: DiskError | None) -> bool:
-        """Give up the snapshot that is made if there was no room for it; halt if worse."""
+        """Return whether a write failed. A full disk aborts the build; other errors halt."""
         if error is None:
             return False
         if isinstance(error, DiskFullError):
-            log.warning("no room for a snapshot: group=%s: %s", self._raft.settings.group, error)
+            log.warning(
+                "no disk space for a snapshot: group=%s: %s", self._raft.settings.group, error
+            )
             if self._build is build:
                 self.abort_build()
         else:
@@ -187,13 +193,13 @@ class SnapshotStore:
         return True
 
     def abort_build(self) -> None:
-        """Drop the snapshot that is made; try again later."""
+        """Abort the snapshot being built, and retry later."""
         if self.release_build():
             self._not_before_s = self._raft.now_s + _CREATE_RETRY_S
             self.remove(snapshot_format.MADE)
 
     def release_build(self) -> bool:
-        """Let the state machine go of what it holds for a snapshot; tell whether there was one."""
+        """Release the state machine's snapshot iterator; return whether there was one."""
         build, self._build = self._build, None
         close = getattr(build.chunks, "close", None) if build is not None else None
         if close is not None:
@@ -201,7 +207,7 @@ class SnapshotStore:
         return build is not None
 
     def adopt(self, snapshot: Snapshot) -> None:
-        """Let a snapshot that is durable be the one from now on, unless it is older (H3)."""
+        """Make a durable snapshot the latest, unless it is older than the current one (H3)."""
         if snapshot.index <= self.latest.index:
             if snapshot.index < self.latest.index:
                 self.remove(snapshot.name)
@@ -214,7 +220,7 @@ class SnapshotStore:
         self._remove_old()
 
     def compact(self) -> None:
-        """Forget what the snapshot holds, but for some entries for replicas that lag a little."""
+        """Discard the log entries that the snapshot covers, except a tail for lagging peers."""
         raft = self._raft
         settings, index = raft.settings, self.latest.index
         keep_from = max(
@@ -234,7 +240,7 @@ class SnapshotStore:
             self.remove(old.name)
 
     def remove(self, name: str) -> None:
-        """Remove a file that nobody needs; it doesn't matter when."""
+        """Delete an unused file in the background."""
         self._raft.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._removed)
 
     def _removed(self, error: DiskError | None) -> None:
@@ -244,7 +250,7 @@ class SnapshotStore:
     # Sending.
 
     def send(self, peer: str) -> None:
-        """Begin, or go on, to send a peer the snapshot that it needs."""
+        """Start a snapshot transfer to `peer`, or resend a piece that timed out."""
         transfer = self.transfers.get(peer)
         if transfer is None:
             transfer = self.transfers[peer] = _Transfer(self.latest)
@@ -312,7 +318,7 @@ class SnapshotStore:
 
 @dataclass(slots=True)
 class _Incoming:
-    """A snapshot that a leader sends; `busy` while a piece is written or all is verified."""
+    """A snapshot being received. `busy` is set during a write or the final verification."""
 
     peer: str
     snapshot: Snapshot
@@ -329,25 +335,25 @@ class _Install:
 
 
 class SnapshotReceiver:
-    """A follower that lags so far behind that only a snapshot helps."""
+    """Receives, verifies and installs a snapshot on a lagging follower."""
 
     def __init__(self, raft: RaftState, store: SnapshotStore) -> None:
         self._raft, self._store = raft, store
         self._incoming: _Incoming | None = None
 
     def receive(self, peer: str, message: InstallSnapshot) -> None:
-        """Take the next piece of a snapshot."""
+        """Handle the next piece of a snapshot."""
         raft = self._raft
         wanted = Snapshot(message.index, message.index_term, message.size_bytes)
         if wanted.index <= raft.applied_index:
-            # H3: never back. What is applied is what the leader has, so it is not needed either.
+            # Never move backwards (H3). Applied entries match the leader's, so acknowledge it all.
             self._reply(peer, wanted, wanted.size_bytes)
             return
         incoming = self._incoming
         if incoming is not None and incoming.busy:
-            return  # what becomes of it is said when it is known
+            return  # the pending operation will send the response
         if incoming is None or (incoming.peer, incoming.snapshot) != (peer, wanted):
-            # Two replicas' files of one snapshot differ, so they can't be mixed.
+            # Each replica's file of a snapshot is different, so pieces cannot be mixed.
             incoming = self._incoming = _Incoming(peer, wanted)
         if message.offset != incoming.received:
             self._reply(peer, wanted, incoming.received)
@@ -397,7 +403,7 @@ class SnapshotReceiver:
             self._install_failed(incoming, data)
             return
         if self._raft.applied_index >= incoming.snapshot.index:
-            self._drop(incoming)  # entries came first
+            self._drop(incoming)  # log replication caught up first
             return
         install.offset += len(data)
         try:
@@ -406,7 +412,7 @@ class SnapshotReceiver:
             head = install.reader.finish() if not data else None
         except CorruptSnapshotError as error:
             log.warning(
-                "snapshot damaged: group=%s from=%s: %s",
+                "received snapshot is corrupt: group=%s from=%s: %s",
                 self._raft.settings.group,
                 incoming.peer,
                 error,
@@ -442,7 +448,7 @@ class SnapshotReceiver:
             raft.host.readmit(node, admission)
         if raft.journal.term_at(snapshot.index) != snapshot.term:
             raft.journal.reset(snapshot.index, snapshot.term)
-        # Otherwise what lies behind it stays: it may have been acknowledged (H3).
+        # Otherwise keep the later entries, which may have been acknowledged (H3).
         raft.skip_to(snapshot.index)
         self._store.adopt(snapshot)
         self._store.compact()
@@ -453,14 +459,16 @@ class SnapshotReceiver:
         if error is None:
             return False
         if isinstance(error, DiskFullError):
-            log.warning("no room for a snapshot: group=%s: %s", self._raft.settings.group, error)
+            log.warning(
+                "no disk space for a snapshot: group=%s: %s", self._raft.settings.group, error
+            )
             self._retry_later(incoming)
         else:
             self._raft.host.halt(str(error))
         return True
 
     def _retry_later(self, incoming: _Incoming) -> None:
-        """Drop what came, and ask for it again a little later."""
+        """Discard the received data and request the snapshot again after a delay."""
         self._store.remove(snapshot_format.RECEIVED)
 
         def ask() -> None:
@@ -481,18 +489,14 @@ class SnapshotReceiver:
 
 
 def find_latest(disk: Disk) -> Snapshot:
-    """Find the newest whole snapshot, and remove older ones and unfinished ones.
-
-    Raises:
-        DiskFullError, DiskFailedError: see `Disk`.
-    """
+    """Return the newest complete snapshot, and delete older and incomplete ones."""
     names = disk.names()
     found = sorted(parsed for name in names if (parsed := snapshot_format.parse_name(name)))
     snapshot = Snapshot()
     if found:
         index, term = found[-1]
         snapshot = Snapshot(index, term, disk.size(snapshot_format.file_name(index, term)))
-        disk.run([SyncDirectory()])  # its name may not be durable yet, and older ones go now
+        disk.run([SyncDirectory()])  # make its name durable before deleting older ones
     old = [snapshot_format.file_name(*each) for each in found[:-1]]
     scratch = {snapshot_format.MADE, snapshot_format.RECEIVED} & set(names)
     disk.run([Unlink(name) for name in (*old, *sorted(scratch))])
@@ -502,10 +506,10 @@ def find_latest(disk: Disk) -> Snapshot:
 def restore(
     disk: Disk, snapshot: Snapshot, settings: EmbeddedSettings, machine: StateMachine
 ) -> SnapshotHeader:
-    """Read a snapshot back and put it into the machine, all of it verified first.
+    """Verify a snapshot and restore the state machine from it.
 
     Raises:
-        CorruptSnapshotError: it is damaged; without it, this disk is lost.
+        CorruptSnapshotError: it is corrupt, so the disk counts as lost.
         DiskFullError, DiskFailedError: see `Disk`.
     """
     reader = SnapshotReader(settings.cluster, settings.group, snapshot.index, snapshot.term)
@@ -518,25 +522,25 @@ def restore(
         restoration.finish()
     except CorruptSnapshotError as error:
         raise CorruptSnapshotError(
-            f"{snapshot.name}: {error.message}: what it held is lost on this disk",
+            f"{snapshot.name}: {error.message}; its state is lost on this disk",
             field=snapshot.name,
         ) from error
     return head
 
 
 def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bool]:
-    """H4: return the entries that go with a snapshot, and whether the log has to begin anew.
+    """Return the log entries that are consistent with a snapshot, and whether to reset the log.
 
-    A log that holds the snapshot's last entry keeps all that lies behind it. One that ends
-    before it, or contradicts it, holds nothing that the snapshot doesn't: it begins anew.
+    A log that contains the snapshot's last entry keeps all later entries (H4). One that ends
+    earlier or conflicts with it is reset.
 
     Raises:
-        CorruptLogError: entries between the snapshot and the log are gone.
+        CorruptLogError: entries between the snapshot and the log are missing.
     """
     if not snapshot.index:
         if entries and entries[0][1] != 1:
             raise CorruptLogError(
-                f"the log begins with entry {entries[0][1]}, and the snapshot before it is gone"
+                f"the log starts at entry {entries[0][1]}, but there is no snapshot"
             )
         return entries, False
     fresh: list[Entry] = [(b"", snapshot.index, snapshot.term)]
@@ -545,7 +549,7 @@ def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bo
     first, last = entries[0][1], entries[-1][1]
     if first > snapshot.index + 1:
         raise CorruptLogError(
-            f"the log begins with entry {first} and the snapshot ends with {snapshot.index}"
+            f"the log starts at entry {first}, but the snapshot ends at {snapshot.index}"
         )
     if first == snapshot.index + 1:
         return fresh + entries, False

@@ -1,1 +1,1 @@
-"""The etcd back end: a group whose log lives in an etcd cluster that somebody else runs."""
+"""The etcd backend: keeps a group's log in an external etcd cluster."""

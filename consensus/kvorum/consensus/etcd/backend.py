@@ -1,4 +1,4 @@
-"""One replica on etcd, as a `Consensus`: its parts, and the doors by which its users come in."""
+"""Implements `Consensus` on etcd, and runs the replica's background tasks."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import secrets
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from kvorum.consensus.errors import check_deadline, outcome_unknown
 from kvorum.consensus.etcd.connection import CallFailedError, Connection
 from kvorum.consensus.etcd.election import Election
 from kvorum.consensus.etcd.log_follower import LogFollower
 from kvorum.consensus.etcd.requests import Proposer, ReadBarriers
 from kvorum.consensus.etcd.schema import NONCE_BYTES, PROPOSAL_BYTES, Keys, ReplicaIncarnation
 from kvorum.consensus.etcd.snapshots import SnapshotLoader, SnapshotWriter
-from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState, outcome_unknown
+from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState
 from kvorum.consensus.interface import Applied, PeerStatus, Role, Status
 from kvorum.core.errors import (
     DeadlineError,
@@ -34,14 +35,12 @@ log = logging.getLogger(__name__)
 
 
 class EtcdConsensus:
-    """A replica that takes part from the moment that it is made, on the running loop.
+    """A replica that starts on the running event loop as soon as it is constructed.
 
-    Args:
-        settings: of the replica; checked here.
-        machine: a fresh state machine; the replica brings it to where the log ends.
+    `machine` must be empty; it is brought up to the end of the log.
 
     Raises:
-        InvalidArgumentError: the settings don't go together.
+        InvalidArgumentError: the settings are invalid.
     """
 
     def __init__(self, settings: EtcdSettings, machine: StateMachine) -> None:
@@ -72,7 +71,7 @@ class EtcdConsensus:
         self._running = asyncio.get_running_loop().create_task(self._run(parts))
 
     async def _run(self, parts: tuple[Callable[[], Awaitable[None]], ...]) -> None:
-        """Let the parts run until the replica stops, and end what waits."""
+        """Run the background tasks until the replica stops, then fail pending requests."""
         loop = asyncio.get_running_loop()
         tasks = [loop.create_task(self._guard(part)) for part in parts]
         while not self._state.stopped:
@@ -86,7 +85,11 @@ class EtcdConsensus:
         try:
             await self._electing.resign()
         except (CallFailedError, KvorumError) as error:
-            log.info("the lease runs out by itself: group=%s: %s", self._settings.group, error)
+            log.info(
+                "failed to revoke the etcd lease, it will expire: group=%s: %s",
+                self._settings.group,
+                error,
+            )
         await self._connection.close()
 
     async def _guard(self, part: Callable[[], Awaitable[None]]) -> None:
@@ -95,12 +98,12 @@ class EtcdConsensus:
         except KvorumError as error:
             self._state.halt(str(error))
         except Exception as error:
-            log.exception("a part failed: group=%s", self._settings.group)
-            self._state.halt(f"a defect: {error!r}")
+            log.exception("background task failed: group=%s", self._settings.group)
+            self._state.halt(f"internal error: {error!r}")
 
     async def propose(self, command: bytes, deadline_s: float) -> Applied:
         """See `Consensus.propose`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
         self._check(command)
         number = self._life.nonce + next(self._numbers).to_bytes(PROPOSAL_BYTES - NONCE_BYTES)
         proposal = PendingProposal(number, command)
@@ -112,15 +115,15 @@ class EtcdConsensus:
                 return await proposal.future
         except TimeoutError as error:
             if proposal.index:
-                raise outcome_unknown("the deadline passed") from error
-            raise DeadlineError("the deadline passed; nothing was proposed") from error
+                raise outcome_unknown("deadline exceeded") from error
+            raise DeadlineError("deadline exceeded; nothing was proposed") from error
         finally:
             self._count -= 1
             self._bytes -= len(command)
             self._applying.sent.pop(number, None)
 
     def _check(self, command: bytes) -> None:
-        """Refuse a command that can't be proposed now."""
+        """Raise the error that prevents proposing `command` now, if any."""
         state, settings = self._state, self._settings
         limit = settings.command_bytes_max
         if state.stopped:
@@ -129,55 +132,57 @@ class EtcdConsensus:
             raise InvalidArgumentError("the command is empty", field="command")
         if len(command) > limit:
             raise TooLargeError(
-                f"a command of {len(command)} bytes", field="command", limit=f"{limit} bytes"
+                f"command is too large: {len(command)} bytes",
+                field="command",
+                limit=f"{limit} bytes",
             )
         if not state.leads:
             raise state.not_leader()
         if state.transferring_to is not None:
-            raise state.not_leader(f"leadership is on its way to {state.transferring_to}")
+            raise state.not_leader(f"leadership is being transferred to {state.transferring_to}")
         if self._count >= settings.proposals_max:
             raise OverloadedError(
-                f"{self._count} proposals wait",
+                f"too many pending proposals: {self._count}",
                 field="command",
                 limit=f"{settings.proposals_max} proposals",
             )
         if self._bytes + len(command) > settings.proposals_bytes_max:
             raise OverloadedError(
-                f"proposals of {self._bytes} bytes wait",
+                f"too many pending proposal bytes: {self._bytes}",
                 field="command",
                 limit=f"{settings.proposals_bytes_max} bytes",
             )
 
     async def read_barrier(self, deadline_s: float) -> int:
         """See `Consensus.read_barrier`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
         if self._state.stopped:
             raise self._state.stop_error()
         try:
             async with asyncio.timeout(deadline_s):
                 return await self._reading.barrier()
         except TimeoutError as error:
-            raise DeadlineError("the deadline passed before etcd confirmed who leads") from error
+            raise DeadlineError("timed out waiting for etcd to confirm leadership") from error
 
     async def transfer(self, to: str, deadline_s: float) -> None:
         """See `Consensus.transfer`."""
-        _check_deadline(deadline_s)
+        check_deadline(deadline_s)
         state = self._state
         if state.stopped:
             raise state.stop_error()
         if to not in self._settings.peers:
-            raise InvalidArgumentError(f"{to!r} isn't another voter", field="to")
+            raise InvalidArgumentError(f"{to!r} is not another voter", field="to")
         if not state.leads:
             raise state.not_leader()
         if state.transferring_to is not None:
-            raise state.not_leader(f"leadership is on its way to {state.transferring_to}")
+            raise state.not_leader(f"leadership is being transferred to {state.transferring_to}")
         if to not in state.members:
-            raise UnavailableError(f"{to} isn't connected", field="to")
+            raise UnavailableError(f"transfer target {to} is not connected", field="to")
         try:
             async with asyncio.timeout(deadline_s):
                 await self._electing.hand_over(to)
         except TimeoutError as error:
-            raise DeadlineError(f"{to} didn't come to lead in time") from error
+            raise DeadlineError(f"leadership transfer to {to} timed out") from error
 
     def leader(self) -> str | None:
         """See `Consensus.leader`."""
@@ -189,14 +194,14 @@ class EtcdConsensus:
         return self._state.leads
 
     def spread(self) -> None:
-        """See `Consensus.spread`: etcd tells all watchers at once."""
+        """Do nothing: etcd notifies all watchers immediately."""
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """See `Consensus.subscribe`."""
         return self._state.subscribe(callback)
 
     def status(self) -> Status:
-        """See `Consensus.status`; the log is etcd's, so that `log_bytes` is 0."""
+        """See `Consensus.status`. `log_bytes` is 0 because the log is in etcd."""
         state = self._state
         return Status(
             node=self._life.node,
@@ -223,13 +228,8 @@ class EtcdConsensus:
         )
 
     async def close(self) -> None:
-        """Stop for good, and let the others lead at once. See `Consensus.close`."""
+        """Stop and revoke the lease, so that another replica can lead immediately."""
         if not self._state.closed:
             self._state.closed = True
             self._state.stop()
         await self._running
-
-
-def _check_deadline(deadline_s: float) -> None:
-    if not deadline_s > 0:
-        raise InvalidArgumentError("the deadline isn't above 0", field="deadline_s", limit="> 0 s")

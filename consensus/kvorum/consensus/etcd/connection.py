@@ -1,13 +1,14 @@
-"""The wire to etcd: a channel, credentials, a deadline for every call, and another endpoint.
+"""The etcd client: authentication, per-call timeouts and endpoint failover.
 
-Only `CallFailedError` leaves this module, whatever went wrong. Nothing here is retried but a call
-whose token etcd no longer knows: whether a failed call had an effect is for the caller to find out.
+Every RPC failure becomes a `CallFailedError`. Only a call with an expired auth token is retried;
+for any other failure, the caller must determine whether the call took effect.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
@@ -17,13 +18,14 @@ from aetcd import rpc
 
 from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings
+from kvorum.core.backoff import Backoff
 from kvorum.v1.proxy import proxy_option
 
 log = logging.getLogger(__name__)
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", 2 * PAGE_BYTES_MAX),
-    # The least is also what one attempt to connect may take: time for a handshake under load.
+    # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -31,7 +33,7 @@ _OPTIONS: Final = (
     proxy_option(),
 )
 _WITH_LEADER: Final = ("hasleader", "true")
-"""Lets an etcd member end a watch when it no longer hears of a quorum."""
+"""Makes an etcd member cancel a watch when it loses its leader."""
 _ELSEWHERE: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
 
 
@@ -44,12 +46,7 @@ ResponseT = TypeVar("ResponseT", bound=_Headed)
 
 
 class CallFailedError(Exception):
-    """A call to etcd brought no answer, or an error; unless it says so, it may have had effect.
-
-    Attributes:
-        code: the gRPC status.
-        detail: what etcd said.
-    """
+    """An etcd call failed or timed out. Unless `code` rules it out, it may have taken effect."""
 
     def __init__(self, code: grpc.StatusCode, detail: str) -> None:
         super().__init__(f"{code.name}: {detail}")
@@ -57,8 +54,20 @@ class CallFailedError(Exception):
         self.detail = detail
 
 
+def new_backoff(settings: EtcdSettings) -> Backoff:
+    """Return the jittered backoff for one retry loop."""
+    return Backoff(settings.backoff_min_s, settings.backoff_max_s, random.SystemRandom().uniform)
+
+
+async def wait_to_retry(backoff: Backoff, group: str, error: CallFailedError) -> None:
+    """Log a failed call and sleep for the next backoff delay."""
+    delay_s = backoff.next_s()
+    log.info("etcd call failed, retrying: group=%s delay_s=%.2f: %s", group, delay_s, error)
+    await asyncio.sleep(delay_s)
+
+
 def mod_is(key: bytes, revision: int) -> rpc.Compare:
-    """Return the comparison that holds if `key` was last written at `revision`; 0 for no key."""
+    """Return a comparison of `key`'s mod revision with `revision`, where 0 means absent."""
     return rpc.Compare(
         key=key, result=rpc.Compare.EQUAL, target=rpc.Compare.MOD, mod_revision=revision
     )
@@ -70,7 +79,7 @@ def put(key: bytes, value: bytes, lease: int = 0) -> rpc.RequestOp:
 
 
 def get(key: bytes, end: bytes = b"", *, limit: int = 0, keys_only: bool = False) -> rpc.RequestOp:
-    """Return the operation that reads a key, or a range in the order of its keys."""
+    """Return the operation that reads a key, or a range in key order."""
     request = rpc.RangeRequest(
         key=key,
         range_end=end,
@@ -88,7 +97,7 @@ def delete(key: bytes, end: bytes = b"") -> rpc.RequestOp:
 
 
 class Connection:
-    """One replica's way to etcd. A call that finds no one home lets the next endpoint be tried."""
+    """A connection to etcd that fails over to the next endpoint when one is unavailable."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         self._settings = settings
@@ -111,7 +120,7 @@ class Connection:
 
     @property
     def endpoint(self) -> str:
-        """Which endpoint is in use."""
+        """The endpoint in use."""
         return self._settings.endpoints[self._position % len(self._settings.endpoints)]
 
     async def txn(
@@ -120,7 +129,7 @@ class Connection:
         success: Iterable[rpc.RequestOp],
         failure: Iterable[rpc.RequestOp] = (),
     ) -> rpc.TxnResponse:
-        """Run a transaction; one that only reads is linearizable."""
+        """Run a transaction. A read-only one is linearizable."""
         request = rpc.TxnRequest(compare=compare, success=success, failure=failure)
         return await self._call(
             lambda channel, timeout_s, metadata: rpc.KVStub(channel).Txn(
@@ -129,12 +138,12 @@ class Connection:
         )
 
     async def read(self, *operations: rpc.RequestOp) -> tuple[list[Sequence[rpc.KeyValue]], int]:
-        """Read keys and ranges at one moment; return what each found, and the revision."""
+        """Read keys and ranges atomically; return the results and the revision."""
         response = await self.txn((), operations)
         return [each.response_range.kvs for each in response.responses], response.header.revision
 
     async def grant(self, lease_s: int) -> int:
-        """Return the number of a new lease."""
+        """Grant a lease and return its ID."""
         request = rpc.LeaseGrantRequest(TTL=lease_s)
         response = await self._call(
             lambda channel, timeout_s, metadata: rpc.LeaseStub(channel).LeaseGrant(
@@ -162,7 +171,7 @@ class Connection:
         return (await self._call(once)).TTL > 0
 
     async def revoke(self, lease: int) -> None:
-        """End a lease, and with it the keys that are bound to it."""
+        """Revoke a lease, which deletes the keys attached to it."""
         request = rpc.LeaseRevokeRequest(ID=lease)
         await self._call(
             lambda channel, timeout_s, metadata: rpc.LeaseStub(channel).LeaseRevoke(
@@ -171,7 +180,7 @@ class Connection:
         )
 
     async def watch(self, begin: bytes, end: bytes, revision: int) -> Watch:
-        """Watch a range from a revision on; the caller cancels it."""
+        """Watch a range from `revision` on. The caller must cancel the watch."""
 
         async def create() -> Watch:
             call = rpc.WatchStub(self._channel).Watch(metadata=(*self._metadata(), _WITH_LEADER))
@@ -205,7 +214,7 @@ class Connection:
                 if error.code is not grpc.StatusCode.UNAUTHENTICATED or token is None:
                     raise
                 if self._token == token:
-                    self._token = None  # etcd forgot it, which it says before it does anything
+                    self._token = None  # etcd rejects an expired token before executing the call
                 if not again:
                     raise
             else:
@@ -227,25 +236,25 @@ class Connection:
         return self._token
 
     async def _guarded(self, call: Callable[[], Awaitable[_T]], position: int) -> _T:
-        """Call with a deadline; translate every failure, and go elsewhere if nobody answered."""
+        """Run a call with a timeout, convert its errors, and fail over if it is unavailable."""
         try:
             async with asyncio.timeout(self._settings.call_s + 1.0):
                 return await translate_error(call)
         except TimeoutError as error:
             self._go_on(position)
-            raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer") from error
+            raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "no response") from error
         except CallFailedError as error:
             if error.code in _ELSEWHERE:
                 self._go_on(position)
             raise
 
     def go_on(self) -> None:
-        """Use the next endpoint, because this one says nothing."""
+        """Switch to the next endpoint."""
         self._go_on(self._position)
 
     def _go_on(self, position: int) -> None:
         if position != self._position:
-            return  # somebody else did
+            return  # a concurrent call already switched
         self._position += 1
         old, self._channel = self._channel, self._open()
         task = asyncio.get_running_loop().create_task(self._retire(old))
@@ -258,14 +267,14 @@ class Connection:
     def _check_cluster(self, header: rpc.ResponseHeader) -> None:
         if self._cluster_id not in (0, header.cluster_id):
             raise IdentityError(
-                f"{self.endpoint} is of etcd cluster {header.cluster_id:x}",
+                f"{self.endpoint} belongs to etcd cluster {header.cluster_id:x}",
                 field="consensus.endpoints",
-                limit=f"of cluster {self._cluster_id:x}",
+                limit=f"cluster {self._cluster_id:x}",
             )
         self._cluster_id = header.cluster_id
 
     async def close(self) -> None:
-        """Close all channels; no call may be under way."""
+        """Close all channels. No call may be in flight."""
         for task in list(self._retiring):
             task.cancel()
         await asyncio.gather(*self._retiring, return_exceptions=True)
@@ -273,7 +282,7 @@ class Connection:
 
 
 class Watch:
-    """A watch that etcd was asked for."""
+    """An open etcd watch."""
 
     def __init__(
         self,
@@ -284,17 +293,18 @@ class Watch:
         self._check = check
 
     async def next(self, silence_s: float) -> rpc.WatchResponse:
-        """Return what etcd says next.
+        """Return the next response.
 
         Raises:
-            CallFailedError: the watch ended, or nothing came within `silence_s`, or etcd no
-                longer has the revision that it was to begin with.
+            CallFailedError: the watch ended, `silence_s` passed, or its revision was compacted.
         """
         try:
             async with asyncio.timeout(silence_s):
                 response = await translate_error(self._call.read)
         except TimeoutError as error:
-            raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "silence") from error
+            raise CallFailedError(
+                grpc.StatusCode.DEADLINE_EXCEEDED, f"no watch response for {silence_s:g} s"
+            ) from error
         if not isinstance(response, rpc.WatchResponse):
             raise CallFailedError(grpc.StatusCode.UNAVAILABLE, "the watch ended")
         self._check(response.header)
@@ -303,12 +313,12 @@ class Watch:
         return response
 
     async def nudge(self) -> None:
-        """Ask etcd to say something even if nothing happens."""
+        """Request a progress notification, to detect a dead watch."""
         request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
         await translate_error(lambda: self._call.write(request))
 
     def cancel(self) -> None:
-        """End it."""
+        """Cancel the watch."""
         self._call.cancel()
 
 
@@ -316,9 +326,9 @@ _T = TypeVar("_T")
 
 
 async def translate_error(call: Callable[[], Awaitable[_T]]) -> _T:
-    """Await a call; whatever gRPC raises becomes `CallFailedError`.
+    """Await a call and convert any gRPC error to `CallFailedError`.
 
-    A call on a channel that closes is cancelled by gRPC although nobody cancelled the caller.
+    This includes the `CancelledError` that gRPC raises when the call's channel closes.
     """
     try:
         return await call()

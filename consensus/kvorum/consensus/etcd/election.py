@@ -1,8 +1,8 @@
-"""Who leads: whoever wrote the leader's key, for as long as its lease lives.
+"""Leader election on etcd: the replica that wrote the leader key leads while its lease lives.
 
-The term is the revision at which that key was written, so it rises, and no two leaders share one.
-Every write of a leader compares it; therefore no clock is trusted, and a lease only says when the
-others may go on without the leader.
+The term is that key's mod revision, so terms increase and are unique. Every write by a leader
+compares the term, so safety does not depend on clocks. The lease only determines when others may
+take over.
 """
 
 from __future__ import annotations
@@ -15,8 +15,14 @@ import grpc
 
 from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.backoff import Backoff
-from kvorum.consensus.etcd.connection import CallFailedError, mod_is, put
+from kvorum.consensus.etcd.connection import (
+    CallFailedError,
+    mod_is,
+    new_backoff,
+    put,
+    wait_to_retry,
+)
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import UnavailableError
 
 if TYPE_CHECKING:
@@ -28,11 +34,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _RENEWALS: Final = 3
-"""How often a lease is renewed in the time that it lives."""
+"""Renewals per lease TTL."""
 
 
 class Election:
-    """Keeps this replica's lease alive, and takes the leader's key when nobody has it."""
+    """Keeps this replica's lease alive and campaigns when the leader key is free."""
 
     def __init__(
         self, state: ReplicaState, keys: Keys, connection: Connection, proposing: Proposer
@@ -50,12 +56,12 @@ class Election:
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
-        """Stand for election until cancelled.
+        """Renew the lease and campaign until cancelled.
 
         Raises:
-            IdentityError: another process runs under this replica's name.
+            IdentityError: another process is running under this replica's name.
         """
-        state, backoff = self._state, Backoff(self._state.settings)
+        state, backoff = self._state, new_backoff(self._state.settings)
         renewal_s = state.settings.lease_s / _RENEWALS
         while True:
             self._woken.clear()
@@ -64,7 +70,7 @@ class Election:
                 await self._stand()
             except CallFailedError as error:
                 state.review()
-                await backoff.wait(error)
+                await wait_to_retry(backoff, self._state.settings.group, error)
             else:
                 backoff.reset()
                 state.review()
@@ -78,9 +84,9 @@ class Election:
             return
 
     async def _live(self, renewal_s: float) -> None:
-        """Renew the lease if it is time; get one, and write this replica's key, if there is none.
+        """Grant or renew the lease as needed, and register this replica's member key.
 
-        `heard_s` is the moment before the call: etcd counts from a later one.
+        `renewed_s` is taken before the call, so it is never later than the start of etcd's TTL.
         """
         state, begun_s = self._state, self._loop.time()
         if not self._lease:
@@ -96,16 +102,18 @@ class Election:
         mine = state.members.get(state.life.node)
         if self._registered and mine is not None and mine.revision > self._registered:
             self._check_mine(mine.life)
-            self._registered = mine.revision  # written by a try whose answer was lost
+            self._registered = mine.revision  # written by an attempt whose response was lost
         if not self._registered and state.synced:
             await self._register(0 if mine is None else mine.revision)
 
     def _check_mine(self, life: schema.ReplicaIncarnation) -> None:
         if life != self._state.life:
-            raise IdentityError(f"another process runs as {life.node}", field="consensus.node")
+            raise IdentityError(
+                f"another process is running as {life.node}", field="consensus.node"
+            )
 
     async def _register(self, seen: int) -> None:
-        """Write this replica's key: over that of an earlier life, but never over a later one's."""
+        """Write the member key, replacing an earlier incarnation's but never a later one's."""
         mine = self._state.members.get(self._state.life.node)
         if self._was_registered and mine is not None:
             self._check_mine(mine.life)
@@ -118,7 +126,7 @@ class Election:
             self._was_registered = True
 
     async def _stand(self) -> None:
-        """Take the leader's key if nobody has it, or an earlier life of this replica."""
+        """Take the leader key if it is free or held by an earlier incarnation of this replica."""
         state, key = self._state, self._keys.leader
         seat = state.seat
         is_free = seat is None or (seat.life.node == state.life.node and seat.life != state.life)
@@ -129,13 +137,13 @@ class Election:
             )
 
     async def hand_over(self, to: str) -> None:
-        """Give the leader's key to another replica that runs; the caller has a deadline.
+        """Transfer the leader key to another replica. The caller sets the timeout.
 
         Raises:
-            NotLeaderError: this replica doesn't lead, or another one came to lead meanwhile.
-            UnavailableError: `to` doesn't run, as far as etcd knows.
+            NotLeaderError: this replica is not the leader, or a third replica took over.
+            UnavailableError: `to` is not registered in etcd.
         """
-        state, term, backoff = self._state, self._state.term, Backoff(self._state.settings)
+        state, term, backoff = self._state, self._state.term, new_backoff(self._state.settings)
         state.transferring_to = to
         try:
             while state.term == term:
@@ -149,22 +157,22 @@ class Election:
         finally:
             state.transferring_to = None
         if state.leader != to:
-            raise state.not_leader("another one leads")
+            raise state.not_leader("another replica became the leader")
 
     async def _hand(self, to: str, term: int, backoff: Backoff) -> None:
         target, key = self._state.members.get(to), self._keys.leader
         if target is None:
-            raise UnavailableError(f"{to} isn't connected", field="to")
+            raise UnavailableError(f"transfer target {to} is not connected", field="to")
         try:
             await self._connection.txn(
                 [mod_is(key, term), mod_is(self._keys.member(to), target.revision)],
                 [put(key, schema.pack(key, target.life), target.lease)],
             )
         except CallFailedError as error:
-            await backoff.wait(error)
+            await wait_to_retry(backoff, self._state.settings.group, error)
             self._handing.set()
 
     async def resign(self) -> None:
-        """End the lease, so that the others need not wait for its end."""
+        """Revoke the lease, so that the other replicas need not wait for it to expire."""
         if self._lease:
             await self._connection.revoke(self._lease)

@@ -1,8 +1,7 @@
-"""The log from etcd into the state machine: read what is there, then watch what comes.
+"""Applies the log in etcd to the state machine: reads the backlog, then watches.
 
-Whenever the watch breaks, for whatever reason, all begins anew with what the state machine holds:
-what is missing is read, and the watch goes on at the revision of that reading. So there is no gap,
-and nothing depends on how much of its history etcd remembers.
+Whenever the watch breaks, the follower reads from its applied index again and restarts the watch at
+that read's revision. This leaves no gap and does not depend on etcd's history retention.
 """
 
 from __future__ import annotations
@@ -15,10 +14,17 @@ import grpc
 
 from kvorum.consensus.errors import CorruptLogError, IdentityError
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.backoff import Backoff
-from kvorum.consensus.etcd.connection import CallFailedError, get, mod_is, put
+from kvorum.consensus.etcd.connection import (
+    CallFailedError,
+    get,
+    mod_is,
+    new_backoff,
+    put,
+    wait_to_retry,
+)
 from kvorum.consensus.etcd.settings import APPLY_ENTRIES_MAX, PAGE_BYTES_MAX
 from kvorum.consensus.etcd.state import Registration
+from kvorum.core.backoff import Backoff
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,13 +40,13 @@ log = logging.getLogger(__name__)
 
 _PAGE_ENTRIES_MAX: Final = 512
 _NUDGES: Final = 3
-"""How often etcd is asked to say something in the time that a watch may be silent."""
+"""Progress requests per watch timeout."""
 _DELETED: Final = 1
-"""etcd's number of the event that a key was deleted."""
+"""etcd's DELETE event type."""
 
 
 class LogFollower:
-    """Keeps the state machine and the view of the group up to date."""
+    """Keeps the state machine and `ReplicaState` up to date."""
 
     def __init__(
         self,
@@ -58,26 +64,26 @@ class LogFollower:
         self._applied = 0
 
     async def run(self) -> None:
-        """Follow until cancelled.
+        """Follow the log until cancelled.
 
         Raises:
-            CorruptLogError, CorruptSnapshotError, IdentityError, UnknownCommandError: going on
-                could do harm.
+            CorruptLogError, CorruptSnapshotError, IdentityError, UnknownCommandError: continuing
+                would be unsafe.
         """
-        backoff = Backoff(self._state.settings)
+        backoff = new_backoff(self._state.settings)
         while True:
             try:
                 await self._follow(await self._catch_up(), backoff)
             except CallFailedError as error:
-                await backoff.wait(error)
+                await wait_to_retry(backoff, self._state.settings.group, error)
             finally:
                 self._state.synced = False
                 self._state.changed()
 
-    # What is there.
+    # Catching up.
 
     async def _catch_up(self) -> int:
-        """Read what the group is and what the log holds; return the revision of the reading."""
+        """Read the group's state and apply the backlog; return the revision that was read."""
         keys, state = self._keys, self._state
         found, revision = await self._connection.read(
             get(keys.identity),
@@ -92,8 +98,8 @@ class LogFollower:
         head = schema.unpack(keys.head, heads[0].value, schema.LogHead).index if heads else 0
         if head < state.applied_index:
             raise CorruptLogError(
-                f"the log in etcd ends at {head}, and this replica has applied "
-                f"{state.applied_index}: etcd lost what was acknowledged"
+                f"the log in etcd ends at {head}, but this replica has applied "
+                f"{state.applied_index}: etcd lost acknowledged entries"
             )
         state.head_index = head
         state.first_index = (keys.index(firsts[0].key) or 0) if firsts else 0
@@ -112,13 +118,15 @@ class LogFollower:
         mine = schema.GroupIdentity(settings.cluster, settings.group)
         if not found:
             await self._connection.txn([mod_is(key, 0)], [put(key, schema.pack(key, mine))])
-            raise CallFailedError(grpc.StatusCode.ABORTED, "the group was born just now")
+            raise CallFailedError(grpc.StatusCode.ABORTED, "the group was just created")
         theirs = schema.unpack(key, found[0].value, schema.GroupIdentity)
         if theirs != mine:
-            raise IdentityError(f"the keys are of {theirs}", field="consensus.prefix")
+            raise IdentityError(
+                f"the etcd keys belong to {theirs}, expected {mine}", field="consensus.prefix"
+            )
 
     async def _read_page(self, head: int) -> None:
-        """Apply the next commands of the log, or the newest snapshot if they are gone."""
+        """Apply the next page of entries, or the latest snapshot if they were compacted."""
         state = self._state
         first = state.applied_index + 1
         limit = PAGE_BYTES_MAX // (state.settings.command_bytes_max + 1_024)
@@ -132,30 +140,30 @@ class LogFollower:
             await self._take(each)
 
     async def _restore(self, first: int) -> None:
-        """Restore the newest snapshot, because the log no longer has what comes next."""
+        """Restore the latest snapshot, because entry `first` is no longer in the log."""
         (found,), _ = await self._connection.read(get(self._keys.newest))
         if found:
             self._see_newest(found[0])
         newest = self._state.newest
         if newest is None or newest.index < first:
-            raise CorruptLogError(f"the log from {first} on is neither in etcd nor in a snapshot")
+            raise CorruptLogError(f"log entry {first} is neither in etcd nor in a snapshot")
         await self._restoring.restore(newest)
 
     async def _take(self, found: rpc.KeyValue) -> None:
         index = self._keys.index(found.key)
         if index is None:
-            raise CorruptLogError(f"{found.key!r} is no key of a log")
+            raise CorruptLogError(f"invalid log key {found.key!r}")
         if not self._applying.take(index, found.key, found.value):
             raise CallFailedError(
                 grpc.StatusCode.DATA_LOSS,
-                f"{index} came after {self._state.applied_index}",
+                f"log gap: expected entry {self._state.applied_index + 1}, got {index}",
             )
         self._state.first_index = self._state.first_index or index
         self._applied += 1
         if self._applied % APPLY_ENTRIES_MAX == 0:
             await asyncio.sleep(0)
 
-    # What comes.
+    # Watching.
 
     async def _follow(self, revision: int, backoff: Backoff) -> None:
         silence_s = self._state.settings.silence_s
@@ -184,7 +192,7 @@ class LogFollower:
                 await asyncio.sleep(every_s)
                 await watch.nudge()
         except CallFailedError as error:
-            log.info("watch: %s", error)  # whoever reads it finds out as well
+            log.info("watch progress request failed: %s", error)  # the reader gets the error too
 
     async def _see(self, event: rpc.Event) -> None:
         keys, state, found = self._keys, self._state, event.kv

@@ -1,12 +1,12 @@
-"""From a proposal to the log: one transaction at a time, each with all that waits.
+"""Proposals and read barriers on etcd.
 
-The leader's transaction compares the leader's key, so that who was deposed writes nothing, and the
-head, so that of two tries with one command only one can ever succeed. A transaction whose answer
-is lost is sent again as it was. Once etcd answers, it is known what became of it: the head is where
-it was and another one leads, so that it can never succeed; or the head has moved, and the command
-at the first index is ours or somebody else's.
+One transaction at a time appends all queued proposals. It compares the leader key, so a deposed
+leader writes nothing, and the head key, so at most one attempt can succeed. A transaction whose
+response is lost is resent unchanged. The next response settles the outcome: either the head is
+unchanged and there is a new leader, so it can never succeed, or the head has moved and the entry at
+the first index shows whose write it was.
 
-Linearizable reads: one reading of the head and the leader's key for all barriers that wait.
+One linearizable read of the head and leader keys serves all pending barriers.
 """
 
 from __future__ import annotations
@@ -19,11 +19,19 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from kvorum.consensus.errors import outcome_unknown
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.backoff import Backoff
-from kvorum.consensus.etcd.connection import CallFailedError, get, mod_is, put
+from kvorum.consensus.etcd.connection import (
+    CallFailedError,
+    get,
+    mod_is,
+    new_backoff,
+    put,
+    wait_to_retry,
+)
 from kvorum.consensus.etcd.settings import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
-from kvorum.consensus.etcd.state import PendingProposal, outcome_unknown
+from kvorum.consensus.etcd.state import PendingProposal
+from kvorum.core.backoff import Backoff
 from kvorum.core.errors import KvorumError, OverloadedError, TooLargeError
 
 if TYPE_CHECKING:
@@ -40,11 +48,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Head:
-    """The log's end as this term's leader knows it.
-
-    Attributes:
-        revision: when the key was last written; 0 if it never was.
-    """
+    """The end of the log as known in `term`, and the head key's mod revision (0 if absent)."""
 
     term: int
     index: int
@@ -52,7 +56,7 @@ class _Head:
 
 
 class Proposer:
-    """The queue of proposals, and the one transaction that is under way."""
+    """Queues proposals and appends them in batches, one transaction at a time."""
 
     def __init__(
         self, state: ReplicaState, keys: Keys, connection: Connection, applying: Applier
@@ -68,17 +72,17 @@ class Proposer:
         self.is_idle = True
 
     def enqueue(self, proposal: PendingProposal) -> None:
-        """Let it enter the log soon."""
+        """Queue a proposal."""
         self._queue.append(proposal)
         self._woken.set()
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits and nothing is under way."""
+        """Whether no proposal is queued or in flight."""
         return self.is_idle and not self._queue
 
     def abandon(self) -> None:
-        """End all waiting, because this replica stopped."""
+        """Fail every pending proposal because the replica has stopped."""
         refusal = self._state.stop_error()
         for proposal in list(self._applying.sent.values()):
             proposal.settle(outcome_unknown(str(refusal)))
@@ -87,20 +91,20 @@ class Proposer:
         self._queue.clear()
 
     async def run(self) -> None:
-        """Serve the queue until cancelled."""
+        """Process the queue until cancelled."""
         while True:
             await self._woken.wait()
             self._woken.clear()
             await self._drain()
 
     async def _drain(self) -> None:
-        backoff = Backoff(self._state.settings)
+        backoff = new_backoff(self._state.settings)
         while self._queue:
             if not self._state.leads:
                 self._refuse(self._queue, self._state.not_leader())
                 self._queue.clear()
             elif not self._state.synced:
-                return  # woken again once it is, or once this replica leads no longer
+                return  # woken when the watch is back or leadership is lost
             else:
                 await self._step(backoff)
 
@@ -110,7 +114,7 @@ class Proposer:
             if self._head is None or self._head.term != term:
                 self._head = await self._read_head(term)
         except CallFailedError as error:
-            await backoff.wait(error)
+            await wait_to_retry(backoff, self._state.settings.group, error)
             return
         if self._state.term != term or not self._state.leads:
             return
@@ -135,7 +139,7 @@ class Proposer:
         size_bytes = 0
         while self._queue and len(batch) < self._batch_max:
             proposal = self._queue[0]
-            if proposal.future.done():  # whoever waited for it has gone: nothing was proposed
+            if proposal.future.done():  # timed out or cancelled before it was sent
                 self._queue.popleft()
                 continue
             size_bytes += len(proposal.command)
@@ -155,7 +159,7 @@ class Proposer:
             put(self._keys.head, schema.pack(self._keys.head, schema.LogHead(last))),
         ]
         looks = self._looks(first)
-        backoff = Backoff(self._state.settings)
+        backoff = new_backoff(self._state.settings)
         is_lost = False
         while True:
             try:
@@ -166,7 +170,7 @@ class Proposer:
                     is_lost = True
                 elif not is_lost and await self._is_refused(batch, head, refusal):
                     return
-                await backoff.wait(error)
+                await wait_to_retry(backoff, self._state.settings.group, error)
                 continue
             if response.succeeded:
                 self._head = _Head(head.term, last, response.header.revision)
@@ -184,12 +188,12 @@ class Proposer:
         return [get(self._keys.head), get(self._keys.leader), get(self._keys.entry(first))]
 
     def _refusal(self, error: CallFailedError, batch: list[PendingProposal]) -> KvorumError | None:
-        """Return what etcd's answer means if it can mean that nothing was written."""
+        """Return the error to report if `error` may mean that nothing was written."""
         if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return OverloadedError(f"etcd has no room: {error.detail}", field="command")
+            return OverloadedError(f"etcd is out of space: {error.detail}", field="command")
         if error.code is grpc.StatusCode.INVALID_ARGUMENT and "too " in error.detail:
             if len(batch) > 1:
-                self._batch_max = 1  # etcd was started with lower limits than by default
+                self._batch_max = 1  # etcd has lower limits than its defaults
                 return OverloadedError(f"etcd: {error.detail}", field="command")
             return TooLargeError(f"etcd: {error.detail}", field="command")
         return None
@@ -197,14 +201,15 @@ class Proposer:
     async def _is_refused(
         self, batch: list[PendingProposal], head: _Head, refusal: KvorumError
     ) -> bool:
-        """Refuse a batch of which every try was answered, unless it was written all the same.
+        """Settle a batch after a definite rejection; return False if its outcome is unknown.
 
-        etcd says that it has no room also for the transaction that took the last of it.
+        etcd also reports lack of space for the transaction that used up the last of it, so the
+        batch may have been written anyway.
         """
         try:
             found, _ = await self._connection.read(*self._looks(head.index + 1))
         except CallFailedError as error:
-            log.warning("etcd: %s", error)
+            log.warning("etcd call failed: %s", error)
             return False
         if found[0] and found[0][0].mod_revision != head.revision:
             self._conflict(batch, head, found)
@@ -215,24 +220,27 @@ class Proposer:
     def _conflict(
         self, batch: list[PendingProposal], head: _Head, found: list[Sequence[rpc.KeyValue]]
     ) -> None:
-        """Find out what became of a batch whose transaction wrote nothing, at least this time."""
+        """Determine the outcome of a batch whose latest attempt wrote nothing."""
         self._head = None
         heads, leaders, entries = found
         term = leaders[0].mod_revision if leaders else 0
         if (heads[0].mod_revision if heads else 0) != head.revision:
-            if not entries:  # a snapshot has it, whoever's it was
-                self._drop(batch, outcome_unknown("the log no longer has it"))
+            if not entries:  # compacted into a snapshot, so its writer is unknown
+                self._drop(batch, outcome_unknown("the entry was compacted"))
                 return
             key = self._keys.entry(head.index + 1)
             if schema.unpack_entry(key, entries[0].value).proposal == batch[0].number:
-                return  # an earlier try wrote it; it is settled once it is applied
+                return  # an earlier attempt wrote it; it completes when applied
         if term == head.term:
             for proposal in reversed(batch):
                 self._applying.sent.pop(proposal.number, None)
                 proposal.index = 0
                 self._queue.appendleft(proposal)
         else:
-            self._drop(batch, self._state.not_leader("another one leads; nothing was proposed"))
+            self._drop(
+                batch,
+                self._state.not_leader("another replica became the leader; nothing was proposed"),
+            )
 
     def _drop(self, batch: list[PendingProposal], outcome: KvorumError) -> None:
         for proposal in batch:
@@ -248,7 +256,7 @@ class Proposer:
 
 
 class ReadBarriers:
-    """Barriers that wait for a reading that begins after they were asked for."""
+    """Serves each read barrier with an etcd read that starts after it was requested."""
 
     def __init__(self, state: ReplicaState, keys: Keys, connection: Connection) -> None:
         self._state = state
@@ -259,7 +267,7 @@ class ReadBarriers:
         self._woken = state.woken()
 
     async def barrier(self) -> int:
-        """Return the index that a read has to see, once it is applied; the caller has a deadline.
+        """Return the read index once it is applied. The caller sets the timeout.
 
         Raises:
             NotLeaderError, OverloadedError, ReplicaStoppedError: see `Consensus.read_barrier`.
@@ -269,7 +277,8 @@ class ReadBarriers:
             raise state.not_leader()
         if self._count >= state.settings.reads_max:
             raise OverloadedError(
-                f"{self._count} read barriers wait", limit=f"{state.settings.reads_max} barriers"
+                f"too many pending read barriers: {self._count}",
+                limit=f"{state.settings.reads_max} barriers",
             )
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._asked.append(future)
@@ -283,13 +292,13 @@ class ReadBarriers:
         return index
 
     def abandon(self) -> None:
-        """End all waiting, because this replica stopped."""
+        """Fail every queued barrier because the replica has stopped."""
         asked, self._asked = self._asked, []
         _settle(asked, self._state.stop_error())
 
     async def run(self) -> None:
-        """Answer barriers until cancelled."""
-        backoff = Backoff(self._state.settings)
+        """Serve barriers until cancelled."""
+        backoff = new_backoff(self._state.settings)
         while True:
             await self._woken.wait()
             self._woken.clear()
@@ -299,8 +308,8 @@ class ReadBarriers:
                 try:
                     _settle(asked, await self._confirm() if asked else 0)
                 except CallFailedError as error:
-                    self._asked[:0] = asked  # a later reading serves them too
-                    await backoff.wait(error)
+                    self._asked[:0] = asked  # a later read serves them too
+                    await wait_to_retry(backoff, self._state.settings.group, error)
                 except BaseException:
                     self._asked[:0] = asked
                     raise
@@ -308,14 +317,14 @@ class ReadBarriers:
                     backoff.reset()
 
     async def _confirm(self) -> int | KvorumError:
-        """Return how far the log reached at a moment when this replica led."""
+        """Return the log's last index at a moment when this replica was the leader."""
         state, keys = self._state, self._keys
         if not state.leads:
             return state.not_leader()
         term = state.term
         (heads, leaders), _ = await self._connection.read(get(keys.head), get(keys.leader))
         if not leaders or leaders[0].mod_revision != term:
-            return state.not_leader("another one leads")
+            return state.not_leader("another replica became the leader")
         return schema.unpack(keys.head, heads[0].value, schema.LogHead).index if heads else 0
 
 

@@ -1,22 +1,20 @@
-"""Where a group keeps what in etcd.
+"""A group's key layout and value encoding in etcd.
 
-    <prefix>/<group>/head             how far the log reaches
-    <prefix>/<group>/identity         whose group it is, and in which format
-    <prefix>/<group>/leader           who leads; bound to its lease
-    <prefix>/<group>/log/<index>      one command; 16 hexadecimal digits, so that they sort
-    <prefix>/<group>/members/<node>   a replica that runs; bound to its lease
-    <prefix>/<group>/newest           which snapshot counts
-    <prefix>/<group>/snapshots/<name>/<number>   its chunks
+    <prefix>/<group>/head             the last log index
+    <prefix>/<group>/identity         the cluster and group names
+    <prefix>/<group>/leader           the leader; attached to its lease
+    <prefix>/<group>/log/<index>      one entry; 16 hex digits, so that keys sort by index
+    <prefix>/<group>/members/<node>   a running replica; attached to its lease
+    <prefix>/<group>/newest           the current snapshot
+    <prefix>/<group>/snapshots/<name>/<number>   snapshot chunks
 
-One range from `head` up to `snapshots` has all that replicas watch, and no chunk.
+Replicas watch the range from `head` up to `snapshots`, which excludes the chunks. Each value is:
 
-The values that a group keeps in etcd, each with a checksum over its key and itself.
+    "KE"  version: u8  kind: u8  crc: u32  body      (little-endian)
 
-    frame = "KE"  version: u8  kind: u8  crc: u32  body      (little-endian)
-
-`crc` is the CRC-32C of key, version, kind and body: a value that was damaged, or that lies at
-another's key, is never taken for sound. The body of a command is term (8 bytes), the proposal's
-number (16 bytes) and the command; that of a chunk is the chunk; others are MessagePack.
+`crc` is the CRC-32C of key, version, kind and body, which detects both corruption and a value under
+the wrong key. An entry's body is the term (8 bytes), the proposal ID (16 bytes) and the command. A
+chunk's body is the chunk. All others are MessagePack.
 """
 
 from __future__ import annotations
@@ -49,12 +47,7 @@ _encode: Final = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 class Keys:
-    """The keys of one group.
-
-    Attributes:
-        watched: begin and end of the range that replicas watch.
-        members: begin and end of the range of replicas that run.
-    """
+    """The keys of one group. `watched` and `members` are (start, end) ranges."""
 
     def __init__(self, prefix: str, group: str) -> None:
         base = f"{prefix}/{group}/".encode()
@@ -69,36 +62,36 @@ class Keys:
         self.members = (self._members, _behind(self._members))
 
     def entry(self, index: int) -> bytes:
-        """Return the key of the command at `index`."""
+        """Return the key of log entry `index`."""
         return self._log + f"{index:0{_INDEX_DIGITS}x}".encode()
 
     def entries(self, first: int, last: int | None = None) -> tuple[bytes, bytes]:
-        """Return begin and end of the range of commands from `first` to `last`, or to the end."""
+        """Return the key range of the entries from `first` through `last`, or to the end."""
         return self.entry(first), _behind(self._log) if last is None else self.entry(last + 1)
 
     def index(self, key: bytes) -> int | None:
-        """Return the index of a command's key; None if it is another one's."""
+        """Return the index in a log entry's key, or None for another key."""
         digits = key.removeprefix(self._log)
         if not key.startswith(self._log) or len(digits) != _INDEX_DIGITS:
             return None
         return int(digits, 16)
 
     def member(self, node: str) -> bytes:
-        """Return the key of a replica that runs."""
+        """Return a replica's member key."""
         return self._members + node.encode()
 
     def member_name(self, key: bytes) -> str | None:
-        """Return whose key it is; None if it is no replica's."""
+        """Return the node name in a member key, or None for another key."""
         if not key.startswith(self._members):
             return None
         return key.removeprefix(self._members).decode()
 
     def chunk(self, snapshot: str, number: int) -> bytes:
-        """Return the key of a chunk of a snapshot; numbers count from 0."""
+        """Return the key of a snapshot's chunk, numbered from 0."""
         return self._snapshots + f"{snapshot}/{number:08x}".encode()
 
     def snapshots_except(self, *kept: str) -> list[tuple[bytes, bytes]]:
-        """Return the ranges that hold all chunks but those of the snapshots that are kept."""
+        """Return the key ranges that cover the chunks of all snapshots except `kept`."""
         ranges, begin = [], self._snapshots
         for name in sorted(kept):
             own = self._snapshots + name.encode() + b"/"
@@ -109,24 +102,18 @@ class Keys:
 
 
 def snapshot_name(index: int, nonce: bytes) -> str:
-    """Return the name of a snapshot that ends with `index`, made by whoever drew `nonce`."""
+    """Return the name of the snapshot at `index` written by the incarnation `nonce`."""
     return f"{index:0{_INDEX_DIGITS}x}-{nonce.hex()}"
 
 
 def _behind(prefix: bytes) -> bytes:
-    """Return the end of the range of all keys with a prefix that ends with a slash."""
+    """Return the range end for all keys with `prefix`, which ends with a slash."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A command in the log.
-
-    Attributes:
-        term: of the leader that put it there.
-        proposal: 16 bytes that no other proposal has.
-        command: what the state machine gets.
-    """
+    """A log entry. `proposal` is the unique 16-byte ID of its proposal."""
 
     term: int
     proposal: bytes
@@ -134,41 +121,37 @@ class Entry:
 
 
 class Record(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """A value in MessagePack."""
+    """Base class of the MessagePack values."""
 
 
 class GroupIdentity(Record, frozen=True):
-    """Whose group it is."""
+    """Value of the `identity` key."""
 
     cluster: Name
     group: Name
 
 
 class LogHead(Record, frozen=True):
-    """How far the log reaches: last index, 0 if nothing was ever proposed."""
+    """Value of the `head` key: the last log index, or 0 for an empty log."""
 
     index: Natural
 
 
 class ReplicaIncarnation(Record, frozen=True):
-    """One life of a replica, from its start to its end; value of its own key and the leader's.
-
-    Attributes:
-        nonce: 8 random bytes, drawn at its start.
-    """
+    """Value of the member and leader keys. `nonce` is random for each run of a replica."""
 
     node: Name
     nonce: Nonce
 
 
 class LatestSnapshot(Record, frozen=True):
-    """The snapshot that counts.
+    """Value of the `newest` key.
 
     Attributes:
-        name: of its chunks' keys.
-        index, term: last entry that it holds.
-        chunks, size_bytes: how many it has, and bytes of all.
-        crc: CRC-32C of all chunks one behind the other.
+        name: the name in its chunks' keys.
+        index, term: the last entry included.
+        chunks, size_bytes: number and total size of its chunks.
+        crc: CRC-32C of the concatenated chunks.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
@@ -191,35 +174,35 @@ _DECODERS: Final = {kind: msgspec.msgpack.Decoder(kind) for kind in _KINDS}
 
 
 def pack_entry(key: bytes, entry: Entry) -> bytes:
-    """Return the value of a command at its key."""
+    """Encode a log entry for `key`."""
     return _pack(key, _ENTRY_KIND, _ENTRY.pack(entry.term, entry.proposal) + entry.command)
 
 
 def unpack_entry(key: bytes, value: bytes) -> Entry:
-    """Return the command of a value.
+    """Decode a log entry.
 
     Raises:
-        CorruptLogError: the value is damaged, or not one of this key.
-        UnknownCommandError: its format is of a later version.
+        CorruptLogError: the value is corrupt or belongs to another key.
+        UnknownCommandError: its format is unsupported.
     """
     body = _unpack(key, _ENTRY_KIND, value)
     if len(body) <= _ENTRY.size:
-        raise CorruptLogError(f"the value at {key!r} is damaged")
+        raise CorruptLogError(f"the value at {key!r} is corrupt")
     term, proposal = _ENTRY.unpack_from(body)
     return Entry(term, proposal, body[_ENTRY.size :])
 
 
 def pack_chunk(key: bytes, chunk: bytes) -> bytes:
-    """Return the value of a chunk of a snapshot at its key."""
+    """Encode a snapshot chunk for `key`."""
     return _pack(key, _CHUNK_KIND, chunk)
 
 
 def unpack_chunk(key: bytes, value: bytes) -> bytes:
-    """Return the chunk of a value.
+    """Decode a snapshot chunk.
 
     Raises:
-        CorruptSnapshotError: the value is damaged, or not one of this key.
-        UnknownCommandError: its format is of a later version.
+        CorruptSnapshotError: the value is corrupt or belongs to another key.
+        UnknownCommandError: its format is unsupported.
     """
     try:
         return _unpack(key, _CHUNK_KIND, value)
@@ -228,19 +211,19 @@ def unpack_chunk(key: bytes, value: bytes) -> bytes:
 
 
 def pack(key: bytes, record: Record) -> bytes:
-    """Return the value of a record at its key."""
+    """Encode a record for `key`."""
     return _pack(key, _KINDS[type(record)], _encode(record))
 
 
 def unpack(key: bytes, value: bytes, kind: type[RecordT]) -> RecordT:
-    """Return the record of a value; raises like `unpack_entry`."""
+    """Decode a record. Raises like `unpack_entry`."""
     body = _unpack(key, _KINDS[kind], value)
     try:
         found = _DECODERS[kind].decode(body)
     except msgspec.MsgspecError as error:
-        raise CorruptLogError(f"the value at {key!r} makes no sense: {error}") from error
+        raise CorruptLogError(f"cannot decode the value at {key!r}: {error}") from error
     if not isinstance(found, kind):
-        raise CorruptLogError(f"the value at {key!r} is no {kind.__name__}")
+        raise CorruptLogError(f"the value at {key!r} is not a {kind.__name__}")
     return found
 
 
@@ -255,14 +238,14 @@ def _pack(key: bytes, kind: int, body: bytes) -> bytes:
 
 def _unpack(key: bytes, kind: int, value: bytes) -> bytes:
     if len(value) < _FRAME.size:
-        raise CorruptLogError(f"the value at {key!r} is damaged")
+        raise CorruptLogError(f"the value at {key!r} is corrupt")
     magic, version, found, crc = _FRAME.unpack_from(value)
     body = value[_FRAME.size :]
     if magic != _MAGIC or crc != _crc(key, version, found, body):
-        raise CorruptLogError(f"the value at {key!r} is damaged")
+        raise CorruptLogError(f"the value at {key!r} is corrupt")
     if version != FORMAT_VERSION or found != kind:
         raise UnknownCommandError(
-            f"the value at {key!r} has format {version}.{found}",
+            f"the value at {key!r} has unsupported format {version}.{found}",
             limit=f"format {FORMAT_VERSION}.{kind}",
         )
     return body

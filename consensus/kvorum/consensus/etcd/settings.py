@@ -1,4 +1,4 @@
-"""Settings of one replica of the etcd back end, and the bounds that are not settings."""
+"""Settings and fixed limits of the etcd backend."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError
 
 FORMAT_VERSION: Final = 1
-"""Of the values that replicas keep in etcd."""
+"""Version of the value encoding."""
 
 BATCH_COMMANDS_MAX: Final = 120
-"""Commands of one transaction; etcd takes 128 operations by default."""
+"""Commands per transaction. etcd allows 128 operations by default."""
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Bytes of the commands of one transaction; etcd takes requests of 1.5 MiB by default."""
+"""Command bytes per transaction. etcd allows requests of 1.5 MiB by default."""
 COMMAND_BYTES_LIMIT: Final = 1 << 20
 PAGE_BYTES_MAX: Final = 32 << 20
-"""Bytes of the entries that are read at once while a replica catches up."""
+"""Entry bytes per read while a replica catches up."""
 APPLY_ENTRIES_MAX: Final = 256
-"""Entries that are applied before the loop gets to do something else."""
+"""Entries applied before yielding to the event loop."""
 DELETE_ENTRIES_MAX: Final = 1_000
-"""Entries that one request takes out of the log."""
+"""Entries deleted per compaction request."""
 VOTERS_MAX: Final = 7
 ENDPOINTS_MAX: Final = 16
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _NAME_LIMIT: Final = "1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'"
 _LEASE_MIN_S: Final = 2
-"""The shortest lease that etcd gives with its default election timeout."""
+"""etcd's minimum lease TTL with its default election timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdTls:
-    """How etcd is recognised, and how this replica shows who it is.
+    """TLS credentials for etcd, in PEM.
 
     Attributes:
-        authority: certificates of the authority, PEM.
-        chain, key: of this replica, PEM; both empty if etcd asks for none.
+        authority: the CA certificates.
+        chain, key: the client certificate and key; both empty if etcd does not require them.
     """
 
     authority: bytes
@@ -48,27 +48,27 @@ class EtcdTls:
 
 @dataclass(frozen=True, slots=True)
 class EtcdSettings:
-    """One replica, its group, and the etcd where the group's log lives.
+    """Settings of one replica, its group and its etcd cluster.
 
     Attributes:
-        cluster: name of the cluster; keys of another one are refused.
-        group: name of the group.
-        node: name of this replica; one of `voters`.
+        cluster: the cluster's name; keys of another cluster are rejected.
+        group: the group's name.
+        node: this replica's name; one of `voters`.
         voters: names of all replicas of the group.
-        endpoints: host:port of the members of one etcd cluster; tried in turn.
-        prefix: what all keys begin with, as a path without a slash at its ends.
-        tls: None only if all endpoints are on loopback.
-        username, password: for etcd's own authentication; empty for none.
-        lease_s: whole seconds after which a replica that isn't heard of leads no longer.
-        call_s: seconds after which a call to etcd is given up and its outcome isn't known.
-        silence_s: seconds after which a watch that says nothing is given up.
-        backoff_min_s, backoff_max_s: seconds between two attempts to reach etcd.
-        command_bytes_max: bytes of one command.
-        proposals_max, proposals_bytes_max: proposals that wait for their outcome, and theirs.
-        reads_max: read barriers that wait.
-        snapshot_entries: a snapshot is made once the log has grown by so many entries.
-        keep_entries: entries before a snapshot that are kept for replicas that lag a little.
-        snapshot_bytes_max: bytes of one snapshot; etcd holds two, and a third one in the making.
+        endpoints: host:port addresses of one etcd cluster, tried in order.
+        prefix: prefix of all keys, as a path without a leading or trailing slash.
+        tls: may be None only if all endpoints are loopback.
+        username, password: for etcd authentication; empty for none.
+        lease_s: lease TTL in whole seconds, after which an unresponsive leader is replaced.
+        call_s: timeout for one etcd call, after which its outcome is unknown.
+        silence_s: time without a response after which a watch is restarted.
+        backoff_min_s, backoff_max_s: range of the delay between retries.
+        command_bytes_max: maximum size of one command.
+        proposals_max, proposals_bytes_max: maximum number and total size of pending proposals.
+        reads_max: maximum number of pending read barriers.
+        snapshot_entries: log growth, in entries, that triggers a snapshot.
+        keep_entries: entries before a snapshot that are kept for slightly lagging replicas.
+        snapshot_bytes_max: maximum size of one snapshot. etcd holds two, plus one being written.
     """
 
     cluster: str
@@ -99,15 +99,15 @@ class EtcdSettings:
         return tuple(sorted(set(self.voters) - {self.node}))
 
     def validate(self) -> None:
-        """Check each setting and how they relate.
+        """Check each setting and the constraints between settings.
 
         Raises:
-            InvalidArgumentError: names the setting and the limit that it breaks.
+            InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
         for name, holds, limit in (*self._group_rules(), *self._etcd_rules(), *self._bounds()):
             if not holds:
                 raise InvalidArgumentError(
-                    f"{name} is out of its bounds", field=f"consensus.{name}", limit=limit
+                    f"invalid {name}", field=f"consensus.{name}", limit=limit
                 )
 
     def _group_rules(self) -> tuple[tuple[str, bool, str], ...]:
@@ -115,7 +115,7 @@ class EtcdSettings:
             ("cluster", _is_name(self.cluster), _NAME_LIMIT),
             ("group", _is_name(self.group), _NAME_LIMIT),
             ("voters", all(map(_is_name, self.voters)), _NAME_LIMIT),
-            ("voters", len(set(self.voters)) == len(self.voters), "different names"),
+            ("voters", len(set(self.voters)) == len(self.voters), "distinct names"),
             ("voters", 0 < len(self.voters) <= VOTERS_MAX, f"1 to {VOTERS_MAX}"),
             ("node", self.node in self.voters, "one of voters"),
         )

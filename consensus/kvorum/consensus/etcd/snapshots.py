@@ -1,8 +1,9 @@
-"""Snapshots in etcd: chunks under a name of their own, then the key that says that they count.
+"""Writes snapshots to etcd and restores them.
 
-Only the leader makes them; each of its writes compares the leader's key. A snapshot counts from
-the one transaction that writes `newest`, which only ever moves on. Chunks of the one before stay,
-for whoever reads them just then; all others are deleted, and the log before the snapshot too.
+Only the leader writes, and every write compares the leader key. The chunks are written first, under
+a unique name; one transaction on `newest`, which only advances, then makes the snapshot current.
+The previous snapshot is kept for readers in progress. Older snapshots and the compacted log are
+deleted.
 """
 
 from __future__ import annotations
@@ -16,8 +17,15 @@ import grpc
 
 from kvorum.consensus.errors import CorruptSnapshotError
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.backoff import Backoff
-from kvorum.consensus.etcd.connection import CallFailedError, delete, get, mod_is, put
+from kvorum.consensus.etcd.connection import (
+    CallFailedError,
+    delete,
+    get,
+    mod_is,
+    new_backoff,
+    put,
+    wait_to_retry,
+)
 from kvorum.consensus.etcd.schema import snapshot_name
 from kvorum.consensus.etcd.settings import DELETE_ENTRIES_MAX
 from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX
@@ -36,15 +44,15 @@ log = logging.getLogger(__name__)
 
 _READ_CHUNKS: Final = 32
 _AGAIN_S: Final = 10.0
-"""Seconds before a snapshot is tried again that failed."""
+"""Delay before retrying a failed snapshot."""
 
 
 class _AbortedError(Exception):
-    """No snapshot came of it: another one leads, or it is too large."""
+    """The snapshot was abandoned because leadership changed or it is too large."""
 
 
 class SnapshotWriter:
-    """Makes snapshots while this replica leads, and lets the log before them go."""
+    """Writes snapshots and compacts the log while this replica is the leader."""
 
     def __init__(
         self, state: ReplicaState, keys: Keys, connection: Connection, machine: StateMachine
@@ -56,7 +64,7 @@ class SnapshotWriter:
         self._woken = state.woken()
 
     async def run(self) -> None:
-        """Make a snapshot whenever the log has grown enough, until cancelled."""
+        """Write a snapshot whenever the log has grown enough, until cancelled."""
         while True:
             await self._woken.wait()
             self._woken.clear()
@@ -65,7 +73,7 @@ class SnapshotWriter:
             try:
                 await self._make(self._state.term)
             except _AbortedError as error:
-                log.warning("no snapshot: group=%s: %s", self._state.settings.group, error)
+                log.warning("snapshot aborted: group=%s: %s", self._state.settings.group, error)
                 await asyncio.sleep(_AGAIN_S)
 
     def _is_due(self) -> bool:
@@ -92,7 +100,9 @@ class SnapshotWriter:
         compare = [mod_is(self._keys.newest, seen)]
         value = schema.pack(self._keys.newest, newest)
         await self._write(term, compare, [put(self._keys.newest, value)])
-        log.info("snapshot: group=%s index=%d bytes=%d", state.settings.group, index, size_bytes)
+        log.info(
+            "snapshot written: group=%s index=%d bytes=%d", state.settings.group, index, size_bytes
+        )
         kept = {name} if before is None else {name, before.name}
         ranges = self._keys.snapshots_except(*kept)
         await self._write(term, [], [delete(*each) for each in ranges])
@@ -101,12 +111,12 @@ class SnapshotWriter:
     async def _write_chunks(
         self, term: int, name: str, chunks: Iterator[bytes]
     ) -> tuple[int, int, int]:
-        """Write the chunks; return how many there are, their bytes and their checksum."""
+        """Write the chunks and return their count, total size and checksum."""
         count = size_bytes = crc = 0
         for chunk in chunks:
             if len(chunk) > SNAPSHOT_CHUNK_BYTES_MAX:
                 raise InternalError(
-                    f"the state machine made a chunk of {len(chunk)} bytes",
+                    f"the state machine's snapshot chunk is too large: {len(chunk)} bytes",
                     field="snapshot",
                     limit=f"{SNAPSHOT_CHUNK_BYTES_MAX} bytes",
                 )
@@ -114,11 +124,13 @@ class SnapshotWriter:
             await self._write(term, [], [put(key, schema.pack_chunk(key, chunk))])
             count, size_bytes, crc = count + 1, size_bytes + len(chunk), crc32c(chunk, crc)
             if size_bytes > self._state.settings.snapshot_bytes_max:
-                raise _AbortedError(f"the snapshot is over {size_bytes} bytes")
+                raise _AbortedError(
+                    f"the snapshot exceeds snapshot_bytes_max at {size_bytes} bytes"
+                )
         return count, size_bytes, crc
 
     async def _forget(self, term: int, last: int) -> None:
-        """Delete the log up to `last`, a bounded part of it at a time."""
+        """Delete the log entries through `last`, in bounded batches."""
         first = max(1, self._state.first_index)
         while first <= last:
             until = min(first + DELETE_ENTRIES_MAX - 1, last)
@@ -128,23 +140,23 @@ class SnapshotWriter:
     async def _write(
         self, term: int, compare: list[rpc.Compare], operations: list[rpc.RequestOp]
     ) -> None:
-        """Write as the leader of `term`; again if an answer is lost, as all of it can be."""
-        backoff = Backoff(self._state.settings)
+        """Run a write as the leader of `term`. All of them are safe to retry."""
+        backoff = new_backoff(self._state.settings)
         compare = [mod_is(self._keys.leader, term), *compare]
         while self._state.term == term:
             try:
                 response = await self._connection.txn(compare, operations)
             except CallFailedError as error:
-                await backoff.wait(error)
+                await wait_to_retry(backoff, self._state.settings.group, error)
                 continue
             if response.succeeded:
                 return
             break
-        raise _AbortedError("another one leads")
+        raise _AbortedError("another replica became the leader")
 
 
 class SnapshotLoader:
-    """Reads a snapshot into the state machine, verified to its last byte before it counts."""
+    """Restores the state machine from a snapshot, after verifying all of it."""
 
     def __init__(self, keys: Keys, connection: Connection, applying: Applier) -> None:
         self._keys = keys
@@ -152,11 +164,11 @@ class SnapshotLoader:
         self._applying = applying
 
     async def restore(self, newest: schema.LatestSnapshot) -> None:
-        """Replace the state by the snapshot's, which must be newer.
+        """Replace the state with that of `newest`, which must be newer.
 
         Raises:
-            CallFailedError: etcd doesn't answer, or has a newer snapshot by now.
-            CorruptSnapshotError: a chunk is damaged or missing.
+            CallFailedError: etcd is unavailable, or the snapshot was superseded.
+            CorruptSnapshotError: a chunk is corrupt or missing.
         """
         restoration = self._applying.restoration()
         count = size_bytes = crc = 0
@@ -168,13 +180,16 @@ class SnapshotLoader:
                 await asyncio.sleep(0)
             count += len(chunks)
         if (size_bytes, crc) != (newest.size_bytes, newest.crc):
-            raise CorruptSnapshotError(f"snapshot {newest.name} isn't the one that was made")
+            raise CorruptSnapshotError(
+                f"snapshot {newest.name} is corrupt: expected {newest.size_bytes} bytes with "
+                f"CRC-32C {newest.crc:#x}, got {size_bytes} with {crc:#x}"
+            )
         restoration.finish()
         self._applying.skip_to(newest.index, newest.term)
-        log.info("restored: index=%d bytes=%d", newest.index, size_bytes)
+        log.info("snapshot restored: index=%d bytes=%d", newest.index, size_bytes)
 
     async def _read(self, newest: schema.LatestSnapshot, count: int) -> list[bytes]:
-        """Return the next chunks behind the first `count`."""
+        """Return the next batch of chunks after the first `count`."""
         keys = self._keys
         last = min(count + _READ_CHUNKS, newest.chunks)
         chunks = get(keys.chunk(newest.name, count), keys.chunk(newest.name, last))
@@ -186,5 +201,5 @@ class SnapshotLoader:
                 and schema.unpack(keys.newest, counts[0].value, schema.LatestSnapshot) == newest
             ):
                 raise CorruptSnapshotError(f"chunks of snapshot {newest.name} are missing")
-            raise CallFailedError(grpc.StatusCode.ABORTED, "there is a newer snapshot")
+            raise CallFailedError(grpc.StatusCode.ABORTED, "the snapshot was superseded")
         return [schema.unpack_chunk(each.key, each.value) for each in found]

@@ -1,4 +1,4 @@
-"""Starting a replica on etcd; what it needs beyond Kvorum's own dependencies is imported here."""
+"""Starts an etcd replica, importing the optional `etcd` extra only when it is needed."""
 
 from __future__ import annotations
 
@@ -13,21 +13,17 @@ if TYPE_CHECKING:
 
 
 async def start(settings: EtcdSettings, machine: StateMachine) -> EtcdConsensus:
-    """Let a replica take part, whether or not etcd is there already.
-
-    Args:
-        settings: of the replica.
-        machine: a fresh state machine.
+    """Start a replica with an empty state machine. etcd need not be reachable yet.
 
     Raises:
-        InvalidArgumentError: a setting is out of its bounds, or the extra `etcd` isn't installed.
+        InvalidArgumentError: a setting is invalid, or the `etcd` extra is not installed.
     """
     try:
         from kvorum.consensus.etcd.backend import EtcdConsensus  # noqa: PLC0415
     except ImportError as error:
         raise InvalidArgumentError(
-            f"{error.name} is not installed; {install_hint('etcd')}",
+            f"the etcd backend needs {error.name}, which is not installed",
             field="consensus",
-            limit="the extra etcd",
+            hint=install_hint("etcd"),
         ) from error
     return EtcdConsensus(settings, machine)

@@ -1,8 +1,6 @@
-"""What one replica knows of its group, and whoever waits to hear of it.
+"""The state that an etcd replica's background tasks share, and the apply path. No I/O.
 
-No I/O: the parts that speak with etcd write in here what they learnt, and wake one another.
-
-The log's commands on their way into the state machine, and the proposals that wait for them.
+The tasks record what they learn from etcd in `ReplicaState` and wake each other through it.
 """
 
 from __future__ import annotations
@@ -15,14 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvorum.consensus.errors import UnknownCommandError
+from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.interface import Applied, AppliedThrough, Halted, LeaderChanged
 from kvorum.core.errors import (
     InternalError,
     KvorumError,
     NotLeaderError,
-    OutcomeUnknownError,
     ReplicaStoppedError,
 )
 
@@ -36,12 +33,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """A key that names a life of a replica: its own, or the leader's.
+    """A member key or the leader key.
 
     Attributes:
-        life: whose it is.
-        revision: when it was last written; that of the leader's key is the term.
-        lease: it ends with this lease.
+        incarnation: the replica that it names.
+        revision: its mod revision, which for the leader key is the term.
+        lease: the lease that it is attached to.
     """
 
     life: ReplicaIncarnation
@@ -53,18 +50,18 @@ class ReplicaState:
     """One replica's view of its group.
 
     Attributes:
-        life: this life of the replica.
-        applied_index, applied_term: what the state machine holds.
-        head_index: how far the log is known to reach.
-        first_index: first command that etcd is known to keep.
-        seat: the leader's key; None if there is none.
-        members: the keys of replicas that run, by name.
-        newest, newest_revision: the snapshot that counts, and when its key was written.
-        synced: whether the watch is up.
-        heard_s: moment of the loop's clock up to which the lease is known to have been alive.
-        transferring_to: whom leadership is being handed to.
-        halted: why it stopped itself.
-        closed: whether it was asked to stop.
+        incarnation: this run of the replica.
+        applied_index, applied_term: the last entry applied to the state machine.
+        head_index: the highest log index known.
+        first_index: the lowest log index known to be in etcd.
+        leader_key: None if there is no leader.
+        members: the member keys of running replicas, by name.
+        newest, newest_revision: the current snapshot and its key's mod revision.
+        synced: whether the watch is running.
+        renewed_s: event loop time of the last successful lease renewal.
+        transferring_to: target of the leadership transfer in progress.
+        halted: why the replica halted; empty if it has not.
+        closed: whether `close` was called.
     """
 
     def __init__(self, settings: EtcdSettings, life: ReplicaIncarnation) -> None:
@@ -90,26 +87,26 @@ class ReplicaState:
         self._reaching: list[tuple[int, int, asyncio.Future[None]]] = []
         self._loop = asyncio.get_running_loop()
 
-    # Who leads.
+    # Leadership.
 
     @property
     def term(self) -> int:
-        """When the leader's key was written; 0 if there is none."""
+        """The leader key's mod revision; 0 if there is no leader."""
         return self.seat.revision if self.seat is not None else 0
 
     @property
     def is_heard(self) -> bool:
-        """Whether etcd heard of this replica within its lease."""
+        """Whether this replica's lease was renewed within its TTL."""
         return self._loop.time() - self.heard_s < self.settings.lease_s
 
     @property
     def leader(self) -> str | None:
-        """Who leads; None if there is nobody, or if this replica can't know."""
+        """The leader's name; None if there is none or this replica's lease has lapsed."""
         return self.seat.life.node if self.seat is not None and self.is_heard else None
 
     @property
     def leads(self) -> bool:
-        """Whether this life of this replica takes itself for the leader."""
+        """Whether this incarnation believes that it is the leader."""
         return (
             self.seat is not None
             and self.seat.life == self.life
@@ -119,29 +116,29 @@ class ReplicaState:
 
     @property
     def stopped(self) -> bool:
-        """Whether it takes no part any longer."""
+        """Whether the replica is closed or halted."""
         return self.closed or bool(self.halted)
 
-    def not_leader(self, why: str = "this replica doesn't lead") -> NotLeaderError:
-        """Return the refusal that names who leads."""
+    def not_leader(self, why: str = "this replica is not the leader") -> NotLeaderError:
+        """Return an error that names the current leader, if known."""
         leader = self.leader
         return NotLeaderError(why, leader=leader if leader != self.life.node else None)
 
     def stop_error(self) -> ReplicaStoppedError:
-        """Return the refusal that says why it stopped."""
+        """Return an error that says why the replica stopped."""
         why = f"halted: {self.halted}" if self.halted else "was closed"
         return ReplicaStoppedError(f"the replica {why}")
 
-    # Waking and telling.
+    # Notification.
 
     def woken(self) -> asyncio.Event:
-        """Return an event that is set whenever something here may have changed."""
+        """Return a new event that is set whenever this state may have changed."""
         event = asyncio.Event()
         self._wakes.append(event)
         return event
 
     def changed(self) -> None:
-        """Wake all, and tell subscribers if another one leads now."""
+        """Wake all tasks, and notify subscribers if the leader changed."""
         for event in self._wakes:
             event.set()
         known = (None, self.term) if self.stopped else (self.leader, self.term)
@@ -149,11 +146,11 @@ class ReplicaState:
             return
         had, self._known = self._known, known
         if known[0] is not None or had[0] is not None:
-            log.info("leader: group=%s leader=%s term=%d", self.settings.group, *known)
+            log.info("leader changed: group=%s leader=%s term=%d", self.settings.group, *known)
             self.publish(LeaderChanged(*known))
 
     def review(self) -> None:
-        """Do as `changed` if time alone has changed who is known to lead."""
+        """Call `changed` if the known leader changed, which can happen by lease expiry alone."""
         if (self.leader, self.term) != self._known:
             self.changed()
 
@@ -164,16 +161,16 @@ class ReplicaState:
         return lambda: self._subscribers.pop(number, None) and None
 
     def publish(self, event: Event) -> None:
-        """Tell all subscribers; one that fails halts the replica."""
+        """Notify all subscribers. An exception in one halts the replica."""
         for subscriber in list(self._subscribers.values()):
             try:
                 subscriber(event)
             except Exception as error:
                 log.exception("subscriber failed: group=%s", self.settings.group)
-                self.halt(f"a defect: a subscriber failed: {error!r}")
+                self.halt(f"internal error: a subscriber failed: {error!r}")
 
     def halt(self, reason: str) -> None:
-        """Stop for good, because going on could do harm (fail-stop)."""
+        """Stop permanently because continuing would be unsafe (fail-stop)."""
         if self.stopped:
             return
         log.critical(
@@ -184,17 +181,17 @@ class ReplicaState:
         self.publish(Halted(reason))
 
     def stop(self) -> None:
-        """End all waiting here."""
+        """Fail every task that waits for an index."""
         for _, _, future in self._reaching:
             if not future.done():
                 future.set_exception(self.stop_error())
         self._reaching.clear()
         self.changed()
 
-    # How far the state machine has come.
+    # Applied index.
 
     def reached(self, index: int, term: int, *, restored: bool = False) -> None:
-        """Note that the state machine holds everything up to `index`."""
+        """Record that everything up to `index` is applied."""
         self.applied_index, self.applied_term = index, term
         self.head_index = max(self.head_index, index)
         self.publish(AppliedThrough(index, restored))
@@ -205,7 +202,7 @@ class ReplicaState:
                 future.set_result(None)
 
     async def wait_applied(self, index: int) -> None:
-        """Wait until the state machine holds everything up to `index`; the caller has a deadline.
+        """Wait until `index` is applied. The caller sets the timeout.
 
         Raises:
             ReplicaStoppedError: the replica stopped.
@@ -221,11 +218,11 @@ class ReplicaState:
 
 @dataclass(slots=True, eq=False)
 class PendingProposal:
-    """A command and who waits for it.
+    """A command and the future for its outcome.
 
     Attributes:
-        number: 16 bytes that no other proposal has.
-        index: where it was sent to in the log; 0 until then.
+        number: the unique 16-byte proposal ID.
+        index: the log index at which it was sent; 0 until then.
     """
 
     number: bytes
@@ -236,7 +233,7 @@ class PendingProposal:
     )
 
     def settle(self, outcome: Applied | KvorumError) -> None:
-        """Tell whoever waits, unless somebody did or nobody waits any longer."""
+        """Report the outcome, unless the future is already done."""
         if self.future.done():
             return
         if isinstance(outcome, KvorumError):
@@ -246,7 +243,7 @@ class PendingProposal:
 
 
 class Applier:
-    """The only way into the state machine: in the log's order, none twice."""
+    """Applies log entries to the state machine in order, each exactly once."""
 
     def __init__(self, state: ReplicaState, machine: StateMachine) -> None:
         self._state = state
@@ -254,11 +251,11 @@ class Applier:
         self.sent: dict[bytes, PendingProposal] = {}
 
     def take(self, index: int, key: bytes, value: bytes) -> bool:
-        """Apply the command at `index`, unless it was; return False if one before it is missing.
+        """Apply entry `index` unless it already is; return False if an earlier one is missing.
 
         Raises:
-            CorruptLogError: its value is damaged.
-            UnknownCommandError: it is of a later version.
+            CorruptLogError: its value is corrupt.
+            UnknownCommandError: it is from a newer release.
         """
         state = self._state
         if index <= state.applied_index:
@@ -279,26 +276,18 @@ class Applier:
         except (UnknownCommandError, MemoryError):
             raise
         except Exception as error:
-            # It fails on every replica alike, so it is a result; the log goes on.
+            # The failure is deterministic, so it is the entry's result and the log continues.
             group = self._state.settings.group
             log.exception("state machine failed: group=%s index=%d", group, index)
             return InternalError(f"the state machine failed on entry {index}: {error!r}")
 
     def restoration(self) -> Restoration:
-        """Begin to replace the state by a snapshot's."""
+        """Start restoring the state machine from a snapshot."""
         return self._machine.restore()
 
     def skip_to(self, index: int, term: int) -> None:
-        """Note that a snapshot holds everything up to `index`.
-
-        What became of the proposals that it swallowed isn't known.
-        """
+        """Skip to a restored snapshot. Proposals that it covers have unknown outcomes."""
         for proposal in [each for each in self.sent.values() if each.index <= index]:
             del self.sent[proposal.number]
-            proposal.settle(outcome_unknown("a snapshot took its place"))
+            proposal.settle(outcome_unknown("a snapshot replaced the entry"))
         self._state.reached(index, term, restored=True)
-
-
-def outcome_unknown(why: str) -> OutcomeUnknownError:
-    """Return the outcome of a command that may be in the log, or may still get there."""
-    return OutcomeUnknownError(f"{why}: the command may have been applied, or may still be")

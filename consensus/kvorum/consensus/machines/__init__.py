@@ -1,4 +1,4 @@
-"""What the groups agree on: pure, deterministic, versioned state machines."""
+"""The replicated state machines: pure, deterministic and versioned."""
 
 from kvorum.consensus.machines.base import Machine
 from kvorum.consensus.machines.change_feed import Change

@@ -1,8 +1,4 @@
-"""Machine: what the state machines have in common: commands, sessions, the clock, snapshots.
-
-A machine is a pure function of the commands that it applied. It implements
-`kvorum.consensus.StateMachine`.
-"""
+"""Base class of the state machines: command dispatch, sessions, log time and snapshots."""
 
 from __future__ import annotations
 
@@ -41,22 +37,21 @@ _OF_SESSIONS: Final = frozenset({int(Kind.OPEN_SESSION), int(Kind.CLOSE_SESSION)
 _CORE: Final = 1
 _SESSIONS: Final = 2
 SECTION_FIRST: Final = 16
-"""The first section that is a machine's own."""
+"""The first snapshot section number available to subclasses."""
 
 Handler = Callable[[Header, bytes], Result]
 Views = list[MapView[Any]]
 
 
 class Machine(ABC):
-    """A deterministic state machine.
+    """A `kvorum.consensus.StateMachine` whose state is a pure function of its commands.
 
     Attributes:
-        applied: index of the last command that it applied; 0 before the first.
-        clock_ms: the log's clock.
-        revision: counts changes of the state; versions of what is stored are revisions, so that
-            no key ever has the same version twice.
-        sessions: which commands of which clients took effect.
-        feed: the latest changes.
+        applied: index of the last command applied; 0 initially.
+        clock_ms: log time; see `kvorum.consensus.machines.command`.
+        revision: counts state changes. Versions are revisions, so a key never repeats a version.
+        sessions: deduplicates retried commands.
+        feed: the most recent changes.
     """
 
     name: ClassVar[str]
@@ -71,16 +66,16 @@ class Machine(ABC):
         self._garbage: list[object] = []
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply a committed command and return its result, encoded.
+        """Apply a committed command and return its encoded result.
 
         Raises:
-            UnknownCommandError: it is of a later version; nothing was changed.
-            InternalError: the index does not follow the ones before; nothing was changed.
+            UnknownCommandError: it is from a newer release; nothing was changed.
+            InternalError: the index does not increase; nothing was changed.
         """
         if index <= self.applied:
-            raise InternalError(f"the index {index} comes after {self.applied}")
+            raise InternalError(f"index out of order: expected above {self.applied}, got {index}")
         if self._garbage:
-            self._garbage.pop()  # a replaced state is let go of piece by piece
+            self._garbage.pop()  # free a replaced state incrementally
         try:
             header = header_of(command)
         except MalformedError:
@@ -105,7 +100,7 @@ class Machine(ABC):
         if begun is not Outcome.OK:
             return Result(begun).encode()
         result = self._run(header, command)
-        # What is late stays late, so that it need not be remembered.
+        # A late command stays late, so its result need not be recorded.
         self.sessions.record(client, sequence, None if result[0] == _LATE else result)
         return result
 
@@ -142,7 +137,7 @@ class Machine(ABC):
         return Result(Outcome.MALFORMED if body else Outcome.OK)
 
     def _open_session(self, header: Header, body: bytes) -> Result:
-        # Without a deadline, a delayed duplicate could open a session that has ended.
+        # Without a deadline, a delayed duplicate could reopen an expired session.
         if body or header.client == NO_CLIENT or header.deadline_ms == NO_DEADLINE:
             return Result(Outcome.MALFORMED)
         return Result(self.sessions.open(header.client, self.clock_ms))
@@ -154,16 +149,16 @@ class Machine(ABC):
         return Result(Outcome.OK)
 
     def next_revision(self) -> int:
-        """Return the revision of a change that is being made."""
+        """Advance and return the revision."""
         self.revision += 1
         return self.revision
 
-    # ------------------------------------------------------------------ snapshots
+    # Snapshots
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the state of this moment in chunks; `apply` may go on meanwhile.
+        """Return the current state in chunks. `apply` may continue while they are read.
 
-        A later snapshot ends an earlier one: reading on in that one raises `InternalError`.
+        A new snapshot invalidates the previous one, which then raises `InternalError`.
         """
         return self._stream(frozen=True)
 
@@ -179,23 +174,16 @@ class Machine(ABC):
         return SnapshotStream(self.name, sections, lambda: _close(views))
 
     def restore(self) -> SnapshotRestoration:
-        """Begin to replace the state by a snapshot's."""
+        """Start loading a snapshot."""
         fresh = type(self)()
         return SnapshotRestoration(self.name, fresh, lambda: self._become(fresh))
 
     def digest(self) -> bytes:
-        """Return the name of the state, 32 bytes: equal states alone have equal ones.
-
-        It reads everything, at once.
-        """
+        """Return a 32-byte digest of the whole state. It scans everything without yielding."""
         return trailer_digest(self._stream(frozen=False))
 
     def take(self, section: int, data: bytes) -> None:
-        """Take one chunk of a snapshot.
-
-        Raises:
-            MalformedError: it cannot be one.
-        """
+        """Load one snapshot chunk, or raise `MalformedError`."""
         if section == _CORE:
             reader = Reader(data)
             self.applied, self.clock_ms, self.revision = reader.u64(), reader.u64(), reader.u64()
@@ -207,11 +195,7 @@ class Machine(ABC):
             self.take_own(section, data)
 
     def taken(self) -> None:
-        """Check and complete what was taken.
-
-        Raises:
-            MalformedError: parts of it are missing.
-        """
+        """Finish loading a snapshot, or raise `MalformedError` if it is incomplete."""
         self.sessions.taken()
 
     def _become(self, fresh: Self) -> None:
@@ -220,30 +204,30 @@ class Machine(ABC):
         self._handlers = self._all_handlers()
         self._garbage = garbage
 
-    # ------------------------------------------------------------------ what machines add
+    # Implemented by subclasses
 
     @abstractmethod
     def handlers(self) -> Mapping[int, Handler]:
-        """Return what carries out each kind of command: a header and a body to a result.
+        """Return the handler for each command kind.
 
-        A handler reads the whole body before it changes anything, and raises `MalformedError` for
-        one that it cannot read.
+        A handler must decode the whole body before changing anything, and raise `MalformedError` if
+        it cannot.
         """
         ...
 
     @abstractmethod
     def sections(self, views: Views, *, frozen: bool) -> Sections:
-        """Return the sections of a snapshot; views of maps, frozen or not, are added to `views`."""
+        """Return the subclass's snapshot sections, adding any map views it opens to `views`."""
         ...
 
     @abstractmethod
     def take_own(self, section: int, data: bytes) -> None:
-        """Take one chunk of a section of this machine."""
+        """Load one chunk of a subclass's section, or raise `MalformedError`."""
         ...
 
     @abstractmethod
     def discarded(self) -> list[object]:
-        """Return large parts of a state that is replaced, to be let go of one at a time."""
+        """Return the large objects of a replaced state, to be freed one per command."""
         ...
 
 

@@ -1,8 +1,8 @@
-"""A change feed: what changed since a revision, or that too much did.
+"""A bounded feed of a state machine's recent changes, for watchers.
 
-Every replica makes the same feed from the same log, so a watcher may go on at another one. A feed
-is bounded and is no part of the state: a replica that took a snapshot begins at its revision, and
-who is further behind reads the state instead.
+Every replica derives the same feed from the log, so a watcher can resume on any of them. The feed
+is not part of the state: after a snapshot is restored it starts at that revision, and a watcher
+that is further behind must read the full state.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Final, NamedTuple
 
 CHANGES_MAX: Final = 65_536
 CHANGE_BYTES_MAX: Final = 16 << 20
-_CHANGE_BYTES: Final = 160  # what one costs besides its name and value
+_CHANGE_BYTES: Final = 160  # overhead per change, besides its name and value
 
 
 class Change(NamedTuple):
-    """One change.
+    """One change to a state machine.
 
     Attributes:
-        revision: grows with every change of the machine.
-        kind: what changed; the machine names its kinds.
-        name: which one.
-        value: what it is now; empty if it is gone.
+        revision: the machine's revision after the change.
+        kind: the type of entry, defined by the machine.
+        name: the entry's key.
+        value: its new value; empty if it was deleted.
     """
 
     revision: int
@@ -32,12 +32,7 @@ class Change(NamedTuple):
 
 
 class ChangeFeed:
-    """The latest changes.
-
-    Args:
-        changes_max: changes that are kept.
-        bytes_max: bytes of them that are kept.
-    """
+    """Keeps the most recent changes, up to `changes_max` and `bytes_max`."""
 
     def __init__(self, changes_max: int = CHANGES_MAX, bytes_max: int = CHANGE_BYTES_MAX) -> None:
         self._changes: deque[Change] = deque()
@@ -48,17 +43,17 @@ class ChangeFeed:
 
     @property
     def after(self) -> int:
-        """The revision after which every change is known."""
+        """The feed contains every change after this revision."""
         return self._after
 
     def begin(self, revision: int) -> None:
-        """Know of nothing up to a revision."""
+        """Empty the feed and start it after `revision`."""
         self._changes.clear()
         self._bytes = 0
         self._after = revision
 
     def add(self, change: Change) -> None:
-        """Take the latest change; the oldest go if there are too many."""
+        """Append a change, dropping the oldest ones if the feed is full."""
         self._changes.append(change)
         self._bytes += _size(change)
         while len(self._changes) > self._changes_max or self._bytes > self._bytes_max:
@@ -67,12 +62,10 @@ class ChangeFeed:
             self._after = oldest.revision
 
     def since(self, revision: int, count: int, prefix: bytes = b"") -> list[Change] | None:
-        """Return changes after a revision, the oldest first; None if some are not known any more.
+        """Return the changes after `revision`, oldest first, or None if some were dropped.
 
-        Args:
-            revision: the last one that the watcher knows.
-            count: changes at most; those of one revision come together even so.
-            prefix: what the names begin with.
+        Only names that start with `prefix` are included. `count` is the maximum, except that the
+        changes of one revision are never split.
         """
         if revision < self._after:
             return None

@@ -1,21 +1,16 @@
-"""Commands: what a log entry says, as bytes that every release reads alike.
+"""The encoding of commands and results, and the definition of log time.
 
-A command is a header of 56 bytes and a body (docs/consistency.md describes every byte). The header
-says which format and which kind it is, which attempt of which client, when it was proposed and
-until when it may take effect. Times are milliseconds of the log's clock.
+A command is a 56-byte header and a body; docs/reference/formats.md describes every byte. Results
+contain only numbers, never text, because recorded results are part of the replicated state.
 
-Results: what applying a command answers. Errors are values, and numbers alone.
+*Log time* is a clock in milliseconds that is derived from the log. Each command carries a
+timestamp, and applying it advances the clock to that timestamp, never backwards. All replicas
+therefore agree on the time at each entry, and on whether a deadline has passed.
 
-A recorded result is part of the state, so it must not hold text that a later release words anew.
-
-The log's clock: milliseconds that pass only while a group can agree, and never go back.
-
-Every command carries a stamp; applying it moves the clock forward to the stamp, never back. So all
-replicas see the same time at the same entry, and a deadline that has passed at one of them has
-passed at all. The clock is no wall clock: `Stamper` continues what the log says by the time that
-went by here, so that no replica's wall clock can make it jump. While a group has no leader, or
-nobody proposes for longer than `STEP_MS_MAX`, it falls behind real time. What is to last a time by
-it therefore lasts that long or longer, as long as no monotonic clock runs fast.
+It is not wall-clock time: `Stamper` extends it by locally elapsed monotonic time, so no wall clock
+can make it jump. It falls behind real time while the group has no leader, or no proposal for longer
+than `STEP_MS_MAX`. A duration in log time therefore lasts at least as long in real time, unless a
+monotonic clock runs fast.
 """
 
 from __future__ import annotations
@@ -32,11 +27,11 @@ from kvorum.core.errors import InvalidArgumentError, TooLargeError
 VERSION: Final = 1
 CLIENT_BYTES: Final = 16
 NO_CLIENT: Final = bytes(CLIENT_BYTES)
-"""In place of a client: the command has no session, and is applied as often as it is proposed."""
+"""Client ID of a command without a session, which is applied every time it is proposed."""
 NO_DEADLINE: Final = 2**64 - 1
 COMMAND_BYTES_MAX: Final = 256 << 10
 DEADLINE_MS_MAX: Final = 120_000
-"""How far ahead of the log's clock a deadline may lie; a session outlives that."""
+"""How far ahead of log time a deadline may be. A session outlives this."""
 
 _HEADER: Final = struct.Struct("<BBH16sQQQQI")
 _STAMP: Final = struct.Struct("<Q")
@@ -44,11 +39,11 @@ _STAMP_OFFSET: Final = 36
 HEADER_BYTES: Final = _HEADER.size
 
 STEP_MS_MAX: Final = 3_600_000
-"""By how much one command may move the clock."""
+"""How far one command may advance log time."""
 
 
 class Kind(enum.IntEnum):
-    """What a command does; numbers are never given to another meaning."""
+    """Command types. The values are part of the log format and are never reused."""
 
     TICK = 1
     OPEN_SESSION = 2
@@ -89,17 +84,17 @@ KINDS: Final = frozenset(int(kind) for kind in Kind)
 
 
 class Header(NamedTuple):
-    """What every command begins with.
+    """The header of every command.
 
     Attributes:
-        version: format of the command.
-        kind: number of a `Kind`.
-        flags: 0.
-        client: who proposes, 16 bytes; `NO_CLIENT` for nobody in particular.
-        sequence: number of the command among those of its client, from 1.
-        lowest: the smallest sequence whose result the client still waits for.
-        stamp_ms: the log's clock when it was proposed.
-        deadline_ms: the last moment of the log's clock at which it takes effect.
+        version: the command format.
+        kind: a `Kind` value.
+        flags: always 0.
+        client: the 16-byte session ID, or `NO_CLIENT`.
+        sequence: the command's number in its session, from 1.
+        lowest: the lowest sequence number whose result the client still awaits.
+        stamp_ms: log time when it was proposed.
+        deadline_ms: the last log time at which it may be applied.
         body_bytes: length of the body.
     """
 
@@ -116,7 +111,7 @@ class Header(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal:
-    """Who proposes, which attempt it is, and when; see `Header`."""
+    """The session and timing fields of a command; see `Header`."""
 
     client: bytes = NO_CLIENT
     sequence: int = 0
@@ -125,83 +120,86 @@ class Proposal:
     deadline_ms: int = NO_DEADLINE
 
     def command(self, kind: Kind, body: bytes = b"") -> bytes:
-        """Return the bytes of a command.
+        """Encode a command.
 
         Raises:
-            TooLargeError: it would be longer than `COMMAND_BYTES_MAX`.
-            InvalidArgumentError: the client is not 16 bytes, or a number is out of its range.
+            TooLargeError: it would exceed `COMMAND_BYTES_MAX`.
+            InvalidArgumentError: the client ID is not 16 bytes, or a number is out of range.
         """
         if len(body) > COMMAND_BYTES_MAX - HEADER_BYTES:
             raise TooLargeError(
-                f"a command with a body of {len(body)} bytes",
+                f"command body is too large: {len(body)} bytes",
                 field="command",
                 limit=f"{COMMAND_BYTES_MAX} bytes",
             )
         if len(self.client) != CLIENT_BYTES:
             raise InvalidArgumentError(
-                f"a client of {len(self.client)} bytes",
+                f"client ID has {len(self.client)} bytes",
                 field="command.client",
                 limit=f"{CLIENT_BYTES} bytes",
             )
         numbers = (self.sequence, self.lowest, self.stamp_ms, self.deadline_ms)
         if min(numbers) < 0 or max(numbers) > NO_DEADLINE:
             raise InvalidArgumentError(
-                "a number of the command is out of range", field="command", limit="0 to 2**64 - 1"
+                f"a command header field is out of range: {numbers}",
+                field="command",
+                limit="0 to 2**64 - 1",
             )
         return _HEADER.pack(VERSION, kind, 0, self.client, *numbers, len(body)) + body
 
 
 NOBODY: Final = Proposal()
-"""A proposal without session, stamp or deadline."""
+"""A proposal without a session, timestamp or deadline."""
 
 
 def header_of(command: bytes) -> Header:
-    """Return the header of a command.
+    """Decode a command's header.
 
     Raises:
-        MalformedError: it is no command of the known format.
-        UnknownCommandError: its version or kind is none that this release knows.
+        MalformedError: the command is malformed.
+        UnknownCommandError: its version or kind is unknown to this release.
     """
     if not command or len(command) > COMMAND_BYTES_MAX:
-        raise MalformedError(f"a command of {len(command)} bytes")
+        raise MalformedError(f"invalid command size {len(command)}")
     if command[0] != VERSION:
         raise UnknownCommandError(
-            f"a command of version {command[0]}", field="command.version", limit=f"{VERSION}"
+            f"unsupported command version {command[0]}", field="command.version", limit=f"{VERSION}"
         )
     if len(command) < HEADER_BYTES:
-        raise MalformedError(f"a command of {len(command)} bytes")
+        raise MalformedError(f"invalid command size {len(command)}")
     header = Header._make(_HEADER.unpack_from(command))
     if header.kind not in KINDS:
         raise UnknownCommandError(
-            f"a command of kind {header.kind}", field="command.kind", limit="a kind of version 1"
+            f"unknown command kind {header.kind}",
+            field="command.kind",
+            limit="a kind defined in version 1",
         )
     if header.flags or header.body_bytes != len(command) - HEADER_BYTES:
-        raise MalformedError("the header contradicts the command")
+        raise MalformedError(
+            f"invalid command header: flags {header.flags}, body of {header.body_bytes} bytes "
+            f"declared and {len(command) - HEADER_BYTES} present"
+        )
     return header
 
 
 def check_command(command: bytes) -> None:
-    """Check a command before it is proposed, so that no client can halt a group.
+    """Validate a command before it is proposed, so that a client cannot halt a group.
 
     Raises:
-        InvalidArgumentError: it is malformed, of another version or of an unknown kind.
+        InvalidArgumentError: it is malformed, or its version or kind is unknown.
     """
     try:
         header_of(command)
     except (MalformedError, UnknownCommandError) as error:
         raise InvalidArgumentError(
-            f"no command: {error}", field="command", limit="a command of version 1"
+            f"invalid command: {error}", field="command", limit="a command of version 1"
         ) from error
 
 
 def restamped(command: bytes, stamp_ms: int, deadline_ms: int | None = None) -> bytes:
-    """Return a well-formed command with another stamp: what a leader does before it appends it.
+    """Return a valid command with a new timestamp, as the leader sets it before appending.
 
-    Args:
-        command: as its client made it.
-        stamp_ms: what the leader's `Stamper` says.
-        deadline_ms: another deadline too, for a client that knows how long it waits and not what
-            time it is by the log's clock; None to leave it.
+    `deadline_ms` also replaces the deadline, for a client that does not know the log time.
     """
     end = _STAMP_OFFSET + _STAMP.size
     stamped = command[:_STAMP_OFFSET] + _STAMP.pack(stamp_ms)
@@ -211,30 +209,30 @@ def restamped(command: bytes, stamp_ms: int, deadline_ms: int | None = None) -> 
 
 
 class Outcome(enum.IntEnum):
-    """How a command ended; numbers are never given to another meaning."""
+    """Result codes. The values are part of the replicated state and are never reused."""
 
     OK = 0
     MALFORMED = 1
-    """The bytes are no command of this machine."""
+    """The command is malformed or not supported by this machine."""
     LATE = 2
-    """Its deadline had passed; it took no effect and never will."""
+    """The deadline had passed. The command was not applied and never will be."""
     DEADLINE_FAR = 3
-    """Its deadline lies further ahead than a session is sure to live."""
+    """The deadline is more than `DEADLINE_MS_MAX` ahead."""
     SESSION_EXPIRED = 4
-    """The client has no session; whether the command was applied before cannot be known."""
+    """The session does not exist, so it is unknown whether the command was applied earlier."""
     SEQUENCE_OLD = 5
-    """The client said before that it has this command's result."""
+    """The client has already acknowledged this command's result."""
     WINDOW = 6
-    """Too many commands lie between the lowest one outstanding and this one."""
+    """The session has too many outstanding commands or unacknowledged results."""
     SESSIONS_FULL = 7
-    """There are as many sessions as there may be."""
+    """The session limit is reached."""
     CONDITION = 8
-    """The condition does not hold; the answer has the version that is there."""
+    """The condition failed. The result contains the current version."""
     NOT_FOUND = 9
     STALE_EPOCH = 10
     """The slot map has changed."""
     STALE_GENERATION = 11
-    """The namespace was invalidated, or deleted."""
+    """The namespace was invalidated or deleted."""
     NOT_OWNER = 12
     """The shard does not own the slot."""
     CAPACITY = 13
@@ -242,67 +240,57 @@ class Outcome(enum.IntEnum):
     QUOTA = 14
     """The namespace is at its quota."""
     ALREADY_STORED = 15
-    """Something is stored there already; for if-absent that is a success."""
+    """The entry already exists, which counts as success for if-absent."""
     CONFLICT = 16
-    """The name exists with another definition."""
+    """The name exists with a different definition."""
     STALE_INCARNATION = 17
-    """A later life of the node is known."""
+    """A later incarnation of the node is known."""
     LEASE_HELD = 18
-    """Another holder has the lease; the answer has its token."""
+    """Another holder has the lease. The result contains its token."""
     STALE_TOKEN = 19
-    """The lease ended, or passed to another holder."""
+    """The lease expired or passed to another holder."""
     FORBIDDEN = 20
-    """The state that is there does not allow this step."""
+    """The current state does not allow this transition."""
     HELD = 21
-    """The slot is about to go to another shard: whoever asks again soon is answered for good."""
+    """The slot is switching shards. A retry will soon get a definite result."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a command ended, and what it answers; see the command for the body."""
+    """A command's outcome and its kind-specific response body."""
 
     outcome: Outcome
     body: bytes = b""
 
     def encode(self) -> bytes:
-        """Return the bytes of the result: the outcome, then the body."""
+        """Encode as the outcome byte followed by the body."""
         return bytes((self.outcome,)) + self.body
 
     @classmethod
     def decode(cls, data: bytes) -> Result:
-        """Return a result from its bytes.
-
-        Raises:
-            MalformedError: nothing is there, or the outcome is unknown.
-        """
+        """Decode a result, or raise `MalformedError`."""
         if not data:
-            raise MalformedError("an empty result")
+            raise MalformedError("empty result")
         return cls(outcome_of(data[0]), data[1:])
 
 
 def outcome_of(number: int) -> Outcome:
-    """Return the outcome of a number.
-
-    Raises:
-        MalformedError: there is none.
-    """
+    """Convert a number to an `Outcome`, or raise `MalformedError`."""
     try:
         return Outcome(number)
     except ValueError as error:
-        raise MalformedError(f"the outcome {number} is unknown") from error
+        raise MalformedError(f"unknown outcome {number}") from error
 
 
 def advance_clock(clock_ms: int, stamp_ms: int) -> int:
-    """Return the clock after a command with this stamp."""
+    """Return the log time after a command with this timestamp."""
     return min(max(clock_ms, stamp_ms), clock_ms + STEP_MS_MAX)
 
 
 class Stamper:
-    """Stamps proposals; everyone who proposes has one. Pure: time is an argument.
+    """Estimates the current log time, to timestamp proposals. Pure.
 
-    Args:
-        clock_ms: the machine's clock.
-        elapsed_ms: a clock of this process that never goes back, in milliseconds.
+    `clock_ms` is the machine's log time, and `elapsed_ms` a local monotonic clock.
     """
 
     def __init__(self, clock_ms: int, elapsed_ms: int) -> None:
@@ -310,12 +298,7 @@ class Stamper:
         self._elapsed_ms = elapsed_ms
 
     def now_ms(self, clock_ms: int, elapsed_ms: int) -> int:
-        """Return the stamp of a proposal that is made now.
-
-        Args:
-            clock_ms: the machine's clock, which may have moved by others' stamps.
-            elapsed_ms: the same clock of this process as before.
-        """
+        """Return the timestamp for a proposal made now."""
         passed_ms = max(elapsed_ms - self._elapsed_ms, 0)
         value_ms = min(max(self._value_ms + passed_ms, clock_ms), clock_ms + STEP_MS_MAX)
         self._value_ms = value_ms

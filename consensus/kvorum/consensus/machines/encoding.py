@@ -1,12 +1,13 @@
-"""Bytes of commands, results and snapshots: little-endian numbers, and lengths before texts.
+"""Binary encoding of commands, results and snapshots: little-endian and length-prefixed.
 
-`Reader` refuses whatever is not exactly what was asked for; a machine turns that into an error
-value, so that every replica answers a malformed command alike.
+`Reader` is strict. A machine turns its errors into a result, so every replica handles a malformed
+command in the same way.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 _U8: Final = struct.Struct("<B")
@@ -16,11 +17,11 @@ _U64: Final = struct.Struct("<Q")
 
 
 class MalformedError(ValueError):
-    """Bytes are not what the format says; it never leaves the machines."""
+    """Bytes do not match their format. `apply` converts it to `Outcome.MALFORMED`."""
 
 
 class Writer:
-    """Builds a body field by field; each method returns the writer."""
+    """Builds a body field by field. The methods can be chained."""
 
     __slots__ = ("_out",)
 
@@ -48,28 +49,28 @@ class Writer:
         return self
 
     def raw(self, value: bytes) -> Writer:
-        """Append bytes whose number the reader knows."""
+        """Append bytes without a length prefix."""
         self._out += value
         return self
 
     def data(self, value: bytes) -> Writer:
-        """Append bytes behind their number as four bytes."""
+        """Append bytes with a 4-byte length prefix."""
         self._out += _U32.pack(len(value)) + value
         return self
 
     def text(self, value: str) -> Writer:
-        """Append UTF-8 behind its number of bytes as two bytes."""
+        """Append UTF-8 with a 2-byte length prefix."""
         octets = value.encode()
         self._out += _U16.pack(len(octets)) + octets
         return self
 
     def finish(self) -> bytes:
-        """Return what was built."""
+        """Return the encoded bytes."""
         return bytes(self._out)
 
 
 class Reader:
-    """Takes a body apart field by field."""
+    """Reads a body field by field. Every method raises `MalformedError` for invalid input."""
 
     __slots__ = ("_at", "_data")
 
@@ -79,83 +80,77 @@ class Reader:
 
     @property
     def left(self) -> int:
-        """Bytes that are left."""
+        """Number of unread bytes."""
         return len(self._data) - self._at
 
     def raw(self, count: int) -> bytes:
-        """Take so many bytes.
-
-        Raises:
-            MalformedError: fewer are left.
-        """
+        """Read `count` bytes."""
         end = self._at + count
         if end > len(self._data):
-            raise MalformedError(f"{count} bytes wanted, {len(self._data) - self._at} left")
+            raise MalformedError(f"truncated input: expected {count} bytes, got {self.left}")
         found = self._data[self._at : end]
         self._at = end
         return found
 
     def u8(self) -> int:
-        """Take one byte."""
+        """Read one byte."""
         return self.raw(1)[0]
 
     def u16(self) -> int:
-        """Take two bytes."""
+        """Read two bytes."""
         return int.from_bytes(self.raw(2), "little")
 
     def u32(self) -> int:
-        """Take four bytes."""
+        """Read four bytes."""
         return int.from_bytes(self.raw(4), "little")
 
     def u64(self) -> int:
-        """Take eight bytes."""
+        """Read eight bytes."""
         return int.from_bytes(self.raw(8), "little")
 
     def flag(self) -> bool:
-        """Take a byte that is 0 or 1.
-
-        Raises:
-            MalformedError: it is another number, or nothing is left.
-        """
+        """Read a byte that must be 0 or 1."""
         value = self.u8()
         if value > 1:
-            raise MalformedError(f"{value} is no flag")
+            raise MalformedError(f"invalid flag {value}")
         return value == 1
 
     def data(self, most: int) -> bytes:
-        """Take bytes behind their number, at most so many.
-
-        Raises:
-            MalformedError: there are more, or fewer than announced.
-        """
+        """Read up to `most` bytes with a 4-byte length prefix."""
         count = self.u32()
         if count > most:
-            raise MalformedError(f"{count} bytes, at most {most}")
+            raise MalformedError(f"field is too long: expected at most {most} bytes, got {count}")
         return self.raw(count)
 
     def text(self, most: int, least: int = 1) -> str:
-        """Take UTF-8 behind its number of bytes.
-
-        Raises:
-            MalformedError: it is shorter or longer than allowed, or not UTF-8.
-        """
+        """Read `least` to `most` bytes of UTF-8 with a 2-byte length prefix."""
         count = self.u16()
         if not least <= count <= most:
-            raise MalformedError(f"a text of {count} bytes, {least} to {most}")
+            raise MalformedError(
+                f"invalid text length: expected {least} to {most} bytes, got {count}"
+            )
         try:
             return self.raw(count).decode()
         except UnicodeDecodeError as error:
-            raise MalformedError("not UTF-8") from error
+            raise MalformedError("invalid UTF-8") from error
 
     def rest(self) -> bytes:
-        """Take all that is left."""
+        """Read all remaining bytes."""
         return self.raw(len(self._data) - self._at)
 
     def end(self) -> None:
-        """Check that nothing is left.
-
-        Raises:
-            MalformedError: something is.
-        """
+        """Check that no bytes remain."""
         if self._at != len(self._data):
-            raise MalformedError(f"{len(self._data) - self._at} bytes too many")
+            raise MalformedError(f"{self.left} trailing bytes")
+
+
+def pack_chunks(rows: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+    """Concatenate rows into chunks of at most `chunk_bytes`, without splitting a row."""
+    out = bytearray()
+    for row in rows:
+        if out and len(out) + len(row) > chunk_bytes:
+            yield bytes(out)
+            out.clear()
+        out += row
+    if out:
+        yield bytes(out)

@@ -1,9 +1,8 @@
-"""A map in many small parts, of which a snapshot can be taken while it goes on changing.
+"""A partitioned map with copy-on-write snapshots.
 
-A snapshot copies nothing when it is taken. Whoever changes a part that the snapshot has not read
-yet copies that part first (references only: values never change in place), so that the longest
-pause is the copy, or the encoding, of one part. The order of a part is that of its keys, so that
-equal contents give equal bytes whatever happened before.
+Taking a snapshot copies nothing. A write to a partition that the snapshot has not read yet first
+makes a shallow copy of it, so the longest pause is copying or encoding one partition. Partitions
+are read in key order, so equal contents always encode to equal bytes.
 """
 
 from __future__ import annotations
@@ -17,11 +16,9 @@ V = TypeVar("V")
 
 
 class PartitionedMap(Generic[V]):
-    """A map from bytes to values that are never changed in place.
+    """A map from bytes to immutable values, in `count` partitions.
 
-    Args:
-        count: parts.
-        place: the part that a key belongs to, from 0; the same at every replica for ever.
+    `partition_of` maps a key to its partition. It is part of the snapshot format and cannot change.
     """
 
     __slots__ = ("_copied", "_count", "_parts", "_place", "_unread", "_view")
@@ -39,11 +36,11 @@ class PartitionedMap(Generic[V]):
 
     @property
     def parts(self) -> int:
-        """How many parts there are."""
+        """The number of partitions."""
         return len(self._parts)
 
     def get(self, key: bytes) -> V | None:
-        """Return a value, or None if there is none."""
+        """Return a value, or None."""
         return self._parts[self._place(key)].get(key)
 
     def put(self, key: bytes, value: V) -> None:
@@ -57,7 +54,7 @@ class PartitionedMap(Generic[V]):
         part[key] = value
 
     def remove(self, key: bytes) -> None:
-        """Remove a value; nothing happens if there is none."""
+        """Remove a value if it exists."""
         number = self._place(key)
         part = self._parts[number]
         if key not in part:
@@ -68,51 +65,51 @@ class PartitionedMap(Generic[V]):
         self._count -= 1
 
     def part(self, number: int) -> list[tuple[bytes, V]]:
-        """Return a part as it is now, in the order of its keys."""
+        """Return a partition's current items in key order."""
         return sorted(self._parts[number].items(), key=_key)
 
     def unordered(self, number: int) -> Collection[tuple[bytes, V]]:
-        """Return a part as it is, in no order; it must not change while it is read."""
+        """Return an unordered view of a partition, which must not change while it is read."""
         return self._parts[number].items()
 
     def items(self) -> Iterator[tuple[bytes, V]]:
-        """Yield everything, part by part; a part must not change while it is read."""
+        """Yield all items, one partition at a time."""
         for number in range(len(self._parts)):
             yield from self.part(number)
 
     def discarded(self) -> list[object]:
-        """Return the parts, for a map that is not used any more."""
+        """Return the partitions of a replaced map, to be freed incrementally."""
         return list(self._parts)
 
     def live(self) -> LiveView[V]:
-        """Return the map as it is while it is read: nobody may change it meanwhile."""
+        """Return a view without copy-on-write. The map must not change while it is read."""
         return LiveView(self)
 
     def freeze(self) -> FrozenView[V]:
-        """Return the map as it is now; an earlier view of it ends."""
+        """Return a copy-on-write view of the current contents, invalidating any earlier one."""
         self._copied = {}
         self._unread = bytearray(b"\1") * len(self._parts)
         self._view = FrozenView(self)
         return self._view
 
     def read(self, view: FrozenView[V], number: int) -> list[tuple[bytes, V]]:
-        """Return a part as it was when `view` was made, in the order of its keys, once.
+        """Return a partition as of `view`, in key order. Each can be read once.
 
         Raises:
-            InternalError: a later view was made, or the part was read before.
+            InternalError: the view is no longer valid, or the partition was already read.
         """
         if view is not self._view:
-            raise InternalError("this snapshot ended when a later one began")
+            raise InternalError("this snapshot was invalidated by a later one")
         copied = self._copied.pop(number, None)
         if copied is not None:
             return sorted(copied.items(), key=_key)
         if not self._unread[number]:
-            raise InternalError(f"the part {number} of this snapshot was read before")
+            raise InternalError(f"partition {number} of this snapshot was already read")
         self._unread[number] = 0
         return self.part(number)
 
     def thaw(self, view: FrozenView[V]) -> None:
-        """End a view, if it has not ended; what was kept for it goes."""
+        """Close a view, if it is still open, and drop its copies."""
         if view is self._view:
             self._view = None
             self._copied = {}
@@ -124,19 +121,19 @@ class PartitionedMap(Generic[V]):
 
 
 class MapView(Protocol[V]):
-    """A map, to be read once and closed."""
+    """A view of a map that is read once and then closed."""
 
     def parts(self) -> Iterator[list[tuple[bytes, V]]]:
-        """Yield each part, in the order of its keys."""
+        """Yield each partition's items in key order."""
         ...
 
     def close(self) -> None:
-        """End the view; closing it twice does nothing."""
+        """Close the view. Idempotent."""
         ...
 
 
 class LiveView(Generic[V]):
-    """A map as it is while it is read."""
+    """A `MapView` of the map's current contents."""
 
     __slots__ = ("_source",)
 
@@ -144,16 +141,16 @@ class LiveView(Generic[V]):
         self._source = source
 
     def parts(self) -> Iterator[list[tuple[bytes, V]]]:
-        """Yield each part, in the order of its keys."""
+        """See `MapView.parts`."""
         for number in range(self._source.parts):
             yield self._source.part(number)
 
     def close(self) -> None:
-        """Do nothing: it holds nothing."""
+        """Do nothing."""
 
 
 class FrozenView(Generic[V]):
-    """A map as it was at one moment; it can be read once."""
+    """A `MapView` of the map's contents when it was frozen."""
 
     __slots__ = ("_source",)
 
@@ -161,16 +158,12 @@ class FrozenView(Generic[V]):
         self._source = source
 
     def parts(self) -> Iterator[list[tuple[bytes, V]]]:
-        """Yield each part, in the order of its keys.
-
-        Raises:
-            InternalError: a later view of the same map was made.
-        """
+        """See `MapView.parts`. Raises `InternalError` if a later view was created."""
         for number in range(self._source.parts):
             yield self._source.read(self, number)
 
     def close(self) -> None:
-        """End the view; closing it twice does nothing."""
+        """See `MapView.close`."""
         self._source.thaw(self)
 
 

@@ -1,12 +1,11 @@
-"""Sessions: what makes a retried command take effect once (Ongaro's thesis, section 6.3).
+"""Client sessions, which make a retried command apply once (Ongaro's thesis, section 6.3).
 
-A client opens a session under 16 random bytes that it uses for no other session, and numbers its
-commands from 1. Several may be outstanding. With each it says which is the lowest whose result it
-still waits for: results below that are forgotten, and their numbers are refused for ever. A session
-that is not used for `SESSION_MS` of the log's clock ends. Since an opening has a deadline that lies
-nearer than that, a duplicate of it on its way cannot open a session that ended.
+A client opens a session under a unique 16-byte ID and numbers its commands from 1; several may be
+outstanding. Each command names the lowest number whose result the client still awaits. Lower
+results are discarded, and their numbers are rejected from then on.
 
-Sequencer: how a client numbers its commands in one session. Pure.
+A session expires after `SESSION_MS` of log time without use. The deadline of `OPEN_SESSION` is
+shorter than that, so a delayed duplicate cannot reopen an expired session.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines.command import NO_DEADLINE, Outcome, Proposal
-from kvorum.consensus.machines.encoding import MalformedError
+from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
 from kvorum.consensus.machines.partitioned_map import MapView, PartitionedMap
 from kvorum.core.errors import OverloadedError
 
@@ -29,7 +28,7 @@ RESULT_BYTES_MAX: Final = 64 << 20
 
 _PARTS: Final = 64
 _TRIM: Final = 64
-"""By how much the lowest sequence grows before results below it are let go of."""
+"""How far the lowest sequence number advances before older results are discarded."""
 
 _SESSION: Final = struct.Struct("<B16sQQQ")
 _RESULT: Final = struct.Struct("<BQI")
@@ -40,7 +39,7 @@ class _Session(NamedTuple):
     lowest: int
     trimmed: int
     result_bytes: int
-    results: dict[int, bytes]  # never changed in place
+    results: dict[int, bytes]  # copied on write
 
 
 _NOTHING: Final = _Session(0, 1, 1, 0, {})
@@ -51,7 +50,7 @@ def _place(client: bytes) -> int:
 
 
 class Sessions:
-    """The sessions of a group, and the results that their clients may still ask for."""
+    """The server side: a group's sessions and the results that clients may still retry for."""
 
     def __init__(self) -> None:
         self._sessions: PartitionedMap[_Session] = PartitionedMap(_PARTS, _place)
@@ -64,7 +63,7 @@ class Sessions:
         return len(self._sessions)
 
     def expire(self, clock_ms: int) -> None:
-        """End the sessions that were not used for too long."""
+        """Close the sessions that have been idle for `SESSION_MS`."""
         while self._by_use:
             client, used_ms = next(iter(self._by_use.items()))
             if used_ms + SESSION_MS > clock_ms:
@@ -72,7 +71,7 @@ class Sessions:
             self.close(client)
 
     def open(self, client: bytes, clock_ms: int) -> Outcome:
-        """Open a session; one that is open stays as it is."""
+        """Open a session, or refresh it if it is already open."""
         session = self._sessions.get(client)
         if session is None:
             if len(self._sessions) >= SESSIONS_MAX:
@@ -84,7 +83,7 @@ class Sessions:
         return Outcome.OK
 
     def close(self, client: bytes) -> None:
-        """Forget a session."""
+        """Close a session."""
         session = self._sessions.get(client)
         if session is not None:
             self._sessions.remove(client)
@@ -92,9 +91,9 @@ class Sessions:
             self._result_bytes -= session.result_bytes
 
     def begin(self, client: bytes, sequence: int, lowest: int, clock_ms: int) -> Outcome | bytes:
-        """Return the recorded result, OK if the command is to be applied, or why it must not be.
+        """Return the recorded result, OK if the command should be applied, or a rejection.
 
-        After OK, `record` must follow before anything else is asked of the sessions.
+        After OK, the next call must be `record`.
         """
         session = self._sessions.get(client)
         if session is None:
@@ -118,7 +117,7 @@ class Sessions:
         return found
 
     def record(self, client: bytes, sequence: int, result: bytes | None) -> None:
-        """Keep the result of a command that `begin` let pass; None if it took no effect."""
+        """Record the result of the command that `begin` accepted; None records nothing."""
         session, used = self._begun
         if result is not None:
             used_ms, lowest, trimmed, result_bytes, results = used
@@ -134,15 +133,11 @@ class Sessions:
         self._by_use.move_to_end(client)
 
     def view(self, *, frozen: bool) -> MapView[_Session]:
-        """Return all sessions for `encoded`; `frozen` as they are now."""
+        """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._sessions.freeze() if frozen else self._sessions.live()
 
     def take(self, data: bytes) -> None:
-        """Take one piece of a snapshot in; `taken` must follow the last.
-
-        Raises:
-            MalformedError: the piece is not what `encoded` makes.
-        """
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         at = 0
         try:
             while at < len(data):
@@ -156,17 +151,17 @@ class Sessions:
                     at += _RESULT.size + size
                     self._take_result(sequence, data[at - size : at], size)
         except struct.error as error:
-            raise MalformedError("a session is cut off") from error
+            raise MalformedError("truncated session") from error
 
     def _take_result(self, sequence: int, result: bytes, size: int) -> None:
         session = self._sessions.get(self._taking)
         if len(result) != size or session is None:
-            raise MalformedError("a result is cut off, or of no session")
+            raise MalformedError("session result is truncated or has no session")
         self._begun = session, session
         self.record(self._taking, sequence, result)
 
     def taken(self) -> None:
-        """Put the sessions of a whole snapshot into the order of their use."""
+        """Sort the sessions by last use, once all chunks are loaded."""
         self._by_use = OrderedDict(sorted(self._by_use.items(), key=lambda item: item[1]))
 
 
@@ -179,17 +174,9 @@ def _trimmed(session: _Session, lowest: int, clock_ms: int) -> _Session:
 
 
 def encoded(view: MapView[_Session], chunk_bytes: int) -> Iterator[bytes]:
-    """Yield the bytes of all sessions in pieces: a session, then its results, then the next one."""
+    """Yield the sessions as snapshot chunks, each session followed by its results."""
     for part in view.parts():
-        out = bytearray()
-        for client, session in part:
-            for row in _rows(client, session):
-                if out and len(out) + len(row) > chunk_bytes:
-                    yield bytes(out)
-                    out.clear()
-                out += row
-        if out:
-            yield bytes(out)
+        yield from pack_chunks((row for item in part for row in _rows(*item)), chunk_bytes)
 
 
 def _rows(client: bytes, session: _Session) -> Iterator[bytes]:
@@ -200,34 +187,27 @@ def _rows(client: bytes, session: _Session) -> Iterator[bytes]:
 
 
 class Sequencer:
-    """The commands of one session that are outstanding.
+    """The client side: numbers the commands of the session `client`. Pure.
 
-    A command keeps its number until its outcome is known: whoever proposes it again takes the
-    proposal that `begin` returned. Of one whose outcome nobody waits for any more, `end` is called
-    as well: it is then never proposed again.
-
-    Args:
-        client: what the session was opened under, 16 bytes.
+    A retry must reuse the proposal that `begin` returned. Call `end` when the outcome is known or
+    the command is abandoned; it must not be proposed again after that.
     """
 
     def __init__(self, client: bytes) -> None:
         self._client = client
         self._next = 1
-        self._outstanding: dict[int, None] = {}  # in the order of their numbers
+        self._outstanding: dict[int, None] = {}  # in ascending order
 
     def begin(self, deadline_ms: int = NO_DEADLINE) -> Proposal:
-        """Return the proposal of a new command, without a stamp.
-
-        Args:
-            deadline_ms: the last moment, by the log's clock, at which it may take effect.
+        """Return the proposal for a new command, with a deadline in log time and no timestamp.
 
         Raises:
-            OverloadedError: too many commands of the session are outstanding.
+            OverloadedError: the session's window is full.
         """
         lowest = self.lowest
         if self._next >= lowest + SEQUENCES_MAX:
             raise OverloadedError(
-                "too many commands of the session are outstanding",
+                "the session has too many outstanding commands",
                 field="session",
                 limit=f"{SEQUENCES_MAX} commands",
             )
@@ -239,10 +219,10 @@ class Sequencer:
         )
 
     def end(self, sequence: int) -> None:
-        """Note that nobody waits for a command any more."""
+        """Mark a command as no longer outstanding."""
         self._outstanding.pop(sequence, None)
 
     @property
     def lowest(self) -> int:
-        """The smallest number whose result somebody waits for."""
+        """The lowest outstanding sequence number."""
         return next(iter(self._outstanding), self._next)

@@ -1,8 +1,8 @@
-"""Snapshots of a machine: chunks with a head, and a digest of everything at the end.
+"""The chunked snapshot format of the state machines.
 
-A chunk is one byte for its section, then the section's bytes. The first chunk is the head, the last
-the trailer: how many chunks came before, and the SHA-256 of all of them, each behind its length.
-Equal states give equal chunks, so the trailer names a state, and replicas can be compared by it.
+A chunk is a section byte followed by data. The first chunk is the header. The last is the trailer,
+with the number of preceding chunks and the SHA-256 of all of them, each prefixed by its length.
+Equal states produce equal chunks, so replicas can be compared by their trailers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvorum.core.errors import InternalError
 
 CHUNK_BYTES_MAX: Final = 256 << 10
 PIECE_BYTES: Final = CHUNK_BYTES_MAX - 1
-"""What a section may put into one chunk."""
+"""Maximum data in one chunk."""
 FORMAT: Final = 1
 HEAD: Final = 0
 TRAILER: Final = 255
@@ -32,14 +32,14 @@ Sections = Iterable[tuple[int, Iterable[bytes]]]
 
 
 class RestoreTarget(Protocol):
-    """What a snapshot is read into: a machine that has applied nothing."""
+    """An empty machine that a snapshot is loaded into."""
 
     def take(self, section: int, data: bytes) -> None:
-        """Take one chunk of a section; raises `MalformedError`."""
+        """Load one chunk of a section, or raise `MalformedError`."""
         ...
 
     def taken(self) -> None:
-        """Take note that all chunks came; raises `MalformedError`."""
+        """Finish loading, or raise `MalformedError`."""
         ...
 
 
@@ -58,12 +58,12 @@ class _Digest:
 
 
 class SnapshotStream(Iterator[bytes]):
-    """The chunks of one snapshot.
+    """Iterates over the chunks of one snapshot.
 
     Args:
-        name: which machine, at most 16 ASCII letters.
-        sections: numbers with their bytes, in pieces of at most `PIECE_BYTES`; numbers grow.
-        release: ends what the sections hold on to; called once.
+        name: the machine's name, at most 16 ASCII letters.
+        sections: increasing section numbers with their data, in pieces of at most `PIECE_BYTES`.
+        release: closes the sections' views; called once.
     """
 
     def __init__(self, name: str, sections: Sections, release: Callable[[], None]) -> None:
@@ -74,11 +74,11 @@ class SnapshotStream(Iterator[bytes]):
         try:
             return next(self._chunks)
         except BaseException:
-            self.close()  # at the end, or at what broke it
+            self.close()  # on exhaustion or error
             raise
 
     def close(self) -> None:
-        """Let go of the state as it was; closing twice does nothing."""
+        """Release the frozen state. Idempotent."""
         self._chunks = iter(())
         release, self._release = self._release, None
         if release is not None:
@@ -96,7 +96,9 @@ def _chunks(name: str, sections: Sections) -> Iterator[bytes]:
     for section, pieces in sections:
         for piece in pieces:
             if len(piece) > PIECE_BYTES:
-                raise InternalError(f"a piece of {len(piece)} bytes of the section {section}")
+                raise InternalError(
+                    f"section {section} has an oversized piece of {len(piece)} bytes"
+                )
             chunk = bytes((section,)) + piece
             digest.add(chunk)
             yield chunk
@@ -104,7 +106,7 @@ def _chunks(name: str, sections: Sections) -> Iterator[bytes]:
 
 
 def trailer_digest(chunks: Iterable[bytes]) -> bytes:
-    """Return the digest at the end of a whole snapshot, 32 bytes."""
+    """Return the 32-byte digest in a snapshot's trailer."""
     last = b""
     for chunk in chunks:
         last = chunk
@@ -112,12 +114,9 @@ def trailer_digest(chunks: Iterable[bytes]) -> bytes:
 
 
 class SnapshotRestoration:
-    """A snapshot on its way into a machine; see `kvorum.consensus.Restoration`.
+    """Implements `kvorum.consensus.Restoration`.
 
-    Args:
-        name: which machine it must be of.
-        fresh: what the chunks are read into.
-        install: puts `fresh` in the place of the old state.
+    Chunks of the machine `name` are loaded into `fresh`, and `install` then swaps it in.
     """
 
     def __init__(self, name: str, fresh: RestoreTarget, install: Callable[[], None]) -> None:
@@ -129,57 +128,50 @@ class SnapshotRestoration:
         self._complete = False
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next chunk.
-
-        Raises:
-            CorruptSnapshotError: it cannot come here in a snapshot of this machine.
-            UnknownCommandError: the snapshot's format is of a later version.
-        """
+        """See `Restoration.feed`."""
         if not chunk or len(chunk) > CHUNK_BYTES_MAX or self._complete:
-            raise CorruptSnapshotError(f"a chunk of {len(chunk)} bytes does not belong here")
+            raise CorruptSnapshotError(f"unexpected snapshot chunk of {len(chunk)} bytes")
         section = chunk[0]
         if self._digest.chunks == 0:
             self._check_head(chunk)
         elif section == TRAILER:
             if chunk != self._digest.trailer():
-                raise CorruptSnapshotError("the digest is another one than that of the chunks")
+                raise CorruptSnapshotError("snapshot digest mismatch")
             self._complete = True
         elif section == HEAD or section < self._section:
-            raise CorruptSnapshotError(f"a chunk of the section {section} does not belong here")
+            raise CorruptSnapshotError(
+                f"snapshot section {section} is out of order after section {self._section}"
+            )
         else:
             self._section = section
             self._take(section, chunk[1:])
         self._digest.add(chunk)
 
     def finish(self) -> None:
-        """Replace the machine's state by what was fed.
-
-        Raises:
-            CorruptSnapshotError: it is not whole.
-        """
+        """See `Restoration.finish`."""
         if not self._complete:
             raise CorruptSnapshotError("the snapshot ends before its trailer")
         try:
             self._fresh.taken()
         except MalformedError as error:
-            raise CorruptSnapshotError(f"the snapshot contradicts itself: {error}") from error
+            raise CorruptSnapshotError(f"the snapshot is inconsistent: {error}") from error
         self._install()
 
     def _take(self, section: int, data: bytes) -> None:
         try:
             self._fresh.take(section, data)
         except MalformedError as error:
-            raise CorruptSnapshotError(f"the section {section}: {error}") from error
+            raise CorruptSnapshotError(f"snapshot section {section}: {error}") from error
 
     def _check_head(self, chunk: bytes) -> None:
         if len(chunk) != 1 + _HEAD.size or chunk[0] != HEAD:
-            raise CorruptSnapshotError("this does not begin as a snapshot does")
+            raise CorruptSnapshotError("invalid snapshot header")
         magic, version, name = _HEAD.unpack_from(chunk, 1)
         if magic != _MAGIC:
-            raise CorruptSnapshotError("this does not begin as a snapshot does")
+            raise CorruptSnapshotError("bad magic in snapshot header")
         if version != FORMAT:
             raise UnknownCommandError(
-                f"a snapshot of format {version}", field="snapshot.format", limit=f"{FORMAT}"
+                f"unsupported snapshot format {version}", field="snapshot.format", limit=f"{FORMAT}"
             )
         if name.rstrip(b"\0") != self._name.encode():
-            raise CorruptSnapshotError(f"a snapshot of another machine than {self._name}")
+            raise CorruptSnapshotError(f"the snapshot is not of the {self._name} machine")

@@ -225,9 +225,9 @@ class StrongMigrator:
         # Read the target's clock first and the source's right after it. Entries then expire a few
         # milliseconds early on the target, and never after they expired on the source.
         target_ms = await self._discard(target, order)
-        source_ms = (await self._transition(source, order, Transition.FREE)).clock_ms
+        source_ms = (await self._transition(source, order, Transition.UNFREEZE)).clock_ms
         await self._transition(
-            target, order, Transition.ADMIT, origin=source, shift_ms=target_ms - source_ms
+            target, order, Transition.IMPORT, origin=source, shift_ms=target_ms - source_ms
         )
         return await self._copy(order, 0)
 
@@ -284,12 +284,12 @@ class StrongMigrator:
         progress = self._progress_of(order)
         if progress is not None:
             self._progress[order.number] = progress._replace(held=None)
-        await self._transition(order.batch.source, order, Transition.FREE)
+        await self._transition(order.batch.source, order, Transition.UNFREEZE)
         return True
 
     async def _freeze(self, order: Order) -> bool:
         """Block writes on the source."""
-        held = await self._transition(order.batch.source, order, Transition.HOLD)
+        held = await self._transition(order.batch.source, order, Transition.FREEZE)
         progress = self._progress_of(order)
         if progress is not None:
             self._progress[order.number] = progress._replace(held=held)
@@ -310,17 +310,19 @@ class StrongMigrator:
         progress = self._progress_of(order)
         held = None if progress is None else progress.held
         if held is None:  # another coordinator froze the batch; the source may already have left
-            held = await self._try_transition(source, order, Transition.HOLD)
+            held = await self._try_transition(source, order, Transition.FREEZE)
         await self._transition(
-            target, order, Transition.SHOW, revision=held.revision, clock_ms=held.clock_ms
+            target, order, Transition.SERVE_READS, revision=held.revision, clock_ms=held.clock_ms
         )
-        await self._transition(source, order, Transition.LEAVE, epoch=epoch)
+        await self._transition(source, order, Transition.RELEASE, epoch=epoch)
         self._progress.pop(order.number, None)
         return True
 
     async def _open(self, order: Order) -> bool:
         """Enable writes on the target."""
-        await self._transition(order.batch.target, order, Transition.OPEN, epoch=self._epoch(order))
+        await self._transition(
+            order.batch.target, order, Transition.ACTIVATE, epoch=self._epoch(order)
+        )
         return True
 
     def _epoch(self, order: Order) -> int:
@@ -352,7 +354,7 @@ class StrongMigrator:
 
     async def _discard(self, shard: int, order: Order) -> int:
         """Discard the batch's entries on a shard that does not own them; return its log time."""
-        await self._transition(shard, order, Transition.LEAVE)
+        await self._transition(shard, order, Transition.RELEASE)
         section = 0
         while True:
             body = Discard(order.fence, order.batch.slots, section).encode()

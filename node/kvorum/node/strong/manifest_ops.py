@@ -150,7 +150,7 @@ async def read_barrier(context: StrongContext, slots: Collection[int], end: floa
     passages = context.group.machine.territory.passages
     while True:
         await context.group.barrier(max(end - time.monotonic(), 0.001))
-        is_coming = any(passages.stage(slot) is MigrationStage.COMING for slot in slots)
+        is_coming = any(passages.stage(slot) is MigrationStage.IMPORTING for slot in slots)
         if not is_coming or time.monotonic() >= end:
             return
         await asyncio.sleep(POLL_S)

@@ -1,8 +1,8 @@
-"""Who a replica is, for as long as its disk lives.
+"""The identity file, which ties a replica's name to one incarnation of its disk.
 
-A replica is born once: it draws an incarnation, begins its log, and then writes its identity.
-Its peers note that incarnation for good, so that a disk that is lost, or swapped with another
-one's, is noticed: without its memory of votes and entries, a voter may not speak under its name.
+On first start a replica draws an incarnation, creates its WAL and then writes this file. Peers
+record the incarnation durably, so a lost or swapped disk is detected. A voter that has lost its
+votes and entries must not continue under the same identity.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _INCARNATION_BITS: Final = 62
 
 
 class Identity(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """What the file says; `voters` are sorted."""
+    """Contents of the identity file. `voters` is sorted."""
 
     version: int
     cluster: str
@@ -43,7 +43,7 @@ class Identity(msgspec.Struct, array_like=True, forbid_unknown_fields=True, froz
 
     @property
     def owner(self) -> wal.WalOwner:
-        """Whose log it is."""
+        """The owner recorded in this replica's WAL segments."""
         return wal.WalOwner(self.cluster, self.group, self.node, self.incarnation)
 
 
@@ -52,10 +52,10 @@ _decoder: Final = msgspec.msgpack.Decoder(Identity)
 
 
 def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> Identity:
-    """Return who this replica is; bear it if its disk is empty.
+    """Load the replica's identity, or create one on an empty disk.
 
     Raises:
-        IdentityError: the disk is another one's, or has a log and no identity.
+        IdentityError: the disk belongs to another replica, or has a log but no identity.
         DiskFullError, DiskFailedError: see `Disk`.
     """
     names = disk.names()
@@ -65,11 +65,11 @@ def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> I
     strange = set(names) - {_SCRATCH, wal.SCRATCH, first}
     if strange or (first in names and not wal.is_unused(disk.read(first, 0, disk.size(first)))):
         raise IdentityError(
-            f"the disk has no {NAME}, and is not empty: {names[:10]}",
+            f"the directory has no {NAME} file but is not empty: {names[:10]}",
             field=NAME,
-            limit="all files of one replica, or none",
+            hint="restore all of the replica's files, or start with an empty directory",
         )
-    for name in names:  # what a crash left of an earlier birth, before anybody heard of it
+    for name in names:  # left by a crash during an earlier bootstrap, before any peer saw it
         disk.run([Unlink(name)])
     identity = Identity(
         FORMAT_VERSION,
@@ -81,7 +81,7 @@ def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> I
     )
     standing = VoterState.JOINING if settings.rejoin else VoterState.NEWBORN
     if len(settings.voters) == 1:
-        standing = VoterState.MEMBER  # there is nobody who would have to accept it
+        standing = VoterState.MEMBER  # no peer has to accept it
     wal.create(disk, identity.owner, standing, chance.getrandbits(_INCARNATION_BITS))
     disk.run(
         [
@@ -98,11 +98,11 @@ def _load(settings: EmbeddedSettings, disk: Disk) -> Identity:
     data = disk.read(NAME, 0, disk.size(NAME))
     body = body_at(memoryview(data), 0, 0, 0)
     if body is None or len(body) + BLOCK_HEADER_BYTES != len(data):
-        raise IdentityError(f"{NAME} is damaged", field=NAME)
+        raise IdentityError(f"the {NAME} file is corrupt", field=NAME)
     try:
         found = _decoder.decode(body)
     except msgspec.MsgspecError as error:
-        raise IdentityError(f"{NAME} makes no sense: {error}", field=NAME) from error
+        raise IdentityError(f"cannot decode the {NAME} file: {error}", field=NAME) from error
     for what, here, wanted in (
         ("format", found.version, FORMAT_VERSION),
         ("cluster", found.cluster, settings.cluster),
@@ -112,8 +112,8 @@ def _load(settings: EmbeddedSettings, disk: Disk) -> Identity:
     ):
         if here != wanted:
             raise IdentityError(
-                f"the disk has {what} {here!r} and the settings say {wanted!r}",
+                f"{what} mismatch: the disk has {here!r}, the settings have {wanted!r}",
                 field=f"consensus.{what}",
-                limit=f"{here!r}, as long as this disk is used",
+                hint=f"{what} cannot change while this disk is in use",
             )
     return found

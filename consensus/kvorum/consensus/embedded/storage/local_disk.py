@@ -1,4 +1,4 @@
-"""A folder of a real file system as a `Disk`: writes and syncs happen on threads of its own."""
+"""Implements `Disk` on a local directory, with one I/O thread per lane."""
 
 from __future__ import annotations
 
@@ -35,14 +35,10 @@ _T = TypeVar("_T")
 
 
 class LocalDisk:
-    """One replica's files. Only one process at a time may hold the folder.
-
-    Args:
-        path: of the folder, which is created if its parent is there.
-        loop: where callbacks are called.
+    """One replica's directory, which is locked, and created if its parent exists.
 
     Raises:
-        DiskFailedError: the folder can't be used, or another process holds it.
+        DiskFailedError: the directory is unusable or locked by another process.
     """
 
     def __init__(self, path: Path, loop: asyncio.AbstractEventLoop) -> None:
@@ -55,7 +51,7 @@ class LocalDisk:
         with _translated(path):
             if not path.is_dir():
                 path.mkdir(mode=0o700)
-                _sync_folder(path.parent)  # or a power loss takes it, with all that was in it
+                _sync_folder(path.parent)  # or a power loss could lose the whole directory
             self._folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -177,7 +173,7 @@ class LocalDisk:
         return found.f_bavail * found.f_frsize
 
     def close(self) -> None:
-        """Let go of the folder once what is under way has ended; doesn't wait for that."""
+        """Release the directory in the background once running operations finish."""
         if not self._closed:
             self._closed = True
             threading.Thread(target=self._finish, name="kvorum-close", daemon=True).start()
@@ -192,7 +188,7 @@ class LocalDisk:
         self._released.set()
 
     def wait_released(self, timeout_s: float) -> bool:
-        """Block until the folder is let go of, after `close`; tell whether it is."""
+        """Block until `close` has released the directory; return False on timeout."""
         return self._released.wait(timeout_s)
 
 

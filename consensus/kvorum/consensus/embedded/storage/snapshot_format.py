@@ -1,7 +1,7 @@
-"""How a snapshot looks on disk and on its way to a replica that lags. Pure.
+"""The snapshot format, on disk and on the wire. Pure.
 
-The same checksummed blocks as in the log, numbered from 0: a head, what the state machine gave,
-and a tail that says how much that was. A snapshot without its tail isn't one.
+It uses the WAL's checksummed blocks, numbered from 0: a header, the state machine's chunks, and a
+trailer with their count and size. A snapshot without its trailer is invalid.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PREFIX: Final = "snapshot-"
 _SUFFIX: Final = ".snap"
 MADE: Final = "snapshot.tmp"
 RECEIVED: Final = "received.tmp"
-"""Names of snapshots that aren't whole yet: one that is made here, one that a leader sends."""
+"""File names of incomplete snapshots: one being built and one being received."""
 
 _HEAD: Final = b"\x01"
 _CHUNK: Final = b"\x02"
@@ -31,14 +31,13 @@ _BLOCK_BYTES_MAX: Final = (
 
 
 class SnapshotHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """What a snapshot is of.
+    """The first block of a snapshot.
 
     Attributes:
-        version: of the format.
-        salt: of the blocks that follow.
-        index, term: last entry that it holds.
-        readmitted: how a voter that lost its disk was taken in again, by name; once one was, the
-            founders too.
+        version: the format version.
+        salt: checksum salt of the following blocks.
+        index, term: the last entry included.
+        readmitted: admissions by voter name. Includes the founders once any voter was readmitted.
     """
 
     version: int
@@ -61,12 +60,12 @@ _tail: Final = msgspec.msgpack.Decoder(_Tail)
 
 
 def file_name(index: int, term: int) -> str:
-    """Return the name of a whole snapshot."""
+    """Return the file name of a complete snapshot."""
     return f"{_PREFIX}{index:016x}-{term:016x}{_SUFFIX}"
 
 
 def parse_name(name: str) -> tuple[int, int] | None:
-    """Return the index and term of a whole snapshot's name; None if it isn't one."""
+    """Return the index and term in a snapshot's file name, or None for another file."""
     middle = name.removeprefix(_PREFIX).removesuffix(_SUFFIX)
     if name != f"{_PREFIX}{middle}{_SUFFIX}":
         return None
@@ -79,7 +78,7 @@ def parse_name(name: str) -> tuple[int, int] | None:
 
 
 class SnapshotWriter:
-    """Turns a state machine's chunks into blocks."""
+    """Encodes a state machine's chunks as blocks."""
 
     def __init__(self, head: SnapshotHeader) -> None:
         self._head = head
@@ -87,18 +86,18 @@ class SnapshotWriter:
         self._size_bytes = 0
 
     def head(self) -> bytes:
-        """Return the first block."""
+        """Return the header block."""
         return wal_format.block(0, 0, _HEAD + _encode(self._head))
 
     def chunk(self, data: bytes) -> bytes:
-        """Return the block of the next chunk.
+        """Return the block for the next chunk.
 
         Raises:
-            InternalError: the state machine made it larger than it may be.
+            InternalError: the chunk exceeds `SNAPSHOT_CHUNK_BYTES_MAX`.
         """
         if len(data) > SNAPSHOT_CHUNK_BYTES_MAX:
             raise InternalError(
-                f"the state machine made a chunk of {len(data)} bytes",
+                f"the state machine's snapshot chunk is too large: {len(data)} bytes",
                 field="snapshot",
                 limit=f"{SNAPSHOT_CHUNK_BYTES_MAX} bytes",
             )
@@ -107,18 +106,13 @@ class SnapshotWriter:
         return wal_format.block(self._number, self._head.salt, _CHUNK + data)
 
     def tail(self) -> bytes:
-        """Return the last block."""
+        """Return the trailer block."""
         tail = _Tail(self._number, self._size_bytes)
         return wal_format.block(self._number + 1, self._head.salt, _TAIL + _encode(tail))
 
 
 class SnapshotReader:
-    """Turns the bytes of a snapshot, as they come, back into chunks; all of them verified.
-
-    Args:
-        cluster, group: whose snapshot it has to be.
-        index, term: what it has to end with.
-    """
+    """Decodes a byte stream into verified chunks. The header must match the arguments."""
 
     def __init__(self, cluster: str, group: str, index: int, term: int) -> None:
         self._expected = (cluster, group, index, term)
@@ -130,18 +124,18 @@ class SnapshotReader:
         self.head: SnapshotHeader | None = None
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take the next bytes of the file; return the chunks that they complete.
+        """Consume the next bytes and return the chunks that they complete.
 
         Raises:
-            CorruptSnapshotError: they are damaged, or of another snapshot.
-            UnknownCommandError: the format is of a later version.
+            CorruptSnapshotError: they are corrupt or belong to another snapshot.
+            UnknownCommandError: the format version is unsupported.
         """
         self._buffer += data
         chunks = []
         while len(self._buffer) >= wal_format.BLOCK_HEADER_BYTES:
             size = wal_format.block_bytes(self._buffer)
             if size is None or size > _BLOCK_BYTES_MAX:
-                raise CorruptSnapshotError(f"block {self._number} has no sound header")
+                raise CorruptSnapshotError(f"block {self._number} has an invalid header")
             if len(self._buffer) < size:
                 break
             body = self._body(bytes(self._buffer[:size]))
@@ -152,20 +146,16 @@ class SnapshotReader:
         return chunks
 
     def finish(self) -> SnapshotHeader:
-        """Return the head once all has been fed.
-
-        Raises:
-            CorruptSnapshotError: something is missing.
-        """
+        """Return the header, or raise `CorruptSnapshotError` if the snapshot is incomplete."""
         if not self._done or self._buffer or self.head is None:
-            raise CorruptSnapshotError(f"it ends amid block {self._number}")
+            raise CorruptSnapshotError(f"the snapshot is truncated at block {self._number}")
         return self.head
 
     def _body(self, data: bytes) -> bytes:
         salt = self.head.salt if self.head is not None else 0
         body = wal_format.body_at(memoryview(data), 0, self._number, salt)
         if body is None or not len(body) or self._done:
-            raise CorruptSnapshotError(f"block {self._number} is damaged")
+            raise CorruptSnapshotError(f"block {self._number} is corrupt")
         self._number += 1
         return bytes(body)
 
@@ -183,15 +173,15 @@ class SnapshotReader:
                 return None
         except msgspec.MsgspecError as error:
             raise CorruptSnapshotError(
-                f"block {self._number - 1} makes no sense: {error}"
+                f"cannot decode block {self._number - 1}: {error}"
             ) from error
-        raise CorruptSnapshotError(f"block {self._number - 1} is out of place")
+        raise CorruptSnapshotError(f"unexpected block {self._number - 1}")
 
     def _begin(self, head: SnapshotHeader) -> None:
         if head.version != FORMAT_VERSION:
             raise UnknownCommandError(
-                f"the snapshot has format {head.version}", limit=f"format {FORMAT_VERSION}"
+                f"unsupported snapshot format {head.version}", limit=f"format {FORMAT_VERSION}"
             )
         if (head.cluster, head.group, head.index, head.term) != self._expected:
-            raise CorruptSnapshotError(f"it is another snapshot: {head}, not {self._expected}")
+            raise CorruptSnapshotError(f"snapshot mismatch: expected {self._expected}, got {head}")
         self.head = head

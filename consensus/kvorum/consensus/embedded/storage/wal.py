@@ -1,11 +1,9 @@
-"""The write-ahead log: what has to be durable before a word of it leaves this replica.
+"""The write-ahead log, and the in-memory Raft log that writes through to it.
 
-Records gather in memory while the one write under way lasts, and then go to disk together, as
-one block, with one fdatasync (group commit). `appended` counts records that were handed in,
-`durable` those that no crash can take back. Whoever sends something notes `appended`, or the
-`ballot_mark` if only the term matters, and sends once `durable` has reached it.
-
-The log as the Raft core wants it: in memory, and each change on its way to the disk.
+Records are buffered while a write is in flight, then written as one block with one fdatasync (group
+commit). `appended` counts the records added and `durable` those that are synced. A message takes
+`appended` as its mark, or `ballot_mark` if it depends only on the term and vote, and is sent once
+`durable` reaches that mark.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ _SUFFIX: Final = ".wal"
 SCRATCH: Final = "log.tmp"
 
 Entry = tuple[bytes, int, int]
-"""Command with its kind before it, index, term: the core's order."""
+"""(kind byte and command, index, term), in pysyncobj's order."""
 
 
 def segment_name(number: int) -> str:
@@ -54,20 +52,20 @@ def segment_name(number: int) -> str:
 
 
 def segments(names: list[str]) -> list[int]:
-    """Return the numbers of the segments among file names, sorted."""
+    """Return the sorted segment numbers among `names`."""
     found = []
     for name in names:
         if name.startswith(_PREFIX) and name.endswith(_SUFFIX):
             middle = name[len(_PREFIX) : -len(_SUFFIX)]
             if name != segment_name(int(middle, 16)):
-                raise CorruptLogError(f"{name} isn't the name of a segment", field=name)
+                raise CorruptLogError(f"invalid segment file name {name}", field=name)
             found.append(int(middle, 16))
     return sorted(found)
 
 
 @dataclass(frozen=True, slots=True)
 class WalOwner:
-    """Whose log it is."""
+    """The replica that a WAL belongs to."""
 
     cluster: str
     group: str
@@ -84,21 +82,18 @@ class _Segment:
 
 @dataclass(slots=True)
 class _Write:
-    """What one write makes durable: so many records, and the log up to an index."""
+    """The mark and log index that a write in flight will make durable."""
 
     mark: int
     last_index: int
 
 
 class Wal:
-    """The log of one replica, open for writing.
+    """A replica's WAL, open for writing.
 
-    Args:
-        state: what the log says already; owned by the log from then on, but for `entries`,
-            which the caller takes.
-        new_salt: draws the salt of a new segment.
-        failed: called once when the disk fails; nothing is written after that.
-        advanced: called whenever more became durable.
+    `state`, `files` and `tail` come from `recover`; the WAL takes over `state` except for its
+    entries. `on_durable` is called whenever `durable` advances. `on_failure` is called once if the
+    disk fails, and nothing is written after that.
     """
 
     def __init__(  # noqa: PLR0913 - all of it is needed to write, none of it is a setting
@@ -137,11 +132,11 @@ class Wal:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all segments, and of what waits to be written."""
+        """Size of all segments and buffered records."""
         return sum(file.size_bytes for file in self._files) + self._pending_bytes
 
     def _state(self) -> ReplayState:
-        """Return what a log says that has all records so far, but for entries."""
+        """Return the state, without entries, after all records added so far."""
         return ReplayState(self.term, self.vote, self.commit, dict(self.admissions), self.standing)
 
     def _put(self, record: bytes) -> None:
@@ -150,18 +145,18 @@ class Wal:
         self.appended += 1
 
     def entry(self, index: int, term: int, command: bytes) -> None:
-        """Add an entry."""
+        """Append a log entry."""
         self._put(wal_format.entry_record(index, term, command))
         self.last_index = index
         self._pending_last = max(self._pending_last, index)
 
     def truncate(self, index: int) -> None:
-        """Take back all entries from `index` on."""
+        """Remove all entries from `index` on."""
         self._put(wal_format.index_record(RecordKind.TRUNCATE, index))
         self._cut(index - 1)
 
     def reset(self, index: int, term: int) -> None:
-        """Take back all entries; what follows comes behind entry `index` of `term`."""
+        """Remove all entries; the log continues after entry `index` of `term`."""
         self._put(wal_format.reset_record(index, term))
         self._cut(0)
         self.last_index = index
@@ -174,23 +169,23 @@ class Wal:
             self._flying.last_index = min(self._flying.last_index, last)
 
     def ballot(self, term: int, vote: str) -> None:
-        """Note a term and the vote cast in it."""
+        """Record the current term and vote."""
         self.term, self.vote = term, vote
         self._put(wal_format.ballot_record(term, vote))
         self.ballot_mark = self.appended
 
     def admit(self, name: str, admission: Admission) -> None:
-        """Note how a voter is accepted from now on."""
+        """Record the incarnation under which a voter is accepted."""
         self.admissions[name] = admission
         self._put(wal_format.admission_record(name, admission))
 
     def stand(self, standing: VoterState) -> None:
-        """Note what this replica may do from now on."""
+        """Record this replica's voter state."""
         self.standing = standing
         self._put(wal_format.standing_record(standing))
 
     def committed(self, index: int) -> None:
-        """Note an index that is known to be committed; a hint, so it waits for the next write."""
+        """Record the commit index. It is only a hint, so it does not trigger a write."""
         if index > self.commit:
             self.commit = index
             record = wal_format.index_record(RecordKind.COMMIT, index)
@@ -198,7 +193,7 @@ class Wal:
             self._pending_bytes += len(record)
 
     def flush(self) -> None:
-        """Begin to write what waits, unless a write is under way: then its end begins the next."""
+        """Start writing the buffered records, unless a write is in flight and will do so."""
         if self._flying is not None or self._dead or self.appended == self.durable:
             return
         body = b"".join(self._pending)
@@ -221,11 +216,11 @@ class Wal:
         self._disk.submit(Lane.LOG, operations, self._written)
 
     def _begin(self, number: int) -> list[Operation]:
-        """Return what begins a new segment, which is the last one from now on."""
+        """Switch to a new segment and return the operations that create it."""
         self._salt = self._new_salt()
         self._block += 1
-        # What earlier segments said, and no more: what this write adds may be torn off, and a
-        # commit index or a vote of its own must not outlive the entries that they are about.
+        # The header repeats only what earlier segments recorded. This write may be torn, and its
+        # commit index or vote must not survive without the entries that they refer to.
         data = _head_block(self._owner, self._block, number, self._salt, self._said)
         self._files.append(_Segment(number, len(data), 0))
         return _beginning(number, data)
@@ -244,7 +239,7 @@ class Wal:
         self._advanced()
 
     def forget(self, index: int) -> None:
-        """Remove the oldest segments that hold no entry from `index` on."""
+        """Delete the oldest segments whose entries all precede `index`."""
         if self._removing or self._dead:
             return
         old: list[_Segment] = []
@@ -253,8 +248,7 @@ class Wal:
         if old:
             self._removing = True
             del self._files[: len(old)]
-            # Each removal is durable before the next: what a crash leaves begins later, and
-            # never has a hole.
+            # Sync each deletion before the next, so that a crash cannot leave a gap.
             operations: list[Operation] = []
             for file in old:
                 operations += [Unlink(segment_name(file.number)), SyncDirectory()]
@@ -267,12 +261,12 @@ class Wal:
             self._failed(error)
 
     def stop(self) -> None:
-        """Write nothing any more."""
+        """Stop writing."""
         self._dead = True
 
 
 def _head_block(owner: WalOwner, block: int, segment: int, salt: int, state: ReplayState) -> bytes:
-    """Return the block that begins a segment."""
+    """Return a segment's header block."""
     head = SegmentHeader(
         version=FORMAT_VERSION,
         segment=segment,
@@ -291,9 +285,9 @@ def _head_block(owner: WalOwner, block: int, segment: int, salt: int, state: Rep
 
 
 def _beginning(number: int, head: bytes) -> list[Operation]:
-    """Return what makes a segment appear, with its head, all at once.
+    """Return the operations that atomically create a segment with its header.
 
-    So a segment whose head isn't sound was damaged later, whatever else a crash does.
+    An invalid header therefore always means corruption, never a crash.
     """
     name = segment_name(number)
     return [
@@ -306,21 +300,23 @@ def _beginning(number: int, head: bytes) -> list[Operation]:
 
 
 def recover(disk: Disk, owner: WalOwner) -> tuple[ReplayState, list[_Segment], tuple[int, int]]:
-    """Read the log of `owner` back, cut what a crash tore, and make the rest durable.
+    """Replay `owner`'s WAL, truncate a torn tail and make the rest durable.
 
     Returns:
-        What the log says; its segments; the number of its last block and its last salt.
+        The recovered state, the segments, and the last block number and salt.
 
     Raises:
-        CorruptLogError: it is damaged where that can lose what was acknowledged.
-        IdentityError: it is somebody else's.
+        CorruptLogError: the damage could affect acknowledged records.
+        IdentityError: the WAL belongs to another replica.
         DiskFullError, DiskFailedError: see `Disk`.
     """
     numbers = segments(disk.names())
     if not numbers:
-        raise CorruptLogError("the log is gone and the identity is not", field=segment_name(1))
+        raise CorruptLogError(
+            "the identity file exists but the log is missing", field=segment_name(1)
+        )
     if numbers != list(range(numbers[0], numbers[-1] + 1)):
-        raise CorruptLogError(f"the log has a hole: it has segments {numbers}")
+        raise CorruptLogError(f"the log has a gap: found segments {numbers}")
     state = ReplayState()
     files: list[_Segment] = []
     tail, data = (0, 0), memoryview(b"")
@@ -330,19 +326,18 @@ def recover(disk: Disk, owner: WalOwner) -> tuple[ReplayState, list[_Segment], t
         head = _head(data, name, number, owner)
         if files and head[1] != tail[0] + 1:
             raise CorruptLogError(
-                f"{name} begins with block {head[1]} and the one before ends with {tail[0]}",
+                f"{name} starts at block {head[1]}, but the previous segment ends at {tail[0]}",
                 field=name,
             )
         end, block = wal_format.replay(data, name, head, state)
         if end < len(data):
             if number != numbers[-1]:
-                raise CorruptLogError(f"{name} is damaged at byte {end}", field=name)
+                raise CorruptLogError(f"{name} is corrupt at byte {end}", field=name)
             disk.run([Truncate(name, end)])
         files.append(_Segment(number, end, state.last_index))
         tail = (block, head[0].salt)
-    # What was read may be in memory only. If a sync failed before the crash, the kernel holds it to
-    # be clean, and no later sync would write it: the youngest file, the only one of which that may
-    # be so, is written anew.
+    # The data read may exist only in the page cache: after a failed sync the kernel marks pages
+    # clean, and no later sync writes them. Only the last segment can be affected, so rewrite it.
     disk.run(
         [
             Unlink(SCRATCH),
@@ -361,42 +356,41 @@ def _head(
     try:
         found = wal_format.head_of(data)
     except (ValueError, msgspec.MsgspecError) as error:
-        raise CorruptLogError(f"the head of {name} makes no sense: {error}", field=name) from error
+        raise CorruptLogError(f"cannot decode the header of {name}: {error}", field=name) from error
     if found is None:
-        raise CorruptLogError(f"{name} doesn't begin with a sound head", field=name)
+        raise CorruptLogError(f"{name} has no valid header", field=name)
     head = found[0]
     if head.version != FORMAT_VERSION:
         raise CorruptLogError(
-            f"{name} has format {head.version}", field=name, limit=f"format {FORMAT_VERSION}"
+            f"{name} has unsupported format {head.version}",
+            field=name,
+            limit=f"format {FORMAT_VERSION}",
         )
     theirs = WalOwner(head.cluster, head.group, head.node, head.incarnation)
     if theirs != owner or head.segment != number:
         raise IdentityError(
-            f"{name} is segment {head.segment} of {theirs}", field=name, limit=f"of {owner}"
+            f"{name} is segment {head.segment} of {theirs}",
+            field=name,
+            limit=f"segment {number} of {owner}",
         )
     return found
 
 
 def is_unused(segment: bytes) -> bool:
-    """Tell whether a segment has nothing but a sound head: nothing was ever promised by it."""
+    """Return whether a segment contains only a valid header, and so nothing acknowledged."""
     found = wal_format.head_of(memoryview(segment))
     return found is not None and found[2] == len(segment)
 
 
 def create(disk: Disk, owner: WalOwner, standing: VoterState, salt: int) -> None:
-    """Write the first segment of a new log.
-
-    Raises:
-        DiskFullError, DiskFailedError: see `Disk`.
-    """
+    """Write the first segment of a new WAL."""
     disk.run(_beginning(1, _head_block(owner, 1, 1, salt, ReplayState(standing=standing))))
 
 
 class WalJournal(Journal):
-    """Entries by position; the first one is applied for sure, and may have no command.
+    """The in-memory Raft log, indexed by position, as a pysyncobj `Journal` backed by the WAL.
 
-    Args:
-        entries: what the log said when it was read back.
+    The first entry is always applied and may have an empty command.
     """
 
     def __init__(self, wal: Wal, entries: list[Entry]) -> None:
@@ -424,12 +418,12 @@ class WalJournal(Journal):
         return self._entries[-1][1]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry; None if the log doesn't hold it."""
+        """Return an entry's term, or None if the entry is not in the log."""
         at = index - self._entries[0][1]
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
     def tail(self, last: int, size_bytes: int) -> int:
-        """Return from where on the entries before `last` have at most so many bytes."""
+        """Return the lowest index from which the entries before `last` fit in `size_bytes`."""
         at = min(last - self.first_index, len(self._entries))
         while at > 0 and len(self._entries[at - 1][0]) <= size_bytes:
             at -= 1
@@ -437,40 +431,40 @@ class WalJournal(Journal):
         return self.first_index + at
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Add an entry at the end."""
+        """Append an entry."""
         self._entries.append((command, idx, term))
         self._wal.entry(idx, term, command)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N803 - the core's name
-        """Take back the entries from a position on."""
+        """Remove the entries from a position on."""
         self._wal.truncate(self._entries[entryFrom][1])
         del self._entries[entryFrom:]
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N803 - the core's name
-        """Forget the entries before a position; a snapshot holds them durably."""
+        """Discard the entries before a position, which a durable snapshot covers."""
         del self._entries[:entryTo]
         self._wal.forget(self.first_index)
 
     def clear(self) -> None:
-        """Never used: see `reset`."""
-        raise AssertionError("a log without a beginning")
+        """Unsupported; use `reset`."""
+        raise AssertionError("the log must always contain an entry")
 
     def reset(self, index: int, term: int) -> None:
-        """Begin anew behind the entry `index` of `term`, which a durable snapshot holds."""
+        """Restart the log after entry `index` of `term`, which a durable snapshot covers."""
         self._entries[:] = [(b"", index, term)]
         self._wal.reset(index, term)
         self._wal.forget(index)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N803 - the core's name
-        """Note what is known to be committed."""
+        """Record the commit index."""
         self._wal.committed(raftCommitIndex)
 
     def getRaftCommitIndex(self) -> int:
-        """Return an index that is committed for sure and that the log holds."""
+        """Return a committed index that is within the log."""
         return max(self.first_index, min(self._wal.commit, self.last_index))
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N803
-        """Note a term and the vote cast in it."""
+        """Record the current term and vote."""
         self._wal.ballot(term, votedForNodeId or "")
 
     def getCurrentTerm(self) -> int:
@@ -478,7 +472,7 @@ class WalJournal(Journal):
         return self._wal.term
 
     def getVotedForNodeId(self) -> str | None:
-        """Return the vote that was cast in the current term."""
+        """Return the vote in the current term, if any."""
         return self._wal.vote or None
 
     def _destroy(self) -> None:

@@ -1,17 +1,15 @@
-"""How the log looks on disk: segments of checksummed blocks of records. Pure.
+"""The WAL's disk format: segments of checksummed blocks of records. Pure.
 
-A segment is a file of blocks. One block is what one write made durable, so it is whole or it is
-torn, and a torn one was never acknowledged::
+Each block is one write, so it is either complete or torn, and a torn block was never acknowledged::
 
     block  = "KVLB"  size: u32  number: u64  crc: u32  body
     body   = record*                          size bytes
     record = kind: u8  size: u32  payload
 
-`crc` is the CRC-32C (RFC 3720) of salt, size, number and body. Blocks are numbered through all
-segments. The salt is random for each segment, so that no command that a client made up, and no
-old block of a file system that forgot which file it belongs to, is taken for a block. The first
-block of a segment is its head, under the salt 0: one `HEAD` record, from which and from what
-follows all but older entries can be rebuilt.
+`crc` is the CRC-32C (RFC 3720) of salt, size, number and body. Block numbers continue across
+segments. Each segment has a random salt, so that neither a crafted command nor stale data from
+another file can pass as a block. A segment's first block has salt 0 and one `HEAD` record, which
+holds all state except log entries, so older segments can be deleted.
 """
 
 from __future__ import annotations
@@ -35,11 +33,10 @@ _ENTRY: Final = struct.Struct("<BIQQ")
 _INDEX_TERM: Final = struct.Struct("<QQ")
 _INDEX: Final = struct.Struct("<Q")
 BLOCK_HEADER_BYTES: Final = _BLOCK.size
-ENTRY_HEADER_BYTES: Final = _ENTRY.size
 
 
 class RecordKind(enum.IntEnum):
-    """Kinds of records; the numbers are on disk."""
+    """Record types. The values are stored on disk."""
 
     HEAD = 1
     ENTRY = 2
@@ -52,12 +49,12 @@ class RecordKind(enum.IntEnum):
 
 
 class VoterState(enum.IntEnum):
-    """What a replica may do; the numbers are on disk.
+    """How far a replica participates in its group. The values are stored on disk.
 
     Attributes:
-        NEWBORN: its peers have not all accepted it yet: it takes no part.
-        JOINING: it lost its disk and is caught up: it takes entries, and has no vote.
-        MEMBER: it has a vote.
+        BOOTSTRAPPING: not all peers have accepted it yet, so it does not participate.
+        JOINING: it lost its disk and is catching up; it receives entries but does not vote.
+        MEMBER: it is a full voter.
     """
 
     NEWBORN = 1
@@ -66,16 +63,15 @@ class VoterState(enum.IntEnum):
 
 
 FOUNDED: Final = 1
-"""Index of a founder's admission once the log names it: any readmission outdoes it."""
+"""Admission index of a founder that is listed in the log. Any readmission supersedes it."""
 
 
 class Admission(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The only incarnation under which a voter is accepted.
 
     Attributes:
-        incarnation: of its disk.
-        index: of the entry by which the group took it in for one that lost its disk; 0 for one
-            that was born with the group, or `FOUNDED`. A later entry outdoes an earlier one.
+        incarnation: identifies the voter's disk.
+        index: log index of its readmission; 0 or `FOUNDED` for a founder. The higher index wins.
     """
 
     incarnation: int
@@ -83,18 +79,17 @@ class Admission(msgspec.Struct, array_like=True, forbid_unknown_fields=True, fro
 
 
 class SegmentHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True, kw_only=True):
-    """All of a replica's durable state but its entries; begins a segment.
+    """A replica's durable state, except log entries, at the start of a segment.
 
     Attributes:
-        version: of the format.
-        segment: number of the segment, from 1.
-        salt: of the blocks that follow.
-        cluster, group, node, incarnation: whose log it is.
-        term: highest term seen; `vote`: whom this replica elected in it, "" for nobody.
-        commit: an index known to be committed; may lag.
-        admissions: of each voter that was accepted, by name; this replica's own one too if it
-            was taken in again.
-        standing: a `VoterState`.
+        version: the format version.
+        segment: the segment's number, from 1.
+        salt: checksum salt of the following blocks.
+        cluster, group, node, incarnation: the WAL's owner.
+        term, vote: the highest term seen, and the vote in it or "".
+        commit: a committed index; it may lag.
+        admissions: by voter name; includes this replica if it was readmitted.
+        voter_state: a `VoterState` value.
     """
 
     version: int
@@ -112,14 +107,14 @@ class SegmentHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 class Ballot(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A term and the vote that was cast in it, "" for none."""
+    """A term and the vote cast in it, or ""."""
 
     term: int
     vote: str
 
 
 class _Admitted(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A voter and how it is accepted from now on."""
+    """Payload of an `ADMISSION` record."""
 
     name: str
     admission: Admission
@@ -132,37 +127,37 @@ _admitted: Final = msgspec.msgpack.Decoder(_Admitted)
 
 
 def entry_record(index: int, term: int, command: bytes) -> bytes:
-    """Return the record of one entry."""
+    """Encode an `ENTRY` record."""
     return _ENTRY.pack(RecordKind.ENTRY, 16 + len(command), index, term) + command
 
 
 def index_record(kind: RecordKind, index: int) -> bytes:
-    """Return a record whose payload is an index: TRUNCATE (all from it on is gone) or COMMIT."""
+    """Encode a `TRUNCATE` record, which removes entries from `index` on, or a `COMMIT` record."""
     return _RECORD.pack(kind, 8) + _INDEX.pack(index)
 
 
 def reset_record(index: int, term: int) -> bytes:
-    """Return the record after which the log begins anew behind the entry `index` of `term`."""
+    """Encode a `RESET` record: the log restarts after entry `index` of `term`."""
     return _RECORD.pack(RecordKind.RESET, 16) + _INDEX_TERM.pack(index, term)
 
 
 def ballot_record(term: int, vote: str) -> bytes:
-    """Return the record of a term and the vote that was cast in it."""
+    """Encode a `BALLOT` record."""
     return _record(RecordKind.BALLOT, _encode(Ballot(term, vote)))
 
 
 def admission_record(name: str, admission: Admission) -> bytes:
-    """Return the record that accepts a voter."""
+    """Encode an `ADMISSION` record."""
     return _record(RecordKind.ADMISSION, _encode(_Admitted(name, admission)))
 
 
 def standing_record(standing: VoterState) -> bytes:
-    """Return the record of what this replica may do from now on."""
+    """Encode a `VOTER_STATE` record."""
     return _record(RecordKind.STANDING, bytes([standing]))
 
 
 def head_record(head: SegmentHeader) -> bytes:
-    """Return the record that begins a segment."""
+    """Encode a `HEAD` record."""
     return _record(RecordKind.HEAD, _encode(head))
 
 
@@ -171,13 +166,13 @@ def _record(kind: RecordKind, payload: bytes) -> bytes:
 
 
 def block(number: int, salt: int, body: bytes) -> bytes:
-    """Return the block `number` with `body`, checksummed under `salt`."""
+    """Encode block `number`, checksummed with `salt`."""
     crc = crc32c(body, crc32c(_SEED.pack(salt, len(body), number)))
     return _BLOCK.pack(MAGIC, len(body), number, crc) + body
 
 
 def block_bytes(data: bytes | bytearray | memoryview) -> int | None:
-    """Return how long the block that `data` begins with says it is; None if it begins with none."""
+    """Return the declared size of the block at the start of `data`, or None if there is none."""
     if len(data) < _BLOCK.size or bytes(data[:4]) != MAGIC:
         return None
     size: int = _BLOCK.unpack_from(data)[1]
@@ -185,7 +180,7 @@ def block_bytes(data: bytes | bytearray | memoryview) -> int | None:
 
 
 def body_at(data: memoryview, offset: int, number: int | None, salt: int) -> memoryview | None:
-    """Return the body of the block at `offset`; None if no whole and sound one is there."""
+    """Return the body of the block at `offset`, or None if it is incomplete or invalid."""
     if offset + _BLOCK.size > len(data):
         return None
     magic, size, found, crc = _BLOCK.unpack_from(data, offset)
@@ -198,12 +193,12 @@ def body_at(data: memoryview, offset: int, number: int | None, salt: int) -> mem
 
 @dataclass(slots=True)
 class ReplayState:
-    """What a log says, after some of its records.
+    """The state rebuilt by replaying WAL records.
 
     Attributes:
-        entries: (command, index, term) of consecutive indexes; the first may stand only for
-            what came before the second, and then has no command.
-        last_index: highest index that any entry ever had in the current segment.
+        entries: consecutive (command, index, term). The first may be a placeholder without a
+            command.
+        last_index: the highest entry index ever written to the current segment.
     """
 
     term: int = 0
@@ -215,10 +210,10 @@ class ReplayState:
     last_index: int = 0
 
     def take(self, kind: int, payload: memoryview) -> None:
-        """Take one record.
+        """Apply one record.
 
         Raises:
-            ValueError, struct.error, msgspec.MsgspecError: it makes no sense here.
+            ValueError, struct.error, msgspec.MsgspecError: it is malformed or out of sequence.
         """
         match kind:
             case RecordKind.ENTRY:
@@ -242,7 +237,7 @@ class ReplayState:
             case RecordKind.STANDING:
                 self.standing = VoterState(payload[0])
             case _:
-                raise ValueError(f"a record of kind {kind}")
+                raise ValueError(f"unknown record kind {kind}")
 
     def _append(self, payload: memoryview) -> None:
         index, term = _INDEX_TERM.unpack_from(payload)
@@ -256,7 +251,7 @@ class ReplayState:
             del self.entries[max(0, index - self.entries[0][1]) :]
 
     def begin(self, head: SegmentHeader) -> None:
-        """Take the head of a segment, which says all over again what earlier ones said."""
+        """Apply a segment header, which restates the state of all earlier segments."""
         self.term, self.vote = head.term, head.vote
         self.commit = max(self.commit, head.commit)
         self.admissions = dict(head.admissions)
@@ -265,10 +260,7 @@ class ReplayState:
 
 
 def head_of(data: memoryview) -> tuple[SegmentHeader, int, int] | None:
-    """Return a segment's head, its block's number and where the next block begins.
-
-    None if the segment doesn't begin with a whole and sound head.
-    """
+    """Return a segment's header, its block number and the next offset; None if it is invalid."""
     body = body_at(data, 0, None, 0)
     if body is None:
         return None
@@ -285,7 +277,7 @@ def _records(body: memoryview) -> Iterator[tuple[int, memoryview]]:
         kind, size = _RECORD.unpack_from(body, offset)
         payload = body[offset + _RECORD.size : offset + _RECORD.size + size]
         if len(payload) != size:
-            raise ValueError("a record is cut off inside a sound block")
+            raise ValueError("truncated record in a valid block")
         yield kind, payload
         offset += _RECORD.size + size
 
@@ -293,15 +285,13 @@ def _records(body: memoryview) -> Iterator[tuple[int, memoryview]]:
 def replay(
     data: memoryview, name: str, head: tuple[SegmentHeader, int, int], into: ReplayState
 ) -> tuple[int, int]:
-    """Take all blocks behind the head of segment `name`.
+    """Apply all blocks after the header of segment `name`.
 
     Returns:
-        Where its last whole block ends, and that block's number. If that isn't where the data
-        ends, what follows holds no sound block: it is what a crash left of a last one.
+        The end offset and number of the last valid block. Any remaining data is a torn write.
 
     Raises:
-        CorruptLogError: a block is damaged and a later one is sound, or what a sound one says
-            makes no sense.
+        CorruptLogError: a valid block follows a corrupt one, or cannot be decoded.
     """
     header, number, offset = head
     into.begin(header)
@@ -314,21 +304,21 @@ def replay(
             for kind, payload in _records(body):
                 into.take(kind, payload)
         except (ValueError, struct.error, msgspec.MsgspecError) as error:
-            raise CorruptLogError(f"{name} at byte {offset} makes no sense: {error}") from error
+            raise CorruptLogError(f"cannot decode {name} at byte {offset}: {error}") from error
         number += 1
         offset += _BLOCK.size + len(body)
     return offset, number
 
 
 def _check_nothing_sound_follows(data: memoryview, offset: int, salt: int, name: str) -> None:
-    """Tell a torn last block, which nobody was promised, from damage amid acknowledged ones."""
+    """Distinguish a torn last block, which is harmless, from corruption of acknowledged ones."""
     rest = bytes(data[offset + 1 :])
     at = rest.find(MAGIC)
     while at != -1:
         if body_at(data, offset + 1 + at, None, salt) is not None:
             raise CorruptLogError(
-                f"{name} is damaged at byte {offset}, and a sound block follows at byte"
-                f" {offset + 1 + at}: acknowledged entries are lost on this disk",
+                f"{name} is corrupt at byte {offset}, and a valid block follows at byte "
+                f"{offset + 1 + at}: acknowledged entries are lost on this disk",
                 field=name,
             )
         at = rest.find(MAGIC, at + 1)

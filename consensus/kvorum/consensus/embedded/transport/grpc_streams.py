@@ -1,11 +1,8 @@
-"""Links over gRPC: one stream for each pair of replicas of a group, in both directions.
+"""Raft transport over gRPC: one bidirectional stream per pair of replicas in a group.
 
-The replica whose name sorts first opens it. Who the other side is comes from its certificate:
-the caller checks that the server's names this peer, the server that the caller's names the node
-that it says it is. Without certificates both addresses are loopback ones and the caller shows
+The replica whose name sorts first dials. With TLS, each side checks that the other's certificate
+contains the expected node name. Without TLS, both addresses must be loopback and the caller sends
 the cluster's peer token.
-
-The gRPC service that replicas of this process are reached by, whatever group they are of.
 """
 
 from __future__ import annotations
@@ -43,21 +40,21 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 QUEUED_BYTES_MAX: Final = 32 << 20
-"""Bytes that wait to be sent to one peer; when more do, the connection is given up."""
+"""Send queue limit per peer. Beyond it, the connection is closed."""
 _BATCH_BYTES_MAX: Final = 2 << 20
 _MESSAGE_BYTES_MAX: Final = _BATCH_BYTES_MAX + FRAME_BYTES_MAX + (64 << 10)
 _CONNECT_S: Final = 2.0
 _RETRY_S: Final = (0.05, 0.5)
 BROKEN: Final = (grpc.RpcError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError)
-"""What a stream raises when it breaks."""
+"""Exceptions raised by a broken stream."""
 
 OPTIONS: Final = (
     ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
-    # Heartbeats of one group must not wait behind the snapshot of another one.
+    # One group's heartbeats must not queue behind another group's snapshot.
     ("grpc.use_local_subchannel_pool", 1),
     proxy_option(),
-    # The least is also what one attempt to connect may take: time for a handshake under load.
+    # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 500),
@@ -75,16 +72,16 @@ _SCHEME: Final = "Bearer "
 
 
 class Frames(Protocol):
-    """A message of a stream, whichever way it goes."""
+    """A stream message in either direction."""
 
     @property
     def frames(self) -> Iterable[bytes]:
-        """The frames in it."""
+        """The frames in the message."""
         ...
 
 
 class Connection:
-    """What waits to be sent over one stream, until it ends."""
+    """The send queue of one stream."""
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
@@ -95,11 +92,11 @@ class Connection:
 
     @property
     def ended(self) -> bool:
-        """Whether it has been given up."""
+        """Whether the connection is closed."""
         return self._ended.is_set()
 
     def put(self, frame: bytes) -> None:
-        """Send a frame soon."""
+        """Queue a frame, and close the connection if the queue overflows."""
         self._frames.append(frame)
         self._bytes += len(frame)
         if self._bytes > QUEUED_BYTES_MAX:
@@ -107,16 +104,16 @@ class Connection:
         self._more.set()
 
     def end(self) -> None:
-        """Give the connection up."""
+        """Close the connection."""
         self._ended.set()
         self._more.set()
 
     async def wait_ended(self) -> None:
-        """Wait until it has been given up."""
+        """Wait until the connection is closed."""
         await self._ended.wait()
 
     async def batches(self) -> AsyncIterator[list[bytes]]:
-        """Yield what waits, as it comes, until the connection ends."""
+        """Yield batches of queued frames until the connection is closed."""
         while not self.ended:
             if not self._frames:
                 self._more.clear()
@@ -132,12 +129,12 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class PeerConfig:
-    """How to reach the other replicas, and how to prove who one is.
+    """Addresses and credentials for connecting to the other replicas.
 
     Attributes:
-        addresses: host and port of each peer, by name.
-        credentials: of TLS; None without it.
-        metadata: what is shown with every call; without TLS, the peer token.
+        addresses: host:port by peer name.
+        credentials: TLS credentials, or None without TLS.
+        metadata: sent with every call; carries the peer token.
     """
 
     addresses: dict[str, str]
@@ -146,7 +143,7 @@ class PeerConfig:
 
 
 class StreamLinks:
-    """The links of one replica; see `Links`."""
+    """Implements `Links` for one replica."""
 
     def __init__(self, group: str, node: str, peers: PeerConfig, chance: RandomSource) -> None:
         self.group = group
@@ -171,7 +168,7 @@ class StreamLinks:
     def _dialled(self, task: asyncio.Task[None]) -> None:
         self._dialers.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            log.critical("dialer died: group=%s", self.group, exc_info=task.exception())
+            log.critical("dial task failed: group=%s", self.group, exc_info=task.exception())
 
     def send(self, peer: str, epoch: int, frame: bytes) -> None:
         """See `Links`."""
@@ -193,10 +190,10 @@ class StreamLinks:
         for connection in self._connections.values():
             connection.end()
 
-    # One connection, whoever opened it.
+    # Streams, whether dialed or accepted.
 
     def open(self, peer: str) -> Connection | None:
-        """Begin with a stream of `peer`, in the place of an older one; None if nobody listens."""
+        """Register a stream of `peer`, replacing any older one; None if it is not accepted."""
         handler = self._handler
         if handler is None or self._closed or peer not in self._peers.addresses:
             return None
@@ -210,21 +207,21 @@ class StreamLinks:
         return connection
 
     def take(self, peer: str, connection: Connection, frames: list[bytes]) -> None:
-        """Hand over what came."""
+        """Pass received frames to the handler."""
         for frame in frames:
             if connection.ended or self._handler is None:
                 return
             self._handler.received(peer, connection.epoch, frame)
 
     def over(self, peer: str, connection: Connection) -> None:
-        """End with a stream."""
+        """Unregister a stream that has ended."""
         connection.end()
         if self._connections.get(peer) is connection:
             del self._connections[peer]
             if self._handler is not None and not self._closed:
                 self._handler.disconnected(peer, connection.epoch)
 
-    # Opening one.
+    # Dialing.
 
     async def _dial(self, peer: str) -> None:
         while not self._closed:
@@ -232,7 +229,7 @@ class StreamLinks:
                 async with self._channel(peer) as channel:
                     await self._converse(peer, raft_pb2_grpc.RaftServiceStub(channel))
             except BROKEN as error:
-                log.debug("no stream: group=%s peer=%s: %s", self.group, peer, error)
+                log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, error)
             low, high = _RETRY_S
             await asyncio.sleep(low + (high - low) * self._chance.random())
 
@@ -255,7 +252,7 @@ class StreamLinks:
                 await call.initial_metadata()
                 if call.done():
                     why = f"{await call.code()}: {await call.details()}"
-                    log.debug("no stream: group=%s peer=%s: %s", self.group, peer, why)
+                    log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, why)
                     return
             connection = self.open(peer)
             if connection is None:
@@ -278,7 +275,7 @@ async def pump(
     write: Callable[[list[bytes]], Awaitable[object]],
     take: Callable[[list[bytes]], None],
 ) -> None:
-    """Carry frames both ways until one side ends the stream or the connection is given up.
+    """Send and receive frames until the stream ends or the connection is closed.
 
     Raises:
         grpc.RpcError, asyncio.InvalidStateError, grpc.aio.UsageError: the stream broke.
@@ -304,13 +301,10 @@ async def pump(
 
 
 class RaftService(raft_pb2_grpc.RaftServiceServicer):
-    """Finds the group that a stream is for, and makes sure who opened it.
+    """Authenticates incoming Raft streams and routes each to its group's replica.
 
-    The server that it is added to needs `SERVER_OPTIONS`, and credentials that demand a
-    certificate of every caller unless there is a token.
-
-    Args:
-        peer_token: what callers show without TLS; None if every caller shows a certificate.
+    The server needs `SERVER_OPTIONS` or equivalent. With TLS, `peer_token` is None and the server
+    must require client certificates.
 
     Raises:
         InvalidArgumentError: the token is empty.
@@ -324,17 +318,19 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         self._refused_last = ""
 
     def add(self, links: StreamLinks) -> None:
-        """Let streams of a group in.
+        """Accept streams for a group.
 
         Raises:
-            InvalidArgumentError: the process has a replica of that group already.
+            InvalidArgumentError: this process already has a replica of that group.
         """
         if links.group in self._groups:
-            raise InvalidArgumentError(f"two replicas of group {links.group}", field="group")
+            raise InvalidArgumentError(
+                f"group {links.group} already has a replica in this process", field="group"
+            )
         self._groups[links.group] = links
 
     def remove(self, links: StreamLinks) -> None:
-        """Let no more streams of a group in."""
+        """Stop accepting streams for a group."""
         self._groups.pop(links.group, None)
 
     async def Connect(  # type: ignore[override]
@@ -342,16 +338,18 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         request_iterator: AsyncIterator[raft_pb2.ConnectRequest],
         context: grpc.aio.ServicerContext[raft_pb2.ConnectRequest, raft_pb2.ConnectResponse],
     ) -> None:
-        """Carry the frames of one stream."""
+        """Serve one stream."""
         try:
             links, peer = self._caller(context)
             await context.send_initial_metadata(())
             connection = links.open(peer)
             if connection is None:
-                raise UnavailableError(f"no replica of {links.group} talks to {peer} here")
+                raise UnavailableError(
+                    f"the replica of {links.group} does not accept streams from {peer}"
+                )
         except KvorumError as error:
-            if str(error) != self._refused_last:  # whoever is refused tries again, and again
-                log.warning("stream refused: peer=%s: %s", context.peer(), error)
+            if str(error) != self._refused_last:  # rejected callers retry constantly
+                log.warning("raft stream rejected: peer=%s: %s", context.peer(), error)
             self._refused_last = str(error)
             await abort(context, error)
 
@@ -363,7 +361,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
                 connection, request_iterator, write, lambda f: links.take(peer, connection, f)
             )
         except BROKEN as error:
-            log.debug("stream broke: group=%s peer=%s: %s", links.group, peer, error)
+            log.debug("raft stream failed: group=%s peer=%s: %s", links.group, peer, error)
         finally:
             links.over(peer, connection)
 
@@ -377,7 +375,9 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             self._check_token(shown.get("authorization", ""), context.peer())
         links = self._groups.get(group)
         if links is None:
-            raise UnavailableError(f"no replica of {group!r} is here", field="kvorum-group")
+            raise UnavailableError(
+                f"this node has no replica of group {group!r}", field="kvorum-group"
+            )
         return links, peer
 
     @staticmethod
@@ -385,7 +385,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         names = names_of(shown)
         if not peer or peer not in names:
             raise PermissionDeniedError(
-                f"the certificate is of {sorted(names)} and the caller says that it is {peer!r}",
+                f"the caller claims to be {peer!r}, but its certificate is for {sorted(names)}",
                 field="kvorum-node",
                 limit="a name in the caller's certificate",
             )
@@ -393,28 +393,25 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
     def _check_token(self, header: str, address: str) -> None:
         if not is_local(address):
             raise PermissionDeniedError(
-                f"{address} is another machine and there is no TLS", limit="TLS"
+                f"caller {address} is not on loopback and TLS is off", hint="enable TLS"
             )
         expected = f"{_SCHEME}{self._peer_token}".encode()
         if not hmac.compare_digest(header.encode(), expected):
             raise UnauthenticatedError(
-                "the caller doesn't show the peer token",
+                "missing or invalid peer token",
                 field="authorization",
-                limit="Bearer <peer token>",
+                hint="send 'Bearer <peer token>'",
             )
 
 
 def names_of(shown: Mapping[str, Iterable[bytes]]) -> set[str]:
-    """Return the names in a caller's verified certificate, as gRPC's authentication context has it.
-
-    Those are its subject alternative names, and its common name only if it has none.
-    """
+    """Return a verified certificate's subject alternative names, or else its common name."""
     found = {name.decode() for name in shown.get("x509_subject_alternative_name", ())}
     return found or {name.decode() for name in shown.get("x509_common_name", ())}
 
 
 def is_local(address: str) -> bool:
-    """Tell whether a caller's address, as gRPC has it, is on this machine for sure."""
+    """Return whether a gRPC peer address is a Unix socket or loopback."""
     kind, _, rest = unquote(address).partition(":")
     if kind == "unix":
         return True

@@ -1,13 +1,12 @@
-"""Who may speak: every connection begins with both sides showing whose disk they stand on.
+"""The connection handshake, which rejects a peer that has lost or swapped its disk.
 
-A replica notes the incarnation of each peer durably before it welcomes it, and never welcomes
-another one under that name until the group readmits it. A newborn replica takes no part until
-all its peers have welcomed it, so whatever it promises later, somebody would notice if it lost
-the disk that remembers.
+A replica records each peer's incarnation durably before welcoming it, and rejects any other
+incarnation under that name until the group readmits it. A bootstrapping replica does not
+participate until all peers have welcomed it, so a later loss of its disk is always detected.
 
-Whoever was readmitted knows it by the entry of the log that did it, which it has applied, and says
-which one. So a replica that was away meanwhile takes it in at once: it may be the leader from
-whom alone that entry can be had. Of two incarnations, the one that a later entry took in counts.
+A readmitted replica sends the index of its readmission entry, and the higher index wins. A peer
+that missed that entry can therefore accept it immediately, which matters because it may be the
+leader and the only source of the entry.
 """
 
 from __future__ import annotations
@@ -35,36 +34,36 @@ log = logging.getLogger(__name__)
 
 
 class HandshakeHost(Protocol):
-    """What a handshake needs from the replica."""
+    """The operations that `Handshakes` needs from its replica."""
 
     def speak(self, peer: str, message: Message, mark: int) -> None:
-        """Send once the log is durable up to `mark`."""
+        """Send a handshake message once the WAL is durable up to `mark`."""
         ...
 
     def disconnect(self, peer: str) -> None:
-        """Break the connection."""
+        """Close the connection to `peer`."""
         ...
 
     def peer_up(self, peer: str) -> None:
-        """Both sides take part."""
+        """Start exchanging Raft messages with `peer`."""
         ...
 
     def peer_down(self, peer: str) -> None:
-        """No longer."""
+        """Stop exchanging Raft messages with `peer`."""
         ...
 
     def peer_replaced(self, peer: str) -> None:
-        """Its disk is another one from now on."""
+        """Discard what `peer` acknowledged, because it has a new incarnation."""
         ...
 
     def halt(self, reason: str) -> None:
-        """Stop for good."""
+        """Stop the replica permanently."""
         ...
 
 
 @dataclass(slots=True)
 class _Session:
-    """One connection: what its two sides have shown each other."""
+    """Handshake state of one connection."""
 
     incarnation: int = 0
     welcomed: bool = False
@@ -73,7 +72,7 @@ class _Session:
 
 
 class Handshakes:
-    """The sessions of one replica with its peers."""
+    """Runs the handshake on each of a replica's connections."""
 
     def __init__(self, identity: Identity, wal: Wal, doorman: HandshakeHost) -> None:
         self._identity = identity
@@ -92,7 +91,7 @@ class Handshakes:
 
     @property
     def _readmitted(self) -> int:
-        """Index of the entry that took this replica in again; 0 if none did."""
+        """Log index of this replica's readmission; 0 if there is none."""
         own = self._wal.admissions.get(self._identity.node)
         return 0 if own is None else own.index
 
@@ -103,16 +102,16 @@ class Handshakes:
         return {name: one.incarnation for name, one in known.items() if one.index <= FOUNDED}
 
     def refused(self, peer: str) -> str:
-        """Return why one side refused the other when they last met; empty if neither did."""
+        """Return why either side rejected the last handshake with `peer`, or ""."""
         return self._refused_here[peer] or self._refused_there[peer]
 
     def is_up(self, peer: str) -> bool:
-        """Whether both sides of the connection take part."""
+        """Whether the handshake is complete and both sides participate."""
         session = self._sessions.get(peer)
         return session is not None and session.up
 
     def connected(self, peer: str) -> None:
-        """Begin: say who this replica is."""
+        """Start a handshake by sending `Hello`."""
         self._sessions[peer] = _Session()
         mine = self._identity
         hello = Hello(
@@ -127,13 +126,13 @@ class Handshakes:
         self._doorman.speak(peer, hello, self._wal.appended)
 
     def disconnected(self, peer: str) -> None:
-        """End."""
+        """Discard a closed connection's state."""
         session = self._sessions.pop(peer, None)
         if session is not None and session.up:
             self._doorman.peer_down(peer)
 
     def take(self, peer: str, message: Message) -> RaftMessage | None:
-        """Take a message; return it if it is the engine's, and its sender takes part."""
+        """Handle a handshake message, or return a Raft message if the handshake is complete."""
         session = self._sessions.get(peer)
         match message:
             case _ if session is None:
@@ -152,21 +151,21 @@ class Handshakes:
         found = self._refusal(peer, hello)
         if found is not None:
             reason, text = found
-            if self._refused_here[peer] != text:  # it will try again, and again
-                log.warning("peer refused: group=%s peer=%s: %s", self._identity.group, peer, text)
+            if self._refused_here[peer] != text:  # the peer retries constantly
+                log.warning("peer rejected: group=%s peer=%s: %s", self._identity.group, peer, text)
             self._refused_here[peer] = text
             self._doorman.speak(peer, Reject(reason, text), self._wal.ballot_mark)
             return
         self._refused_here[peer] = ""
         self._admit(peer, Admission(hello.incarnation, hello.readmitted))
         session.incarnation = hello.incarnation
-        # Before it is welcome, its incarnation is durable: it counts on being remembered.
+        # The peer relies on its incarnation being durable here before it is welcomed.
         self._doorman.speak(peer, Welcome(self._takes_part), self._wal.appended)
         session.welcomed = True
         self._consider(peer, session)
 
     def _admit(self, peer: str, admission: Admission) -> bool:
-        """Accept a peer in this way from now on, unless a later entry of the log says how."""
+        """Record a peer's admission unless a later one is known; return whether it was."""
         known = self._wal.admissions.get(peer)
         if known is not None and admission.index <= known.index:
             return False
@@ -193,9 +192,9 @@ class Handshakes:
             and known.index >= hello.readmitted
         ):
             return RejectReason.INCARNATION, (
-                f"{peer} came as incarnation {hello.incarnation}, and {mine.node} knows it as"
-                f" {known.incarnation}: it lost its disk, or was replaced; see docs/consensus.md"
-                " on a lost disk"
+                f"{peer} connected as incarnation {hello.incarnation}, but {mine.node} knows it "
+                f"as {known.incarnation}: it lost its disk or was replaced; see "
+                "docs/design/consensus.md"
             )
         return None
 
@@ -209,7 +208,7 @@ class Handshakes:
         self._consider(peer, session)
 
     def stand(self, standing: VoterState) -> None:
-        """Take part from now on, in what way `standing` says, and tell the peers."""
+        """Record a new voter state, and notify the peers if this replica now participates."""
         took_part = self._takes_part
         self._wal.stand(standing)
         if not took_part:
@@ -226,7 +225,7 @@ class Handshakes:
     def _on_refuse(self, peer: str, message: Reject) -> None:
         mine = self._identity
         if self._refused_there[peer] != message.text:
-            log.warning("refused: group=%s by=%s: %s", mine.group, peer, message.text)
+            log.warning("rejected by peer: group=%s by=%s: %s", mine.group, peer, message.text)
         self._refused_there[peer] = message.text
         self._doorman.disconnect(peer)
         if (
@@ -237,10 +236,10 @@ class Handshakes:
         self._lost_disk.add(peer)
         is_newborn = self._wal.standing is VoterState.NEWBORN
         if is_newborn or len(self._lost_disk) > len(self._identity.voters) // 2:
-            self._doorman.halt(f"refused as another incarnation: {message.text}")
+            self._doorman.halt(f"peers rejected this incarnation: {message.text}")
 
     def readmit(self, node: str, admission: Admission) -> None:
-        """The group accepts `node` in this way, unless an entry that came later says otherwise."""
+        """Apply an admission from the log, unless a later one is known."""
         if node == self._identity.node:
             if admission.incarnation == self._identity.incarnation and (
                 self._wal.standing is VoterState.JOINING and admission.index > FOUNDED
@@ -252,5 +251,5 @@ class Handshakes:
             return
         session = self._sessions.get(node)
         if session is not None and session.incarnation not in {0, admission.incarnation}:
-            self.disconnected(node)  # at once: what it still says is another one's word
+            self.disconnected(node)  # ignore further messages from the old incarnation
             self._doorman.disconnect(node)

@@ -1,8 +1,8 @@
-"""What replicas say to each other, and how it travels: MessagePack of explicit types, bounded.
+"""Messages between replicas, encoded as MessagePack with explicit, bounded types.
 
-A frame is an array whose first item is the number of its kind. Whatever isn't exactly one of the
-types below is malformed, and costs whoever sent it the connection, never the reader its life.
-Every message of the Raft core carries its sender's term, answers too (H5 of docs/consensus.md).
+A frame is an array that starts with its type tag. A frame that does not match one of these types
+exactly closes the connection. Every Raft message, including responses, carries its sender's term
+(H5 in docs/design/consensus.md).
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ Command: TypeAlias = Annotated[
     bytes, msgspec.Meta(min_length=1, max_length=COMMAND_BYTES_LIMIT + 1)
 ]
 Entry: TypeAlias = tuple[Number, Command]
-"""Term and command; the index is that of its place behind `AppendEntries.prev_index`."""
+"""(term, command). Its index follows from its position after `AppendEntries.prev_index`."""
 
 
 class RejectReason(enum.IntEnum):
-    """Why a replica doesn't speak with another one; the numbers are on the wire."""
+    """Why a handshake was rejected. The values are part of the wire format."""
 
     VERSION = 1
     CLUSTER = 2
@@ -44,11 +44,10 @@ class RejectReason(enum.IntEnum):
 
 
 class Hello(msgspec.Struct, tag=1, array_like=True, forbid_unknown_fields=True):
-    """The first word on a connection: who speaks.
+    """The first message on a connection, which identifies the sender.
 
     Attributes:
-        readmitted: index of the entry by which the group took this incarnation in; 0 if it was
-            born with the group, or isn't taken in yet.
+        readmitted: log index of the sender's readmission; 0 for a founder or before readmission.
     """
 
     version: Number
@@ -61,20 +60,20 @@ class Hello(msgspec.Struct, tag=1, array_like=True, forbid_unknown_fields=True):
 
 
 class Welcome(msgspec.Struct, tag=2, array_like=True, forbid_unknown_fields=True):
-    """The peer is who it says, durably noted; `ready` once the speaker takes part itself."""
+    """Confirms that the peer's incarnation is durably recorded; `ready` if the sender is active."""
 
     ready: bool
 
 
 class Reject(msgspec.Struct, tag=3, array_like=True, forbid_unknown_fields=True):
-    """The last word on a connection: why there is none."""
+    """Rejects the handshake and ends the connection."""
 
     reason: RejectReason
     text: Text
 
 
 class PreVote(msgspec.Struct, tag=4, array_like=True, forbid_unknown_fields=True):
-    """Would you elect me in `term` + 1? Nobody's term changes by the question."""
+    """Asks whether the receiver would vote for the sender in `term` + 1. Changes no term."""
 
     term: Number
     last_index: Number
@@ -82,7 +81,7 @@ class PreVote(msgspec.Struct, tag=4, array_like=True, forbid_unknown_fields=True
 
 
 class PreVoteReply(msgspec.Struct, tag=5, array_like=True, forbid_unknown_fields=True):
-    """The answer to a `PreVote` of `request_term`."""
+    """The response to a `PreVote` sent in `request_term`."""
 
     term: Number
     request_term: Number
@@ -90,7 +89,7 @@ class PreVoteReply(msgspec.Struct, tag=5, array_like=True, forbid_unknown_fields
 
 
 class RequestVote(msgspec.Struct, tag=6, array_like=True, forbid_unknown_fields=True):
-    """Elect me in `term`; `transfer` says that the leader itself asked for this election."""
+    """Requests a vote in `term`. `transfer` is set if the leader initiated the election."""
 
     term: Number
     last_index: Number
@@ -99,18 +98,18 @@ class RequestVote(msgspec.Struct, tag=6, array_like=True, forbid_unknown_fields=
 
 
 class VoteReply(msgspec.Struct, tag=7, array_like=True, forbid_unknown_fields=True):
-    """The answer to a `RequestVote`; a vote is for the speaker's `term`."""
+    """The response to a `RequestVote`. A granted vote is for the sender's `term`."""
 
     term: Number
     granted: bool
 
 
 class AppendEntries(msgspec.Struct, tag=8, array_like=True, forbid_unknown_fields=True):
-    """A leader's word: entries behind `prev_index`, or none.
+    """Replicates the entries after `prev_index`, or acts as a heartbeat.
 
     Attributes:
-        seq: rises with every round of a leader, and comes back in the answer.
-        prev_index: 0 if the leader only wants to be heard, and claims nothing about the log.
+        seq: increases with every message, and is echoed in the response.
+        prev_index: 0 for a heartbeat that skips the log consistency check.
     """
 
     term: Number
@@ -122,11 +121,11 @@ class AppendEntries(msgspec.Struct, tag=8, array_like=True, forbid_unknown_field
 
 
 class AppendEntriesReply(msgspec.Struct, tag=9, array_like=True, forbid_unknown_fields=True):
-    """The answer to an `AppendEntries`.
+    """The response to an `AppendEntries`.
 
     Attributes:
-        next_index: with `matches`, all before it is durable here and as the leader has it;
-            with `rejected`, where the leader should try next.
+        next_index: with `matches`, all earlier entries are durable and match the leader's; with
+            `rejected`, the index that the leader should try next.
     """
 
     term: Number
@@ -137,7 +136,7 @@ class AppendEntriesReply(msgspec.Struct, tag=9, array_like=True, forbid_unknown_
 
 
 class InstallSnapshot(msgspec.Struct, tag=10, array_like=True, forbid_unknown_fields=True):
-    """Bytes of the file of the snapshot that ends with entry `index` of `index_term`."""
+    """A piece of the snapshot file that ends at entry `index` of `index_term`."""
 
     term: Number
     index: Number
@@ -148,7 +147,7 @@ class InstallSnapshot(msgspec.Struct, tag=10, array_like=True, forbid_unknown_fi
 
 
 class InstallSnapshotReply(msgspec.Struct, tag=11, array_like=True, forbid_unknown_fields=True):
-    """How much of that file is there; from 0 again if it turned out to be damaged."""
+    """The offset to send next; 0 to restart after a failed verification."""
 
     term: Number
     index: Number
@@ -156,7 +155,7 @@ class InstallSnapshotReply(msgspec.Struct, tag=11, array_like=True, forbid_unkno
 
 
 class TimeoutNow(msgspec.Struct, tag=12, array_like=True, forbid_unknown_fields=True):
-    """The leader of `term` asks the receiver to stand for election at once."""
+    """Makes the receiver start an election immediately, for a leadership transfer."""
 
     term: Number
 
@@ -179,21 +178,23 @@ _decoder: Final = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """Return the frame of a message."""
+    """Encode a message as a frame."""
     return _encode(message)
 
 
 def decode(frame: bytes) -> Message:
-    """Return the message of a frame.
+    """Decode a frame.
 
     Raises:
-        InvalidArgumentError: it is too large, or isn't exactly one of the messages.
+        InvalidArgumentError: it is too large or malformed.
     """
     if len(frame) > FRAME_BYTES_MAX:
         raise InvalidArgumentError(
-            f"a frame of {len(frame)} bytes", field="frame", limit=f"{FRAME_BYTES_MAX} bytes"
+            f"frame is too large: {len(frame)} bytes",
+            field="frame",
+            limit=f"{FRAME_BYTES_MAX} bytes",
         )
     try:
         return _decoder.decode(frame)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidArgumentError(f"a malformed frame: {error}", field="frame") from error
+        raise InvalidArgumentError(f"malformed frame: {error}", field="frame") from error

@@ -1,4 +1,7 @@
-"""Bodies of the commands of the control machine: how they are written and read."""
+"""Encoders and decoders for the control machine's command bodies.
+
+Decoders raise `MalformedError` for invalid input.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from kvorum.placement import Member, Move, SlotMap, SlotRun
 
 POLICY_BYTES_MAX: Final = 64 << 10
 ANY_REVISION: Final = 2**64 - 1
-"""In place of a revision: whatever is there. 0 means that nothing must be there."""
+"""As an expected revision, matches any. An expected revision of 0 means that the entry is absent."""
 
 
 class LeaseGuard(NamedTuple):
-    """A lease under whose token alone a command takes effect; no lease if the name is empty."""
+    """A lease token that must be valid for a command to apply. An empty name means no guard."""
 
     lease: str = ""
     token: int = 0
@@ -29,7 +32,7 @@ NO_GUARD: Final = LeaseGuard()
 
 
 class Bootstrap(NamedTuple):
-    """What a cluster is born with: the cluster file's members and slots."""
+    """The initial members and slots of a cluster, from the cluster file."""
 
     cluster: str
     epoch: int
@@ -47,23 +50,19 @@ class Bootstrap(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Bootstrap:
-        """Return it from its body.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode the body of a `BOOTSTRAP`."""
         reader = Reader(body)
         cluster, epoch = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
         slots, count = read_slots(reader), reader.u32()
         if count > limits.MEMBERS_MAX:
-            raise MalformedError(f"{count} members")
+            raise MalformedError(f"too many members: {count}")
         members = tuple(read_member(reader) for _ in range(count))
         reader.end()
         return cls(cluster, epoch, slots, members)
 
 
 def create_namespace(tenant: str, name: str, fingerprint: bytes, policy: NamespacePolicy) -> bytes:
-    """Return the body of a `CREATE_NAMESPACE`; the fingerprint as its canonical bytes."""
+    """Return the body of a `CREATE_NAMESPACE`. `fingerprint` is in canonical form."""
     return _named(tenant, name).data(fingerprint).raw(policy.encode()).finish()
 
 
@@ -111,14 +110,10 @@ def move_slots(if_epoch: int, moves: Iterable[Move], guard: LeaseGuard = NO_GUAR
 
 
 def read_moves(reader: Reader) -> list[Move]:
-    """Take the moves of a `MOVE_SLOTS`.
-
-    Raises:
-        MalformedError: there are more than slots.
-    """
+    """Read the moves of a `MOVE_SLOTS`."""
     count = reader.u32()
     if count > limits.SLOTS:
-        raise MalformedError(f"{count} moves")
+        raise MalformedError(f"too many moves: {count}")
     return [Move(reader.u16(), reader.u32(), reader.u32()) for _ in range(count)]
 
 
@@ -160,19 +155,15 @@ def release_lease(lease: str, token: int) -> bytes:
 
 
 def read_guard(reader: Reader) -> LeaseGuard:
-    """Take the lease that a command names, which may be none."""
+    """Read a lease guard, which may be empty."""
     return LeaseGuard(reader.text(limits.NAME_CHARS_MAX, least=0), reader.u64())
 
 
 def read_slots(reader: Reader) -> SlotMap:
-    """Take a slot map.
-
-    Raises:
-        MalformedError: the runs do not cover the slots exactly, or name no shard.
-    """
+    """Read a run-length encoded slot map, which must cover all slots exactly."""
     count = reader.u32()
     if count > limits.SLOTS:
-        raise MalformedError(f"{count} runs")
+        raise MalformedError(f"too many slot runs: {count}")
     runs = [SlotRun(reader.u16(), reader.u16()) for _ in range(count)]
     try:
         return SlotMap.from_runs(runs)
@@ -181,18 +172,14 @@ def read_slots(reader: Reader) -> SlotMap:
 
 
 def encode_slots(epoch: int, slots: SlotMap) -> bytes:
-    """Return an epoch and a slot map as a change tells of them."""
+    """Encode an epoch and slot map as the value of a `Change`."""
     writer = Writer().u64(epoch)
     _write_slots(writer, slots)
     return writer.finish()
 
 
 def decode_slots(data: bytes) -> tuple[int, SlotMap]:
-    """Return epoch and slot map of a change.
-
-    Raises:
-        MalformedError: the bytes are none.
-    """
+    """Decode the result of `encode_slots`."""
     reader = Reader(data)
     found = reader.u64(), read_slots(reader)
     reader.end()

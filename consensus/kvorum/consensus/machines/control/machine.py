@@ -1,7 +1,4 @@
-"""ControlMachine: what the control group agrees on: the small facts that everybody must share.
-
-Policies of the cluster and quotas of its tenants: small values with revisions.
-"""
+"""The control group's state machine, which holds the cluster-wide metadata."""
 
 from __future__ import annotations
 
@@ -61,16 +58,16 @@ MOVE: Final = 8
 
 _COUNTERS: Final = SECTION_FIRST
 _MAP: Final = SECTION_FIRST + 1
-_TABLES: Final = SECTION_FIRST + 2  # and those after it, by the kind of their changes
+_TABLES: Final = SECTION_FIRST + 2  # plus each table's change kind
 _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
 class PolicyStore:
-    """Policies and quotas.
+    """Cluster policies and tenant quotas: small values with revisions.
 
     Attributes:
-        policies: values that the machine does not look into, by name.
-        quotas: bytes that a tenant may have in the cluster, by tenant, as eight bytes.
+        policies: opaque values by name.
+        quotas: each tenant's quota in bytes, as an 8-byte value.
     """
 
     def __init__(self, policy_kind: int, quota_kind: int) -> None:
@@ -78,16 +75,12 @@ class PolicyStore:
         self.quotas = Table(quota_kind, ValueEntry.decode)
 
     def quota_bytes(self, tenant: str) -> int | None:
-        """Return what a tenant may have; None for any number of bytes."""
+        """Return a tenant's quota, or None if it is unlimited."""
         entry = self.quotas.get(tenant.encode())
         return None if entry is None else int.from_bytes(entry.value, "little")
 
     def read_policy(self, body: bytes) -> tuple[str, int, bytes]:
-        """Return name, revision and value of a `SET_POLICY`.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode a `SET_POLICY` into its name, expected revision and value."""
         reader = Reader(body)
         name, if_revision = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
         value = reader.data(POLICY_BYTES_MAX)
@@ -95,11 +88,7 @@ class PolicyStore:
         return name, if_revision, value
 
     def read_quota(self, body: bytes) -> tuple[str, int, int]:
-        """Return tenant, revision and bytes of a `SET_QUOTA`.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode a `SET_QUOTA` into its tenant, expected revision and quota."""
         reader = Reader(body)
         tenant, if_revision = checked_text(reader, limits.NAME_CHARS_MAX), reader.u64()
         quota_bytes = reader.u64()
@@ -109,18 +98,18 @@ class PolicyStore:
     def set_policy(
         self, name: str, value: bytes, if_revision: int, revision: int
     ) -> tuple[Outcome, int]:
-        """Set a policy, or remove it; return the revision that is there afterwards."""
+        """Set or remove a policy; return the outcome and its resulting revision."""
         return _set(self.policies, name, value, if_revision, revision, POLICIES_MAX)
 
     def set_quota(
         self, tenant: str, quota_bytes: int, if_revision: int, revision: int
     ) -> tuple[Outcome, int]:
-        """Set a quota, or remove it; return the revision that is there afterwards."""
+        """Set or remove a quota; return the outcome and its resulting revision."""
         value = Writer().u64(quota_bytes).finish() if quota_bytes else b""
         return _set(self.quotas, tenant, value, if_revision, revision, limits.TENANTS_MAX)
 
 
-def _set(  # what both have in common
+def _set(
     table: Table[ValueEntry],
     name: str,
     value: bytes,
@@ -144,19 +133,17 @@ def _set(  # what both have in common
 
 
 class ControlMachine(Machine):
-    """The state machine of the control group. Look at it only behind a read barrier.
+    """The state machine of the control group. Linearizable reads need a read barrier.
 
-    `feed` tells watchers of every change; `everything` is for one that is too far behind.
+    Watchers follow `feed`, or start from `everything` if they are too far behind.
 
     Attributes:
-        cluster: the cluster's name; empty until it is born.
-        epoch: version of members and slots together.
-        slots: the owner of every slot; None until the cluster is born.
-        namespaces: all namespaces.
-        values: policies of the cluster, and quotas of its tenants.
-        registry: nodes, and who leads which shard.
-        leases: who may act alone.
-        moves: slots that are on their way to another owner.
+        cluster: the cluster's name; empty before bootstrap.
+        epoch: version of the members and slots together.
+        slots: the owner of every slot; None before bootstrap.
+        values: cluster policies and tenant quotas.
+        registry: the nodes and each shard's leader.
+        moves: the batches of the latest migration plan.
     """
 
     name: ClassVar[str] = "control"
@@ -173,7 +160,7 @@ class ControlMachine(Machine):
         super().__init__()
 
     def handlers(self) -> Mapping[int, Handler]:
-        """Return what carries out each kind of command."""
+        """See `Machine.handlers`."""
         return {
             Kind.BOOTSTRAP: self._bootstrap,
             Kind.CREATE_NAMESPACE: self._create_namespace,
@@ -196,22 +183,22 @@ class ControlMachine(Machine):
             Kind.CANCEL_MOVES: self._cancel_moves,
         }
 
-    # ------------------------------------------------------------------ reads
+    # Reads
 
     def cluster_map(self) -> ClusterMap | None:
-        """Return members and slots at the present epoch; None until the cluster is born."""
+        """Return the current cluster map, or None before bootstrap."""
         if self.slots is None:
             return None
         return ClusterMap(self.cluster, self.epoch, self.registry.members(), self.slots)
 
     def everything(self) -> list[Change]:
-        """Return what tells a watcher of the whole state at the present revision."""
+        """Return the whole state as changes at the current revision."""
         found = [self._slots_change()] if self.slots is not None else []
         for table in self._tables():
             found += table.changes(self.revision)
         return found
 
-    # ------------------------------------------------------------------ namespaces
+    # Namespaces
 
     def _create_namespace(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
@@ -253,7 +240,7 @@ class ControlMachine(Machine):
         writer = Writer().u32(entry.number).u64(entry.revision).u64(entry.created)
         return Result(outcome, writer.u32(entry.generation).finish())
 
-    # ------------------------------------------------------------------ policies and quotas
+    # Policies and quotas
 
     def _set_policy(self, _header: Header, body: bytes) -> Result:
         name, if_revision, value = self.values.read_policy(body)
@@ -265,7 +252,7 @@ class ControlMachine(Machine):
         done = self.values.set_quota(tenant, quota_bytes, if_revision, self.revision + 1)
         return self._told(done, self.values.quotas.change, tenant.encode())
 
-    # ------------------------------------------------------------------ the map
+    # Cluster map
 
     def _bootstrap(self, _header: Header, body: bytes) -> Result:
         born = Bootstrap.decode(body)
@@ -334,7 +321,7 @@ class ControlMachine(Machine):
     def _epoch_result(self, outcome: Outcome) -> Result:
         return Result(outcome, Writer().u64(self.epoch).finish())
 
-    # ------------------------------------------------------------------ moves
+    # Migrations
 
     def _plan_moves(self, _header: Header, body: bytes) -> Result:
         asked = PlanMoves.decode(body)
@@ -359,7 +346,7 @@ class ControlMachine(Machine):
             self._next_epoch()
         else:
             self.next_revision()
-        # With the slots at one revision: nobody hears of one without the other.
+        # The same revision as the slot change, so that watchers see both together.
         self.moves.table.put(entry.name, entry)
         self.feed.add(self.moves.table.change(entry.name, self.revision))
         return self._epoch_result(outcome)
@@ -370,7 +357,7 @@ class ControlMachine(Machine):
             self._tell(self.moves.table.change, name)
         return Result(Outcome.OK, Writer().u32(len(names)).finish())
 
-    # ------------------------------------------------------------------ nodes
+    # Nodes
 
     def _join_node(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
@@ -382,7 +369,7 @@ class ControlMachine(Machine):
         if news:
             self._tell(self.registry.nodes.change, member.name.encode())
         if outcome is Outcome.OK and known != member:
-            self._next_epoch()  # clients find nodes by the map
+            self._next_epoch()  # the map contains its address
         return self._incarnation_result(outcome, member.name)
 
     def _mark_node(self, _header: Header, body: bytes) -> Result:
@@ -417,7 +404,7 @@ class ControlMachine(Machine):
         done = self.registry.set_leader(shard, node, term)
         return self._told(done, self.registry.leaders.change, self.registry.leader_name(shard))
 
-    # ------------------------------------------------------------------ leases
+    # Leases
 
     def _lease(self, header: Header, body: bytes) -> Result:
         outcome, lease = self.leases.run(header.kind, body, self.revision + 1, self.clock_ms)
@@ -427,7 +414,7 @@ class ControlMachine(Machine):
         token, expires_ms = (held.token, held.expires_ms) if held is not None else (0, 0)
         return Result(outcome, Writer().u64(token).u64(expires_ms).finish())
 
-    # ------------------------------------------------------------------ changes
+    # Change feed
 
     def _tell(self, change: Callable[[bytes, int], Change], name: bytes) -> None:
         self.feed.add(change(name, self.next_revision()))
@@ -440,7 +427,7 @@ class ControlMachine(Machine):
             self._tell(change, name)
         return Result(outcome, Writer().u64(number).finish())
 
-    # ------------------------------------------------------------------ snapshots
+    # Snapshots
 
     def _tables(self) -> list[Any]:
         return [
@@ -454,7 +441,7 @@ class ControlMachine(Machine):
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
-        """Return counters, map and tables."""
+        """Return the counter, map and table sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
         born = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
@@ -464,11 +451,7 @@ class ControlMachine(Machine):
         return Writer().text(self.cluster).raw(encode_slots(self.epoch, slots)).finish()
 
     def take_own(self, section: int, data: bytes) -> None:
-        """Take one chunk of a section of this machine.
-
-        Raises:
-            MalformedError: there is no such section, or its bytes are none.
-        """
+        """See `Machine.take_own`."""
         reader = Reader(data)
         if section == _COUNTERS:
             self.namespaces.numbers, self.namespaces.forgotten = reader.u32(), reader.u64()
@@ -482,7 +465,7 @@ class ControlMachine(Machine):
                 if section == _TABLES + table.kind:
                     table.take(data)
                     return
-            raise MalformedError("there is no such section")
+            raise MalformedError(f"unknown section {section}")
 
     def discarded(self) -> list[object]:
         """Return nothing: the state is small."""

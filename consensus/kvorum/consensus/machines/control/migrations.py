@@ -1,7 +1,7 @@
-"""Moves of slots as the control group keeps them: one entry for each batch, and its commands.
+"""The control group's record of slot migrations: one entry per batch, and its commands.
 
-What the steps mean, and what is done at each, says `kvorum.placement.moves`. Entries of a plan stay
-when they are over, until the next plan, so that everybody can say how it went.
+`kvorum.placement.moves` defines the steps. Finished entries are kept until the next plan, so that
+its progress can still be reported. Decoders raise `MalformedError` for invalid input.
 """
 
 from __future__ import annotations
@@ -24,13 +24,11 @@ BATCHES_MAX: Final = limits.SLOTS
 
 
 class MoveEntry(NamedTuple):
-    """One batch of slots.
+    """One batch of migrating slots.
 
     Attributes:
-        number: its name; greater than that of any batch before.
-        batch: which slots go from where to where.
-        step: what it is at.
-        changed_ms: the log's clock when it came to that step.
+        number: its ID, greater than that of any earlier batch.
+        changed_ms: log time at which it reached `step`.
     """
 
     number: int
@@ -40,26 +38,22 @@ class MoveEntry(NamedTuple):
 
     @property
     def name(self) -> bytes:
-        """What it is found under."""
+        """Its key in the table."""
         return name_of(self.number)
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing is left to do."""
+        """Whether the batch is finished."""
         return self.step is MoveStep.DONE
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         writer = Writer().u64(self.number).u8(self.step).u64(self.changed_ms)
         return _write_batch(writer, self.batch).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> MoveEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry."""
         reader = Reader(data)
         number, step, changed_ms = reader.u64(), _step(reader.u8()), reader.u64()
         found = cls(number, _read_batch(reader), step, changed_ms)
@@ -68,21 +62,17 @@ class MoveEntry(NamedTuple):
 
 
 class Moves:
-    """All batches of the latest plan.
-
-    Attributes:
-        table: entries by number.
-    """
+    """The batches of the latest migration plan."""
 
     def __init__(self, kind: int) -> None:
         self.table = Table(kind, MoveEntry.decode)
 
     def active(self) -> Iterator[MoveEntry]:
-        """Yield the batches that are not over."""
+        """Yield the unfinished batches."""
         return (entry for entry in self.table.records() if not entry.is_over)
 
     def contradict(self, slots: SlotMap) -> bool:
-        """Whether slots that are on their way would have another owner than their batch says."""
+        """Whether `slots` gives a migrating slot an owner that conflicts with its batch."""
         return any(
             slots.owners[slot] != (batch.target if entry.step in SWITCHED else batch.source)
             for entry in self.active()
@@ -91,10 +81,7 @@ class Moves:
         )
 
     def duties(self, slots: SlotMap | None) -> Mapping[int, int]:
-        """Return what each shard has to do: the slots that it owns, and the batches it is part of.
-
-        One that has anything to do keeps its last node.
-        """
+        """Count each shard's slots and active batches. A shard with any keeps its last node."""
         counts = Counter(slots.counts() if slots is not None else {})
         for entry in self.active():
             counts.update(entry.batch[:2])
@@ -103,16 +90,12 @@ class Moves:
     def plan(
         self, planned: Sequence[Batch], known: ClusterMap, revision: int, clock_ms: int
     ) -> tuple[Outcome, list[bytes]]:
-        """Take batches in, as a whole, if none is under way; those of the plan before go.
+        """Replace the previous plan with `planned`, unless a batch is still active.
 
-        Args:
-            planned: the batches.
-            known: members and slots as they are.
-            revision: of the machine before this; each change that follows is one further.
-            clock_ms: the log's clock.
+        `revision` is the machine's revision beforehand; each change advances it by one.
 
         Returns:
-            The outcome, and the names of all entries that changed, in that order.
+            The outcome, and the keys of the changed entries in order.
         """
         if any(True for _ in self.active()):
             return Outcome.FORBIDDEN, []
@@ -120,7 +103,7 @@ class Moves:
             if any(known.shard_of(slot) != batch.source for slot in batch.slots):
                 return Outcome.CONDITION, []
             if not _zones(known, batch.source) <= _zones(known, batch.target):
-                return Outcome.FORBIDDEN, []  # fewer zones would silently mean fewer copies
+                return Outcome.FORBIDDEN, []  # fewer zones would silently mean fewer replicas
         news = [name for name, _ in self.table.items()]
         for name in news:
             self.table.remove(name)
@@ -131,9 +114,9 @@ class Moves:
         return Outcome.OK, news
 
     def stepped(self, asked: StepMove, clock_ms: int) -> tuple[Outcome, MoveEntry | None]:
-        """Return what a batch becomes by a step, without taking it, if it may.
+        """Validate a step and return the resulting entry without storing it.
 
-        One that has taken the step is ALREADY_STORED: whoever asks again may go on.
+        A step that was already taken is ALREADY_STORED, so that a retry can continue.
         """
         entry = self.table.get(name_of(asked.number))
         if entry is None:
@@ -147,7 +130,7 @@ class Moves:
         return Outcome.OK, entry._replace(step=asked.after, changed_ms=clock_ms)
 
     def cancel(self, numbers: Sequence[int], clock_ms: int) -> list[bytes]:
-        """Send batches back, all if there are no numbers; return the names of those that can."""
+        """Cancel the given batches, or all if none is given; return the keys of those changed."""
         chosen = set(numbers)
         news = []
         for entry in self.active():
@@ -159,16 +142,16 @@ class Moves:
 
 
 def name_of(number: int) -> bytes:
-    """Return what the batch of a number is found under."""
+    """Return a batch's key in the table."""
     return number.to_bytes(8, "big")
 
 
 def moves_of(batch: Batch) -> list[Move]:
-    """Return a batch as moves of single slots."""
+    """Expand a batch into single-slot moves."""
     return [Move(slot, batch.source, batch.target) for slot in batch.slots]
 
 
-# ------------------------------------------------------------------ bodies
+# Command bodies
 
 
 class PlanMoves(NamedTuple):
@@ -179,7 +162,7 @@ class PlanMoves(NamedTuple):
     guard: LeaseGuard = LeaseGuard()
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the body."""
         writer = Writer().text(self.guard.lease).u64(self.guard.token).u64(self.if_epoch)
         writer.u32(len(self.batches))
         for batch in self.batches:
@@ -188,25 +171,21 @@ class PlanMoves(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> PlanMoves:
-        """Return it from its bytes.
-
-        Raises:
-            MalformedError: they are none, or two batches have a slot in common.
-        """
+        """Decode the body. No slot may be in two batches."""
         reader = Reader(body)
         guard, if_epoch, count = read_guard(reader), reader.u64(), reader.u32()
         if not 1 <= count <= BATCHES_MAX:
-            raise MalformedError(f"{count} batches")
+            raise MalformedError(f"invalid batch count {count}")
         found = tuple(_read_batch(reader) for _ in range(count))
         reader.end()
         slots = [slot for batch in found for slot in batch.slots]
         if len(set(slots)) < len(slots):
-            raise MalformedError("a slot moves twice")
+            raise MalformedError("a slot is in more than one batch")
         return cls(if_epoch, found, guard)
 
 
 class StepMove(NamedTuple):
-    """The body of a `STEP_MOVE`: takes effect only if the batch is at `before`."""
+    """The body of a `STEP_MOVE`, which applies only if the batch is at `before`."""
 
     number: int
     before: MoveStep
@@ -214,17 +193,13 @@ class StepMove(NamedTuple):
     guard: LeaseGuard = LeaseGuard()
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the body."""
         writer = Writer().text(self.guard.lease).u64(self.guard.token)
         return writer.u64(self.number).u8(self.before).u8(self.after).finish()
 
     @classmethod
     def decode(cls, body: bytes) -> StepMove:
-        """Return it from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode the body."""
         reader = Reader(body)
         guard, number = read_guard(reader), reader.u64()
         found = cls(number, _step(reader.u8()), _step(reader.u8()), guard)
@@ -233,7 +208,7 @@ class StepMove(NamedTuple):
 
 
 def cancel_moves(numbers: Sequence[int] = ()) -> bytes:
-    """Return the body of a `CANCEL_MOVES`; no numbers for all that can be cancelled."""
+    """Return the body of a `CANCEL_MOVES`. No numbers means all cancellable batches."""
     writer = Writer().u32(len(numbers))
     for number in numbers:
         writer.u64(number)
@@ -241,15 +216,11 @@ def cancel_moves(numbers: Sequence[int] = ()) -> bytes:
 
 
 def read_cancelled(body: bytes) -> list[int]:
-    """Return the numbers of a `CANCEL_MOVES`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Decode the batch numbers of a `CANCEL_MOVES`."""
     reader = Reader(body)
     count = reader.u32()
     if count > BATCHES_MAX:
-        raise MalformedError(f"{count} batches")
+        raise MalformedError(f"invalid batch count {count}")
     numbers = [reader.u64() for _ in range(count)]
     reader.end()
     return numbers
@@ -263,10 +234,10 @@ def _write_batch(writer: Writer, batch: Batch) -> Writer:
 def _read_batch(reader: Reader) -> Batch:
     source, target, count = reader.u32(), reader.u32(), reader.u16()
     if source == target or not 1 <= count <= BATCH_SLOTS_MAX:
-        raise MalformedError(f"{count} slots from {source} to {target}")
+        raise MalformedError(f"invalid batch: {count} slots from shard {source} to shard {target}")
     slots = struct.unpack(f"<{count}H", reader.raw(2 * count))
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
-        raise MalformedError("the slots of a batch are out of order, or there are none such")
+        raise MalformedError("a batch's slots are unsorted or out of range")
     return Batch(source, target, slots)
 
 
@@ -274,7 +245,7 @@ def _step(number: int) -> MoveStep:
     try:
         return MoveStep(number)
     except ValueError as error:
-        raise MalformedError(f"the step {number} is unknown") from error
+        raise MalformedError(f"unknown step {number}") from error
 
 
 def _zones(known: ClusterMap, shard: int) -> set[str]:

@@ -1,7 +1,7 @@
-"""Namespaces as the control group knows them: whose blocks, made by what, kept how.
+"""The control group's namespace table.
 
-The machine treats a fingerprint as bytes: whether it is a good one is decided before a command is
-proposed, so that a later release may judge otherwise without diverging from this one.
+The machine treats fingerprints as opaque bytes. They are validated before a command is proposed, so
+a later release can change the rules without diverging from this one.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ _TIERS_MAX: Final = 2
 
 
 class NamespacePolicy(NamedTuple):
-    """How a namespace's blocks are kept; times in milliseconds, 0 for never or no limit.
+    """Retention and placement of a namespace's blocks. A TTL or quota of 0 means none.
 
     Attributes:
-        replicas: zones that hold each block.
-        ttl_ms: after a block's store at which it expires.
-        idle_ttl_ms: after a block's last use at which it expires.
-        quota_bytes: that it may hold on one node.
-        codec: number of its `CodecPolicy`.
-        adaptive_ttl: 1 if a predictor chooses between the two times.
-        tier: 1 for the eventual tier, 2 for the strong one.
-        at_writer: 1 if the only copy of a block lies in its writer's zone.
+        replicas: number of zones that hold each block.
+        ttl_ms: lifetime after a block is stored.
+        idle_ttl_ms: lifetime after a block's last use.
+        quota_bytes: limit per node.
+        codec: a `CodecPolicy` number.
+        adaptive_ttl: 1 if a predictor chooses a lifetime between the two TTLs.
+        tier: 1 for eventual, 2 for strong.
+        at_writer: 1 if a block's only copy stays in its writer's zone.
     """
 
     replicas: int
@@ -49,39 +49,33 @@ class NamespacePolicy(NamedTuple):
     at_writer: int = 0
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the policy."""
         return _POLICY.pack(*self)
 
     @classmethod
     def read(cls, reader: Reader) -> NamespacePolicy:
-        """Take one.
-
-        Raises:
-            MalformedError: a field is out of its range.
-        """
+        """Read a policy, or raise `MalformedError` if it is invalid."""
         policy = cls._make(_POLICY.unpack(reader.raw(_POLICY.size)))
         adaptive = policy.adaptive_ttl <= (0 < policy.idle_ttl_ms <= policy.ttl_ms)
         in_range = 1 <= policy.replicas <= limits.REPLICAS_MAX and 1 <= policy.tier <= _TIERS_MAX
         is_kept = policy.at_writer <= (policy.replicas == policy.tier == 1)
         if not in_range or not policy.codec or not adaptive or policy.adaptive_ttl > 1:
-            raise MalformedError("a policy is out of range")
+            raise MalformedError(f"invalid policy {policy}")
         if not is_kept or policy.at_writer > 1:
-            raise MalformedError("a policy is out of range")
+            raise MalformedError(f"invalid policy {policy}")
         return policy
 
 
 class NamespaceEntry(NamedTuple):
-    """A namespace at one revision, or its tombstone.
+    """A namespace or its tombstone.
 
     Attributes:
-        number: that no other namespace of the cluster ever has; how shards know it.
-        tenant: who owns it.
+        number: a cluster-wide ID that is never reused; shards refer to it by this.
         name: unique within the tenant.
-        fingerprint: canonical bytes of what made its blocks.
-        policy: how they are kept.
-        revision: counts changes; a later namespace of the name goes on counting.
-        created: revision at which it was made.
-        generation: blocks of an older one are unreadable.
+        fingerprint: the model fingerprint in canonical form.
+        revision: counts changes, continuing across re-creation of the name.
+        created: the revision at which it was created.
+        generation: blocks of earlier generations are unreadable.
         deleted: 1 for a tombstone.
     """
 
@@ -97,22 +91,18 @@ class NamespaceEntry(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """What it is found under."""
+        """Its key in the table."""
         return name_of(self.tenant, self.name)
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         writer = Writer().u32(self.number).text(self.tenant).text(self.name)
         writer.data(self.fingerprint).raw(self.policy.encode()).u64(self.revision)
         return writer.u64(self.created).u32(self.generation).u8(self.deleted).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> NamespaceEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry, or raise `MalformedError`."""
         reader = Reader(data)
         number, (tenant, name) = reader.u32(), read_name(reader)
         fingerprint = reader.data(FINGERPRINT_BYTES_MAX)
@@ -126,22 +116,17 @@ class NamespaceEntry(NamedTuple):
 
 
 def read_name(reader: Reader) -> tuple[str, str]:
-    """Take tenant and name.
-
-    Raises:
-        MalformedError: one of them is no name.
-    """
+    """Read a tenant and a namespace name, or raise `MalformedError`."""
     most = limits.NAME_CHARS_MAX
     return checked_text(reader, most), checked_text(reader, most)
 
 
 class Namespaces:
-    """All namespaces, and the tombstones of the latest that were deleted.
+    """All namespaces, and tombstones of the most recently deleted ones.
 
     Attributes:
-        table: the entries.
-        numbers: the highest number that was given to a namespace.
-        forgotten: the highest revision among tombstones that are not kept any more.
+        numbers: the highest namespace number assigned.
+        forgotten: the highest revision of any purged tombstone.
     """
 
     def __init__(self, kind: int) -> None:
@@ -150,18 +135,18 @@ class Namespaces:
         self.forgotten = 0
 
     def live(self) -> list[NamespaceEntry]:
-        """Return those that exist, in the order of tenant and name."""
+        """Return the live namespaces, sorted by tenant and name."""
         return [entry for entry in self.table.records() if not entry.deleted]
 
     def find(self, tenant: str, name: str) -> NamespaceEntry | None:
-        """Return a namespace that exists, or None."""
+        """Return a live namespace, or None."""
         found = self.table.get(name_of(tenant, name))
         return None if found is None or found.deleted else found
 
     def create(
         self, tenant: str, name: str, fingerprint: bytes, policy: NamespacePolicy
     ) -> tuple[Outcome, NamespaceEntry | None]:
-        """Make a namespace; making an equal one again changes nothing."""
+        """Create a namespace. Creating an identical one again changes nothing."""
         there = self.find(tenant, name)
         if there is not None:
             equal = there.fingerprint == fingerprint and there.policy == policy
@@ -180,7 +165,7 @@ class Namespaces:
     def change(
         self, tenant: str, name: str, if_revision: int, policy: NamespacePolicy
     ) -> tuple[Outcome, NamespaceEntry | None]:
-        """Give a namespace another policy."""
+        """Replace a namespace's policy."""
         outcome, there = self._at(tenant, name, if_revision)
         if there is None or outcome is not Outcome.OK:
             return outcome, there
@@ -189,7 +174,7 @@ class Namespaces:
     def bump(
         self, tenant: str, name: str, if_generation: int
     ) -> tuple[Outcome, NamespaceEntry | None]:
-        """Begin the next generation of a namespace; 0 for `if_generation` means any."""
+        """Start a namespace's next generation. An `if_generation` of 0 matches any."""
         there = self.find(tenant, name)
         if there is None:
             return Outcome.NOT_FOUND, None
@@ -204,21 +189,21 @@ class Namespaces:
     def delete(
         self, tenant: str, name: str, if_revision: int
     ) -> tuple[Outcome, NamespaceEntry | None]:
-        """End a namespace; its number is never given again."""
+        """Replace a namespace with its tombstone."""
         outcome, there = self._at(tenant, name, if_revision)
         if there is None or outcome is not Outcome.OK:
             return outcome, there
         return outcome, self._set(there._replace(deleted=1, revision=there.revision + 1))
 
     def surplus(self) -> bytes | None:
-        """Return the oldest tombstone if there are too many; the caller removes it."""
+        """Return the key of the oldest tombstone if there are too many."""
         tombstones = [entry for entry in self.table.records() if entry.deleted]
         if len(tombstones) <= TOMBSTONES_MAX:
             return None
         return min(tombstones, key=lambda entry: entry.number).key
 
     def forget(self, key: bytes) -> None:
-        """Let go of a tombstone."""
+        """Purge a tombstone."""
         entry = self.table.get(key)
         if entry is not None:
             self.forgotten = max(self.forgotten, entry.revision)
@@ -239,15 +224,15 @@ class Namespaces:
 
 
 def fingerprint_of(canonical: bytes) -> Fingerprint:
-    """Return the fingerprint of canonical bytes; docs/keys.md specifies them.
+    """Decode a canonical fingerprint, as specified in docs/reference/keys.md.
 
     Raises:
-        MalformedError: they are none.
+        MalformedError: the encoding is invalid.
         FingerprintError: a field is missing or invalid.
     """
     reader = Reader(canonical)
     if reader.raw(len(_MAGIC)) != _MAGIC:
-        raise MalformedError("no fingerprint")
+        raise MalformedError("bad magic in fingerprint")
     values: dict[str, object] = {}
     while reader.left:
         name, tag = reader.text(limits.NAME_CHARS_MAX), reader.raw(1)
@@ -256,5 +241,5 @@ def fingerprint_of(canonical: bytes) -> Fingerprint:
         elif tag == b"u":
             values[name] = reader.u64()
         else:
-            raise MalformedError("a field of a fingerprint is neither text nor number")
+            raise MalformedError(f"unknown type tag {tag!r} in fingerprint")
     return Fingerprint.from_mapping(values)

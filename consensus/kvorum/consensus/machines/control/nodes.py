@@ -1,8 +1,6 @@
-"""Nodes, leaders and leases as the control group knows them: transitions, never heartbeats.
+"""The control group's tables of nodes, shard leaders and leases.
 
-The registry: which nodes there are, in which life, and who leads which shard.
-
-Leases of the control group: one holder at a time, and a token that fences the ones before.
+They record state transitions, never heartbeats. Decoders raise `MalformedError` for invalid input.
 """
 
 from __future__ import annotations
@@ -25,10 +23,10 @@ _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
 class NodeState(enum.IntEnum):
-    """What a node is taken for."""
+    """A node's recorded health."""
 
     UNKNOWN = 0
-    """It is a member and has not joined yet."""
+    """A member that has not joined yet."""
     UP = 1
     SUSPECT = 2
     DOWN = 3
@@ -44,19 +42,17 @@ NEXT: Final[dict[NodeState, frozenset[NodeState]]] = {
     NodeState.DRAINING: frozenset({NodeState.UP, NodeState.DRAINED, NodeState.DOWN}),
     NodeState.DRAINED: frozenset({NodeState.UP, NodeState.DOWN}),
 }
-"""The states that a node may be marked as next: never down without having been suspected."""
+"""Allowed transitions. A node that is up must be suspected before it is marked down."""
 
 REMOVABLE: Final = frozenset({NodeState.UNKNOWN, NodeState.DOWN, NodeState.DRAINED})
 
 
 class NodeEntry(NamedTuple):
-    """One node.
+    """A node's registration.
 
     Attributes:
-        member: name, zone, shard and address.
-        incarnation: its birth number; 0 until it joins.
-        state: what it is taken for.
-        changed_ms: the log's clock when it came to that state.
+        incarnation: 0 until it joins.
+        changed_ms: log time at which it reached `state`.
     """
 
     member: Member
@@ -65,18 +61,14 @@ class NodeEntry(NamedTuple):
     changed_ms: int
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         writer = Writer()
         write_member(writer, self.member)
         return writer.u64(self.incarnation).u8(self.state).u64(self.changed_ms).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> NodeEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry."""
         reader = Reader(data)
         member, incarnation = read_member(reader), reader.u64()
         state, changed_ms = node_state(reader.u8()), reader.u64()
@@ -85,22 +77,18 @@ class NodeEntry(NamedTuple):
 
 
 class LeaderEntry(NamedTuple):
-    """Who leads a shard's group, as of a term."""
+    """The leader of a shard's group in `term`."""
 
     node: str
     term: int
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         return Writer().text(self.node).u64(self.term).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> LeaderEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry."""
         reader = Reader(data)
         found = cls(reader.text(_NAME_MAX), reader.u64())
         reader.end()
@@ -108,12 +96,9 @@ class LeaderEntry(NamedTuple):
 
 
 class LeaseEntry(NamedTuple):
-    """A lease: whoever has its token may act until it ends, and nobody with an older one.
+    """A lease, held until `expires_ms` in log time.
 
-    Attributes:
-        holder: who has it.
-        token: greater than any token before, of any lease.
-        expires_ms: when it ends by the log's clock.
+    `token` is its fencing token, which is greater than every earlier token of any lease.
     """
 
     holder: str
@@ -121,16 +106,12 @@ class LeaseEntry(NamedTuple):
     expires_ms: int
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         return Writer().text(self.holder).u64(self.token).u64(self.expires_ms).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> LeaseEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry."""
         reader = Reader(data)
         found = cls(reader.text(_NAME_MAX), reader.u64(), reader.u64())
         reader.end()
@@ -138,37 +119,29 @@ class LeaseEntry(NamedTuple):
 
 
 class ValueEntry(NamedTuple):
-    """A policy, or a tenant's quota as eight bytes, at a revision."""
+    """A policy, or a quota as 8 bytes, with its revision."""
 
     revision: int
     value: bytes
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the entry."""
         return Writer().u64(self.revision).raw(self.value).finish()
 
     @classmethod
     def decode(cls, data: bytes) -> ValueEntry:
-        """Return an entry from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode an entry."""
         reader = Reader(data)
         return cls(reader.u64(), reader.rest())
 
 
 def write_member(writer: Writer, member: Member) -> None:
-    """Append a member."""
+    """Write a member."""
     writer.text(member.name).text(member.zone).u32(member.shard).text(member.address)
 
 
 def read_member(reader: Reader) -> Member:
-    """Take a member.
-
-    Raises:
-        MalformedError: it is none that placement would take.
-    """
+    """Read and validate a member."""
     name, zone = checked_text(reader, _NAME_MAX), checked_text(reader, _NAME_MAX)
     shard, address = reader.u32(), reader.text(_ADDRESS_MAX)
     try:
@@ -178,35 +151,26 @@ def read_member(reader: Reader) -> Member:
 
 
 def node_state(number: int) -> NodeState:
-    """Return the state of a number.
-
-    Raises:
-        MalformedError: there is none.
-    """
+    """Convert a number to a `NodeState`."""
     try:
         return NodeState(number)
     except ValueError as error:
-        raise MalformedError(f"the state {number} is unknown") from error
+        raise MalformedError(f"unknown node state {number}") from error
 
 
 class NodeRegistry:
-    """Nodes and leaders.
-
-    Attributes:
-        nodes: entries by the node's name.
-        leaders: entries by the shard's number.
-    """
+    """Nodes by name, and leaders by shard number."""
 
     def __init__(self, node_kind: int, leader_kind: int) -> None:
         self.nodes = Table(node_kind, NodeEntry.decode)
         self.leaders = Table(leader_kind, LeaderEntry.decode)
 
     def members(self) -> tuple[Member, ...]:
-        """Return all members by name."""
+        """Return all members, sorted by name."""
         return tuple(entry.member for entry in self.nodes.records())
 
     def incarnation(self, name: str) -> int:
-        """Return a node's birth number; 0 if it has not joined."""
+        """Return a node's incarnation; 0 if it has not joined."""
         entry = self.nodes.get(name.encode())
         return 0 if entry is None else entry.incarnation
 
@@ -215,17 +179,17 @@ class NodeRegistry:
         return any(entry.member.shard == shard for entry in self.nodes.records())
 
     def expect(self, member: Member, clock_ms: int) -> None:
-        """Enter a member that has not joined."""
+        """Add a member that has not joined yet."""
         entry = NodeEntry(member, 0, NodeState.UNKNOWN, clock_ms)
         self.nodes.put(member.name.encode(), entry)
 
     def join(
         self, member: Member, incarnation: int, clock_ms: int
     ) -> tuple[Outcome, Member | None, bool]:
-        """Take a node in, in its latest life.
+        """Register a node's latest incarnation.
 
         Returns:
-            The outcome, the member as it was known before, and whether anything changed.
+            The outcome, the previously known member, and whether anything changed.
         """
         known = self.nodes.get(member.name.encode())
         before = known.member if known is not None else None
@@ -247,7 +211,7 @@ class NodeRegistry:
         elif (known.member.zone, known.member.shard) != (member.zone, member.shard):
             return Outcome.CONFLICT
         elif known.incarnation == incarnation and known.member != member:
-            return Outcome.CONFLICT  # one life has one address
+            return Outcome.CONFLICT  # an incarnation has one address
         return Outcome.CONFLICT if self._is_taken(member) else Outcome.OK
 
     def _is_taken(self, member: Member) -> bool:
@@ -263,14 +227,14 @@ class NodeRegistry:
     def mark(
         self, name: str, incarnation: int, state: NodeState, clock_ms: int
     ) -> tuple[Outcome, bool]:
-        """Take a node for something else; return the outcome, and whether anything changed."""
+        """Change a node's state; return the outcome and whether anything changed."""
         known = self.nodes.get(name.encode())
         if known is None:
             return Outcome.NOT_FOUND, False
         if incarnation < known.incarnation:
             return Outcome.STALE_INCARNATION, False
         if incarnation > known.incarnation:
-            return Outcome.FORBIDDEN, False  # it has to join first
+            return Outcome.FORBIDDEN, False  # it must join first
         if state is known.state:
             return Outcome.OK, False
         if state not in NEXT[known.state]:
@@ -279,7 +243,7 @@ class NodeRegistry:
         return Outcome.OK, True
 
     def remove(self, name: str, incarnation: int, duties: Mapping[int, int]) -> Outcome:
-        """Strike a node off that is out of service, and not the last of a shard with duties."""
+        """Remove an out-of-service node, unless it is the last of a shard that is in use."""
         known = self.nodes.get(name.encode())
         if known is None:
             return Outcome.NOT_FOUND
@@ -293,11 +257,11 @@ class NodeRegistry:
         return Outcome.OK
 
     def leader_name(self, shard: int) -> bytes:
-        """Return what a shard's leader is found under."""
+        """Return the key of a shard's leader entry."""
         return shard.to_bytes(4, "big")
 
     def set_leader(self, shard: int, node: str, term: int) -> tuple[Outcome, int]:
-        """Note who leads a shard as of a term; return the term that is known afterwards."""
+        """Record a shard's leader for a term; return the outcome and the resulting term."""
         known = self.leaders.get(self.leader_name(shard))
         if not self.has_shard(shard):
             return Outcome.NOT_FOUND, 0
@@ -309,21 +273,17 @@ class NodeRegistry:
 
 
 class Leases:
-    """All leases, by name."""
+    """Named leases, each with one holder at a time and a fencing token."""
 
     def __init__(self, kind: int) -> None:
         self.table = Table(kind, LeaseEntry.decode)
 
     def allows(self, lease: str, token: int, clock_ms: int) -> bool:
-        """Whether a command under a lease may take effect now; one under none always may."""
+        """Whether a command guarded by this lease may apply now. An unguarded one always may."""
         return not lease or self._held(lease, token, clock_ms) is not None
 
     def run(self, kind: int, body: bytes, token: int, clock_ms: int) -> tuple[Outcome, str]:
-        """Carry out a command about a lease; return its outcome, and which lease it was.
-
-        Raises:
-            MalformedError: the body is none of the kind.
-        """
+        """Apply a lease command and return its outcome and the lease's name."""
         reader = Reader(body)
         lease = reader.text(limits.NAME_CHARS_MAX)
         if kind == Kind.ACQUIRE_LEASE:
@@ -339,9 +299,9 @@ class Leases:
         return self.release(lease, held), lease
 
     def acquire(self, lease: str, holder: str, ttl_ms: int, token: int, clock_ms: int) -> Outcome:
-        """Give a lease that is free to a holder, under a token greater than any before.
+        """Grant a free lease under a new token.
 
-        A holder that asks again gets a new token too: whoever acted under its name is fenced.
+        The current holder may also acquire it again, which fences its own earlier token.
         """
         held = self.table.get(lease.encode())
         if held is not None and held.expires_ms > clock_ms and held.holder != holder:
@@ -354,7 +314,7 @@ class Leases:
         return Outcome.OK
 
     def renew(self, lease: str, token: int, ttl_ms: int, clock_ms: int) -> Outcome:
-        """Let a lease last longer; one that has ended cannot be renewed."""
+        """Extend a lease that has not expired."""
         held = self._held(lease, token, clock_ms)
         if held is None:
             return Outcome.STALE_TOKEN
@@ -363,7 +323,7 @@ class Leases:
         return Outcome.OK
 
     def release(self, lease: str, token: int) -> Outcome:
-        """End a lease."""
+        """Release a lease."""
         held = self.table.get(lease.encode())
         if held is None or held.token != token:
             return Outcome.STALE_TOKEN
@@ -385,5 +345,5 @@ class Leases:
 def _read_ttl(reader: Reader) -> int:
     ttl_ms = reader.u64()
     if not 1 <= ttl_ms <= LEASE_MS_MAX:
-        raise MalformedError(f"a lease of {ttl_ms} ms")
+        raise MalformedError(f"invalid lease TTL {ttl_ms} ms")
     return ttl_ms

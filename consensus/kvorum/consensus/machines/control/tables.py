@@ -1,4 +1,4 @@
-"""Tables of the control machine: small maps of records, whose changes are told to watchers."""
+"""The small keyed tables of the control machine, with snapshot and change feed encodings."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from typing import Generic, Protocol, TypeVar
 
 from kvorum.consensus.machines.change_feed import Change
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 
 _KEY_BYTES_MAX = 1_024
 
 
 class Record(Protocol):
-    """A value that is never changed in place."""
+    """An immutable value in a table."""
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the value."""
         ...
 
 
@@ -23,12 +23,7 @@ R = TypeVar("R", bound=Record)
 
 
 class Table(Generic[R]):
-    """Records by name.
-
-    Args:
-        kind: of the changes that tell of it.
-        decode: makes a record of its bytes; raises `MalformedError`.
-    """
+    """Records by key. `kind` tags its changes, and `decode` may raise `MalformedError`."""
 
     def __init__(self, kind: int, decode: Callable[[bytes], R]) -> None:
         self.kind = kind
@@ -39,79 +34,55 @@ class Table(Generic[R]):
         return len(self._records)
 
     def get(self, name: bytes) -> R | None:
-        """Return a record, or None if there is none."""
+        """Return a record, or None."""
         return self._records.get(name)
 
     def records(self) -> list[R]:
-        """Return all records in the order of their names."""
-        return [record for _, record in self._sorted()]
+        """Return all records in key order."""
+        return [record for _, record in self.items()]
 
     def items(self) -> list[tuple[bytes, R]]:
-        """Return names and records in the order of the names."""
-        return self._sorted()
+        """Return all (key, record) pairs in key order."""
+        return sorted(self._records.items(), key=lambda item: item[0])
 
     def put(self, name: bytes, record: R) -> None:
         """Set a record."""
         self._records[name] = record
 
     def remove(self, name: bytes) -> None:
-        """Remove a record, if it is there."""
+        """Remove a record if it exists."""
         self._records.pop(name, None)
 
     def change(self, name: bytes, revision: int) -> Change:
-        """Return what tells watchers of a record as it is now."""
+        """Return a record's current state as a change."""
         record = self._records.get(name)
         return Change(revision, self.kind, name, b"" if record is None else record.encode())
 
     def changes(self, revision: int) -> list[Change]:
-        """Return what tells a watcher of everything."""
-        return [
-            Change(revision, self.kind, name, record.encode()) for name, record in self._sorted()
-        ]
+        """Return all records as changes."""
+        return [Change(revision, self.kind, name, record.encode()) for name, record in self.items()]
 
     def encoded(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Yield the bytes of all records as they are now, in pieces that end with a record."""
-        return _pieces(self._sorted(), chunk_bytes)
+        """Yield the current records as snapshot chunks, without splitting a record."""
+        rows = (Writer().data(name).data(one.encode()).finish() for name, one in self.items())
+        return pack_chunks(rows, chunk_bytes)
 
     def take(self, data: bytes) -> None:
-        """Add the records of one piece of a snapshot.
-
-        Raises:
-            MalformedError: the piece is not what `encoded` makes.
-        """
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         reader = Reader(data)
         while reader.left:
             name = reader.data(_KEY_BYTES_MAX)
             self._records[name] = self._decode(reader.data(len(data)))
 
-    def _sorted(self) -> list[tuple[bytes, R]]:
-        return sorted(self._records.items(), key=lambda item: item[0])
-
-
-def _pieces(items: list[tuple[bytes, R]], chunk_bytes: int) -> Iterator[bytes]:
-    out = bytearray()
-    for name, record in items:
-        row = Writer().data(name).data(record.encode()).finish()
-        if out and len(out) + len(row) > chunk_bytes:
-            yield bytes(out)
-            out.clear()
-        out += row
-    if out:
-        yield bytes(out)
-
 
 def name_of(*parts: str) -> bytes:
-    """Return the name of a record that several texts name together."""
+    """Return the key for a name with several components."""
     return "\0".join(parts).encode()
 
 
 def checked_text(reader: Reader, most: int) -> str:
-    """Take a text that can be part of a name.
-
-    Raises:
-        MalformedError: it cannot.
-    """
+    """Read a key component, or raise `MalformedError` if it is invalid."""
     text = reader.text(most)
     if "\0" in text:
-        raise MalformedError("a name with a zero byte")
+        raise MalformedError("a name contains a zero byte")
     return text

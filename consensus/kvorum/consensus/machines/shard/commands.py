@@ -1,4 +1,7 @@
-"""Bodies of the commands of a shard's machine: how they are written and read."""
+"""Encoders and decoders for the shard machine's command bodies.
+
+Decoders raise `MalformedError` for invalid input.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ SLOT_BITS_BYTES: Final = limits.SLOTS // 8
 
 
 class Condition(enum.IntEnum):
-    """When a write takes effect."""
+    """The precondition of a write."""
 
     OVERWRITE = 0
     IF_ABSENT = 1
@@ -40,7 +43,7 @@ _CONDITIONS: Final = frozenset(int(one) for one in Condition)
 
 
 class CommitItem(NamedTuple):
-    """One block whose payload is staged; see `Manifest` for the fields."""
+    """A block to commit, whose payload is staged; see `Manifest` for the fields."""
 
     namespace: int
     key: bytes
@@ -57,7 +60,7 @@ class CommitItem(NamedTuple):
 
 
 class DeleteItem(NamedTuple):
-    """One block to delete, at a version unless the condition is `OVERWRITE`."""
+    """A block to delete, only at `if_version` unless the condition is `OVERWRITE`."""
 
     namespace: int
     key: bytes
@@ -67,7 +70,7 @@ class DeleteItem(NamedTuple):
 
 
 class ConfirmItem(NamedTuple):
-    """Zones that have fetched, or lost, the payload of one version of a block."""
+    """The zones that have gained or lost the payload of one version of a block."""
 
     namespace: int
     key: bytes
@@ -77,7 +80,7 @@ class ConfirmItem(NamedTuple):
 
 
 class ItemResult(NamedTuple):
-    """What became of one item: its outcome, and the version and zones that are there now."""
+    """An item's outcome, with the block's current version and zones."""
 
     outcome: Outcome
     version: int = 0
@@ -85,7 +88,7 @@ class ItemResult(NamedTuple):
 
 
 class NamedPut(NamedTuple):
-    """A named value to write; `data` is the value, or a `Reference` in its place."""
+    """A named value to write. `data` is the inline value or a `Reference` to its payload."""
 
     epoch: int
     namespace: int
@@ -108,7 +111,7 @@ class NamedPut(NamedTuple):
         data = self.data.encode() if isinstance(self.data, Reference) else self.data
         if not is_reference and len(data) > INLINE_BYTES_MAX:
             raise TooLargeError(
-                f"an inline value of {len(data)} bytes",
+                f"inline value is too large: {len(data)} bytes",
                 field="value",
                 limit=f"{INLINE_BYTES_MAX} bytes",
             )
@@ -118,11 +121,7 @@ class NamedPut(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> NamedPut:
-        """Return it from its body.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode the body of a `PUT_NAMED`."""
         reader = Reader(body)
         epoch, namespace, generation = reader.u64(), reader.u32(), reader.u32()
         slot, name = _slot(reader.u16()), reader.text(NAME_BYTES_MAX)
@@ -132,14 +131,14 @@ class NamedPut(NamedTuple):
         reader.end()
         data: bytes | Reference = Reference.decode(raw) if is_reference else raw
         if isinstance(data, Reference) and data.size_bytes > NAMED_SIZE_MAX:
-            raise MalformedError(f"a value of {data.size_bytes} bytes")
+            raise MalformedError(f"value is too large: {data.size_bytes} bytes")
         if ttl_ms > _TTL_MS_MAX:
-            raise MalformedError(f"a time to live of {ttl_ms} ms")
+            raise MalformedError(f"invalid TTL {ttl_ms} ms")
         return cls(epoch, namespace, generation, slot, name, data, condition, if_version, ttl_ms)
 
 
 class NamedDelete(NamedTuple):
-    """A named value to delete, at a version unless the condition is `OVERWRITE`."""
+    """A named value to delete, only at `if_version` unless the condition is `OVERWRITE`."""
 
     epoch: int
     namespace: int
@@ -160,11 +159,7 @@ class NamedDelete(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> NamedDelete:
-        """Return it from its body.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode the body of a `DELETE_NAMED`."""
         reader = Reader(body)
         epoch, namespace, slot = reader.u64(), reader.u32(), _slot(reader.u16())
         name, condition, if_version = reader.text(NAME_BYTES_MAX), reader.u8(), reader.u64()
@@ -173,13 +168,12 @@ class NamedDelete(NamedTuple):
 
 
 class Ownership(NamedTuple):
-    """What a shard owns at an epoch.
+    """The slots that a shard owns at a slot map epoch.
 
     Attributes:
-        epoch: of the slot map.
         zones_min: zones that must hold a payload before its manifest is committed.
-        zones_target: zones that should hold it in the end; never changes.
-        slots: bit i of byte i // 8, from the lowest, is set if slot i is owned; 2,048 bytes.
+        zones_target: zones that should eventually hold it; never changes.
+        slots: a 2,048-byte bit set; slot i is bit i % 8, from the lowest, of byte i // 8.
     """
 
     epoch: int
@@ -198,21 +192,19 @@ class Ownership(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Ownership:
-        """Return it from its body.
-
-        Raises:
-            MalformedError: the body is none.
-        """
+        """Decode the body of an `OWN`."""
         reader = Reader(body)
         found = cls(reader.u64(), reader.u8(), reader.u8(), reader.raw(SLOT_BITS_BYTES))
         reader.end()
         if not 1 <= found.zones_min <= found.zones_target <= limits.ZONES_MAX:
-            raise MalformedError("zones are out of range")
+            raise MalformedError(
+                f"invalid zone counts: minimum {found.zones_min}, target {found.zones_target}"
+            )
         return found
 
 
 def slot_bits(slots: set[int] | range) -> bytes:
-    """Return the bits of `Ownership.slots`."""
+    """Encode slots as the bit set of `Ownership.slots`."""
     bits = bytearray(SLOT_BITS_BYTES)
     for slot in slots:
         bits[slot >> 3] |= 1 << (slot & 7)
@@ -220,12 +212,12 @@ def slot_bits(slots: set[int] | range) -> bytes:
 
 
 def set_namespace(namespace: int, generation: int, quota_bytes: int) -> bytes:
-    """Return the body of a `SET_NAMESPACE`; 0 bytes for no quota."""
+    """Return the body of a `SET_NAMESPACE`. A quota of 0 means none."""
     return Writer().u32(namespace).u32(generation).u64(quota_bytes).finish()
 
 
 def sweep(table: int, part: int) -> bytes:
-    """Return the body of a `SWEEP` of one part of a table."""
+    """Return the body of a `SWEEP` of one partition of a table."""
     return Writer().u8(table).u16(part).finish()
 
 
@@ -233,13 +225,13 @@ def encode_commit(epoch: int, items: list[CommitItem]) -> bytes:
     """Return the body of a `COMMIT`.
 
     Raises:
-        InvalidArgumentError: there are no items or too many, or one has bytes of a wrong length.
+        InvalidArgumentError: the item count, or the length of a digest or write ID, is invalid.
     """
     _check_items(len(items))
     for item in items:
         if len(item.digest) != DIGEST_BYTES or len(item.write_id) != WRITE_ID_BYTES:
             raise InvalidArgumentError(
-                "a digest or write id of a wrong length",
+                f"digest and write ID have {len(item.digest)} and {len(item.write_id)} bytes",
                 field="items",
                 limit=f"{DIGEST_BYTES} and {WRITE_ID_BYTES} bytes",
             )
@@ -247,33 +239,25 @@ def encode_commit(epoch: int, items: list[CommitItem]) -> bytes:
 
 
 def decode_commit(body: bytes) -> tuple[int, list[CommitItem]]:
-    """Return epoch and items of a `COMMIT`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Decode a `COMMIT` into its epoch and items."""
     epoch, rows = _rows(body, _COMMIT)
     items = [CommitItem._make(row) for row in rows]
     for item in items:
         _condition(item.condition)
         _slot(item.slot)
         if not 1 <= item.parts <= limits.PARTS_MAX:
-            raise MalformedError(f"{item.parts} parts")
+            raise MalformedError(f"invalid part count {item.parts}")
     return epoch, items
 
 
 def encode_delete(epoch: int, items: list[DeleteItem]) -> bytes:
-    """Return the body of a `DELETE`; raises as `encode_commit` does."""
+    """Return the body of a `DELETE`. Raises like `encode_commit`."""
     _check_items(len(items))
     return _EPOCH.pack(epoch) + b"".join(_DELETE.pack(*item) for item in items)
 
 
 def decode_delete(body: bytes) -> tuple[int, list[DeleteItem]]:
-    """Return epoch and items of a `DELETE`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Decode a `DELETE` into its epoch and items."""
     epoch, rows = _rows(body, _DELETE)
     items = [DeleteItem._make(row) for row in rows]
     for item in items:
@@ -283,34 +267,26 @@ def decode_delete(body: bytes) -> tuple[int, list[DeleteItem]]:
 
 
 def encode_confirm(items: list[ConfirmItem]) -> bytes:
-    """Return the body of a `CONFIRM`; raises as `encode_commit` does."""
+    """Return the body of a `CONFIRM`. Raises like `encode_commit`."""
     _check_items(len(items))
     return _EPOCH.pack(0) + b"".join(_CONFIRM.pack(*item) for item in items)
 
 
 def decode_confirm(body: bytes) -> list[ConfirmItem]:
-    """Return the items of a `CONFIRM`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Decode a `CONFIRM` into its items."""
     _, rows = _rows(body, _CONFIRM)
     return [ConfirmItem._make(row) for row in rows]
 
 
 def encode_item_results(results: list[ItemResult]) -> bytes:
-    """Return the body of the result of a batch."""
+    """Encode the per-item results of a batch."""
     return b"".join(_ITEM_RESULT.pack(*result) for result in results)
 
 
 def decode_item_results(body: bytes) -> list[ItemResult]:
-    """Return what became of each item of a batch.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Decode the per-item results of a batch."""
     if len(body) % _ITEM_RESULT.size:
-        raise MalformedError("a result is cut off")
+        raise MalformedError("truncated item result")
     return [
         ItemResult(outcome_of(outcome), version, zones)
         for outcome, version, zones in _ITEM_RESULT.iter_unpack(body)
@@ -320,39 +296,39 @@ def decode_item_results(body: bytes) -> list[ItemResult]:
 def _rows(body: bytes, row: struct.Struct) -> tuple[int, list[tuple[int | bytes, ...]]]:
     size = len(body) - _EPOCH.size
     if size <= 0 or size % row.size or size // row.size > limits.BATCH_ITEMS_MAX:
-        raise MalformedError(f"a batch of {len(body)} bytes")
+        raise MalformedError(f"invalid batch size {len(body)} bytes")
     return _EPOCH.unpack_from(body)[0], list(row.iter_unpack(body[_EPOCH.size :]))
 
 
 def _condition(value: int) -> int:
     if value not in _CONDITIONS:
-        raise MalformedError(f"{value} is no condition")
+        raise MalformedError(f"unknown condition {value}")
     return value
 
 
 def _existing(value: int) -> int:
     if value not in (Condition.OVERWRITE, Condition.IF_VERSION):
-        raise MalformedError(f"{value} is no condition of a deletion")
+        raise MalformedError(f"invalid condition {value} for a delete")
     return value
 
 
 def _slot(value: int) -> int:
     if value >= limits.SLOTS:
-        raise MalformedError(f"there is no slot {value}")
+        raise MalformedError(f"invalid slot {value}")
     return value
 
 
 def _check_items(count: int) -> None:
     if not 1 <= count <= limits.BATCH_ITEMS_MAX:
         raise InvalidArgumentError(
-            f"{count} items", field="items", limit=f"1 to {limits.BATCH_ITEMS_MAX}"
+            f"invalid item count {count}", field="items", limit=f"1 to {limits.BATCH_ITEMS_MAX}"
         )
 
 
 def _check_name(name: str) -> None:
     if not 1 <= len(name.encode()) <= NAME_BYTES_MAX:
         raise TooLargeError(
-            f"a name of {len(name.encode())} bytes",
+            f"name has {len(name.encode())} bytes",
             field="name",
             limit=f"1 to {NAME_BYTES_MAX} bytes of UTF-8",
         )

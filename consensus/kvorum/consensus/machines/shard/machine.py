@@ -1,13 +1,9 @@
-"""ShardMachine: the manifests and named values of one shard, as its group agreed on them.
+"""A shard group's state machine: its manifests, named values and slot ownership.
 
-What an orphan collector may collect
-    A payload is staged under a write id and a deadline, and a commit that names it carries a
-    deadline no later than that. `may_collect` says yes only if this replica's clock has passed the
-    deadline and no manifest or named value names the payload. The clock comes from the log: every
-    commit that could still name it lies behind that entry and is refused there as late, at every
-    replica; every one that did name it lies before, and has been applied.
-
-Crossing: carries out the commands about slots that go from one shard to another.
+Why garbage collection is safe: a payload is staged with a deadline, and a commit that references it
+has a deadline no later than that. `may_collect` requires that log time has passed the deadline and
+that nothing references the payload. Any commit earlier in the log has then been applied, and any
+later one is rejected as late on every replica.
 """
 
 from __future__ import annotations
@@ -26,7 +22,7 @@ from kvorum.consensus.machines.command import (
     Result,
     advance_clock,
 )
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 from kvorum.consensus.machines.shard import manifests, named_values
 from kvorum.consensus.machines.shard.commands import (
     CommitItem,
@@ -71,10 +67,10 @@ from kvorum.consensus.machines.shard.slot_ownership import (
 from kvorum.consensus.machines.snapshot import PIECE_BYTES, Sections
 
 DISCARD_ENTRIES: Final = 4_096
-"""Entries that one command looks at, beyond its last part."""
+"""Entries scanned by one `DISCARD`, rounded up to a whole partition."""
 
 GENERATION_DELETED: Final = 2**32 - 1
-"""The generation of a namespace that was deleted: no block is as young."""
+"""The generation of a deleted namespace, higher than that of any block."""
 INVALIDATIONS_MAX: Final = 65_536
 BLOCKS_TABLE: Final = 0
 NAMED_TABLE: Final = 1
@@ -90,22 +86,18 @@ _PARTS_BY_TABLE: Final = {BLOCKS_TABLE: manifests.PARTS, NAMED_TABLE: named_valu
 
 
 def _transition_slots(machine: ShardMachine, body: bytes) -> Result:
-    """Carry out a `TURN_SLOTS`; the result has the machine's revision and clock in any case.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Apply a `TURN_SLOTS`. The result always contains the machine's revision and log time."""
     asked = TransitionSlots.decode(body)
     outcome = machine.territory.turn(asked)
     if outcome is Outcome.OK:
         machine.next_revision()
-        if asked.turn is Transition.SHOW:
+        if asked.turn is Transition.SERVE_READS:
             _catch_up(machine, asked)
     return Result(outcome, Writer().u64(machine.revision).u64(machine.clock_ms).finish())
 
 
 def _catch_up(machine: ShardMachine, asked: TransitionSlots) -> None:
-    """Go on where the former owner was: no version comes twice, and nothing that ended is back."""
+    """Catch up with the source shard, so that no version repeats and nothing expired returns."""
     machine.revision = max(machine.revision, asked.revision)
     passage = machine.territory.passages.find(asked.slots[0])
     shift_ms = passage.shift_ms if passage is not None else 0
@@ -113,25 +105,21 @@ def _catch_up(machine: ShardMachine, asked: TransitionSlots) -> None:
 
 
 def _import_entries(machine: ShardMachine, body: bytes) -> Result:
-    """Carry out an `IMPORT`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Apply an `IMPORT`."""
     reader = Reader(body)
     fence, slots = read_fenced(reader)
     kind, rows = reader.u8(), unpack_page(reader.rest())
     if kind not in (BLOCK, NAMED):
-        raise MalformedError(f"there are no entries of the kind {kind}")
+        raise MalformedError(f"unknown entry kind {kind}")
     blocks = [decode_manifest_row(*row) for row in rows] if kind == BLOCK else []
     values = [decode_named_row(*row) for row in rows] if kind == NAMED else []
     if not {one.slot for _, one in (*blocks, *values) if one is not None} <= set(slots):
-        raise MalformedError("an entry is of another slot")
+        raise MalformedError("an imported entry is outside the batch's slots")
     passages = machine.territory.passages
     if passages.is_overtaken(fence, slots):
         return Result(Outcome.STALE_TOKEN)
     passage = passages.find(slots[0])
-    if passage is None or not passages.are_at(slots, MigrationStage.COMING):
+    if passage is None or not passages.are_at(slots, MigrationStage.IMPORTING):
         return Result(Outcome.FORBIDDEN)
     passages.advance(slots, fence)
     machine.next_revision()
@@ -147,7 +135,7 @@ def _import_entries(machine: ShardMachine, body: bytes) -> Result:
 
 
 def _put_block(machine: ShardMachine, key: bytes, found: Manifest, shift_ms: int) -> bool:
-    """Put a manifest, unless there is no room for it; zones count those that hold it here."""
+    """Import a manifest, with only local zones; return False if the table is full."""
     if not machine.manifests.has_room_for(key):
         return False
     old = machine.manifests.remains(key)
@@ -164,7 +152,7 @@ def _remove_value(machine: ShardMachine, key: bytes, slots: Collection[int]) -> 
 
 
 def _put_value(machine: ShardMachine, key: bytes, found: NamedValue, shift_ms: int) -> bool:
-    """Put a named value, unless there is no room for it."""
+    """Import a named value; return False if the table is full."""
     reference = found.reference
     here = found._replace(
         data=found.data if reference is None else reference._replace(zones=0).encode(),
@@ -179,25 +167,21 @@ def _put_value(machine: ShardMachine, key: bytes, found: NamedValue, shift_ms: i
 
 
 def _moment(time_ms: int) -> int:
-    """Return a time that a record can have."""
+    """Clamp a time to the range that a record can store."""
     return max(-NUMBER_MAX, min(time_ms, NUMBER_MAX))
 
 
 def _discard_entries(machine: ShardMachine, body: bytes) -> Result:
-    """Carry out a `DISCARD`.
-
-    Raises:
-        MalformedError: the body is none.
-    """
+    """Apply a `DISCARD`."""
     reader = Reader(body)
     (fence, slots), number = read_fenced(reader), reader.u16()
     reader.end()
     if number >= SECTIONS:
-        raise MalformedError(f"there is no part {number}")
+        raise MalformedError(f"invalid section {number}")
     passages = machine.territory.passages
     if passages.is_overtaken(fence, slots):
         return Result(Outcome.STALE_TOKEN)
-    if not passages.are_at(slots, MigrationStage.LEFT):
+    if not passages.are_at(slots, MigrationStage.RELEASED):
         return Result(Outcome.FORBIDDEN)
     passages.advance(slots, fence)
     bits, looked = encode_slot_set(slots), 0
@@ -209,19 +193,19 @@ def _discard_entries(machine: ShardMachine, body: bytes) -> Result:
             for key, _ in table.of_slots(part, bits):
                 table.remove(key)
     if number == SECTIONS:
-        passages.advance(slots, fence, MigrationStage.CALM)
+        passages.advance(slots, fence, MigrationStage.STABLE)
         number = 0
     return Result(Outcome.OK, Writer().u16(number).u64(machine.clock_ms).finish())
 
 
 class ShardMachine(Machine):
-    """The state machine of a shard's group.
+    """The state machine of a shard's group. Linearizable reads need a read barrier.
 
     Attributes:
-        territory: which slots it owns, and which come or go.
-        quotas: bytes that a namespace may have here; absent for any number.
-        manifests: the strong tier's blocks; look at them only behind a read barrier.
-        named: the strong tier's named values, likewise.
+        slot_ownership: the slots that it owns or is migrating.
+        quotas: byte limit per namespace in this shard; absent if unlimited.
+        manifests: the strong tier's blocks.
+        named: the strong tier's named values.
     """
 
     name: ClassVar[str] = "shard"
@@ -234,7 +218,7 @@ class ShardMachine(Machine):
         self.named = NamedValues(self.manifests.floors)
 
     def handlers(self) -> Mapping[int, Handler]:
-        """Return what carries out each kind of command."""
+        """See `Machine.handlers`."""
         return {
             Kind.COMMIT: self._commit,
             Kind.DELETE: self._delete,
@@ -249,29 +233,25 @@ class ShardMachine(Machine):
             Kind.DELETE_NAMED: self._delete_named,
         }
 
-    # ------------------------------------------------------------------ reads
+    # Reads
 
     @property
     def ownership(self) -> Ownership:
-        """Which slots the shard owns, at which epoch."""
+        """The slots that the shard owns, and their epoch."""
         return self.territory.ownership
 
     def block(self, namespace: int, key: bytes) -> Manifest | None:
-        """Return the manifest that is readable under a block key, or None."""
+        """Return a block's readable manifest, or None."""
         return self.manifests.find(manifest_key(namespace, key))
 
     def value(self, namespace: int, name: str) -> NamedValue | None:
-        """Return the named value that is readable under a name, or None."""
+        """Return a readable named value, or None."""
         return self.named.find(named_key(namespace, name), self.clock_ms)
 
     def may_collect(self, namespace: int, key: bytes, write_id: bytes, deadline_ms: int) -> bool:
-        """Whether nothing names a block's staged payload, and nothing ever will.
+        """Whether a block's staged payload is unreferenced and can never be committed.
 
-        Args:
-            namespace: number of the namespace.
-            key: the block key that the payload was staged for, 64 bytes.
-            write_id: under which it was staged.
-            deadline_ms: the latest deadline, by the log's clock, of a commit that may name it.
+        `key`, `write_id` and `deadline_ms` are those with which the payload was staged.
         """
         if self.clock_ms <= deadline_ms:
             return False
@@ -281,19 +261,21 @@ class ShardMachine(Machine):
     def may_collect_named(
         self, namespace: int, name: str, write_id: bytes, deadline_ms: int
     ) -> bool:
-        """Whether nothing names a named value's staged payload, and nothing ever will."""
+        """Like `may_collect`, for the payload of a named value."""
         if self.clock_ms <= deadline_ms:
             return False
         found = self.value(namespace, name)
         reference = found.reference if found is not None else None
         return reference is None or reference.write_id != write_id
 
-    # ------------------------------------------------------------------ blocks
+    # Blocks
 
     def _commit(self, header: Header, body: bytes) -> Result:
         epoch, items = decode_commit(body)
         if header.deadline_ms == NO_DEADLINE:
-            raise MalformedError("a commit without a deadline could come after any collection")
+            raise MalformedError(
+                "a commit needs a deadline, or its payload could already be collected"
+            )
         results = [self._commit_one(item, epoch) for item in items]
         return Result(Outcome.OK, encode_item_results(results))
 
@@ -364,7 +346,7 @@ class ShardMachine(Machine):
         if present.version != item.version:
             return ItemResult(Outcome.CONDITION, present.version, present.zones)
         zones = (present.zones | item.gained) & ~item.lost
-        if zones != present.zones:  # the version stays: the payload is the same
+        if zones != present.zones:  # same payload, so the version is unchanged
             self.next_revision()
             self._put(key, present._replace(zones=zones))
         return ItemResult(Outcome.OK, present.version, zones)
@@ -373,12 +355,14 @@ class ShardMachine(Machine):
         record = self.manifests.put(key, manifest)
         self.feed.add(Change(self.revision, BLOCK, key, record))
 
-    # ------------------------------------------------------------------ named values
+    # Named values
 
     def _put_named(self, header: Header, body: bytes) -> Result:
         put = NamedPut.decode(body)
         if isinstance(put.data, Reference) and header.deadline_ms == NO_DEADLINE:
-            raise MalformedError("a commit without a deadline could come after any collection")
+            raise MalformedError(
+                "a commit needs a deadline, or its payload could already be collected"
+            )
         refusal = self._refusal(put.namespace, put.generation, put.slot, put.epoch)
         if refusal is not Outcome.OK:
             return Result(refusal)
@@ -426,7 +410,7 @@ class ShardMachine(Machine):
         self.named.remove(key)
         self.feed.add(Change(self.next_revision(), NAMED, key, b""))
 
-    # ------------------------------------------------------------------ the shard
+    # Namespaces, ownership and sweeping
 
     def _set_namespace(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
@@ -461,14 +445,14 @@ class ShardMachine(Machine):
         table, part = reader.u8(), reader.u16()
         reader.end()
         if part >= _PARTS_BY_TABLE.get(table, 0):
-            raise MalformedError(f"there is no part {part} of the table {table}")
+            raise MalformedError(f"invalid partition {part} of table {table}")
         if table == BLOCKS_TABLE:
             count = self.manifests.sweep(part, self.clock_ms)
         else:
             gone = self.named.sweep(part, self.clock_ms)
             for key, value in gone:
                 self.next_revision()
-                if self.ownership.owns(value.slot):  # else its owner may have another one by now
+                if self.ownership.owns(value.slot):  # otherwise the owner may have a newer value
                     self.feed.add(Change(self.revision, NAMED, key, b""))
             count = len(gone)
         return Result(Outcome.OK, Writer().u32(count).finish())
@@ -478,15 +462,15 @@ class ShardMachine(Machine):
         if misplaced is not Outcome.OK:
             return misplaced
         floor = self.manifests.floors.get(namespace, 0)
-        # One from the future would be readable by nobody who does not know of it.
+        # `GENERATION_DELETED` is reserved: no floor could ever invalidate such a block.
         if generation < floor or generation == GENERATION_DELETED:
             return Outcome.STALE_GENERATION
         return Outcome.OK
 
-    # ------------------------------------------------------------------ snapshots
+    # Snapshots
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:
-        """Return settings, manifests and named values."""
+        """See `Machine.sections`."""
         blocks, values = self.manifests.view(frozen=frozen), self.named.view(frozen=frozen)
         views += [blocks, values]
         return [
@@ -503,15 +487,10 @@ class ShardMachine(Machine):
             _FLOOR.pack(namespace, generation, self.quotas.get(namespace, 0))
             for namespace, generation in sorted(self.manifests.floors.items())
         ]
-        step = PIECE_BYTES // _FLOOR.size
-        return [b"".join(rows[start : start + step]) for start in range(0, len(rows), step)]
+        return list(pack_chunks(rows, PIECE_BYTES))
 
     def take_own(self, section: int, data: bytes) -> None:
-        """Take one chunk of a section of this machine.
-
-        Raises:
-            MalformedError: there is no such section, or its bytes are none.
-        """
+        """See `Machine.take_own`."""
         if section == _MANIFESTS:
             self.manifests.take(data)
         elif section == _NAMED:
@@ -526,18 +505,18 @@ class ShardMachine(Machine):
             self.territory.ownership = Ownership.decode(data)
             self.manifests.zones_target = self.ownership.zones_target
         else:
-            raise MalformedError("there is no such section")
+            raise MalformedError(f"unknown section {section}")
 
     def _take_floors(self, data: bytes) -> None:
         if len(data) % _FLOOR.size:
-            raise MalformedError("a floor is cut off")
+            raise MalformedError("truncated generation floor")
         for namespace, generation, quota_bytes in _FLOOR.iter_unpack(data):
             self.manifests.floors[namespace] = generation
             if quota_bytes:
                 self.quotas[namespace] = quota_bytes
 
     def discarded(self) -> list[object]:
-        """Return the parts of both tables."""
+        """Return the partitions of both tables."""
         return [*self.manifests.discarded(), *self.named.discarded()]
 
 

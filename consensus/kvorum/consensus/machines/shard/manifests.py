@@ -1,7 +1,7 @@
-"""Manifests: which payload each block of the strong tier has, and which zones hold it.
+"""The manifest table: each strong-tier block's payload and the zones that hold it.
 
-One manifest is two byte strings, its key and its record, so that a million of them cost no object
-more than that; `Manifest` is made when one is looked at.
+A manifest is stored as two byte strings, key and record, to minimize memory with millions of
+blocks. A `Manifest` is decoded on access.
 """
 
 from __future__ import annotations
@@ -16,33 +16,31 @@ from kvorum.core import limits
 
 MANIFESTS_MAX: Final = 4 << 20
 TOMBSTONE_MS: Final = 3_600_000
-"""How long by the log's clock a deletion is remembered, as the reason of a miss."""
+"""How long, in log time, a tombstone is kept to report the miss reason."""
 PARTS: Final = 1_024
 WRITE_ID_BYTES: Final = 16
 DIGEST_BYTES: Final = 32
 
 _NAMESPACE: Final = struct.Struct(">I")
 _RECORD: Final = struct.Struct("<Q32sQHHHIQ16sqB")
-_SLOT: Final = slice(52, 54)  # of a record
+_SLOT: Final = slice(52, 54)  # within a record
 KEY_BYTES: Final = _NAMESPACE.size + limits.KEY_BYTES
 _ITEM_BYTES: Final = KEY_BYTES + _RECORD.size
 
 
 class Manifest(NamedTuple):
-    """One block as it is stored, or its tombstone.
+    """The metadata of a stored block, or its tombstone.
 
     Attributes:
-        version: revision of the shard's machine that wrote it; no key ever has one twice.
-        digest: names the payload, 32 bytes; the writer chose it.
-        size_bytes: bytes of all parts.
-        parts: parts of the block.
-        zones: bit i is set if the i-th member of the shard, by zone, holds the payload.
-        slot: the block's slot.
-        generation: of the namespace when it was stored; an older one is unreadable.
-        group: which writer's parts these are.
-        write_id: under which the payload was staged, 16 bytes.
-        changed_ms: the log's clock when it was stored or deleted; below 0 if that was at another
-            shard, before this one began to count.
+        version: the shard revision that wrote it; never repeated for a key.
+        digest: the writer's 32-byte digest of the payload.
+        size_bytes: total size of all parts.
+        zones: bit i is set if the shard's i-th member, sorted by zone, holds the payload.
+        generation: the namespace's generation at the store; earlier ones are unreadable.
+        group: identifies the writer's part group.
+        write_id: the 16-byte ID under which the payload was staged.
+        changed_ms: log time of the store or delete. It is negative for an imported block that
+            predates this shard's log.
         deleted: 1 for a tombstone.
     """
 
@@ -59,7 +57,7 @@ class Manifest(NamedTuple):
     deleted: int = 0
 
     def encode(self) -> bytes:
-        """Return its record."""
+        """Encode the manifest as a record."""
         return _RECORD.pack(*self)
 
 
@@ -67,17 +65,17 @@ RECORD_BYTES: Final = _RECORD.size
 
 
 def manifest_of(record: bytes) -> Manifest:
-    """Return the manifest of a record."""
+    """Decode a record."""
     return Manifest._make(_RECORD.unpack(record))
 
 
 def manifest_key(namespace: int, key: bytes) -> bytes:
-    """Return what a block is found under: its namespace's number, big-endian, and its key."""
+    """Return a block's table key: the big-endian namespace number, then the block key."""
     return _NAMESPACE.pack(namespace) + key
 
 
 def split_key(key: bytes) -> tuple[int, bytes]:
-    """Return the namespace's number and the block key."""
+    """Split a table key into the namespace number and the block key."""
     return _NAMESPACE.unpack_from(key)[0], key[_NAMESPACE.size :]
 
 
@@ -86,12 +84,12 @@ def _place(key: bytes) -> int:
 
 
 class Usage(NamedTuple):
-    """What a namespace has in a shard.
+    """A namespace's usage in one shard.
 
     Attributes:
-        blocks: readable blocks.
-        size_bytes: bytes of their payloads, counted once.
-        under_replicated: those that fewer zones hold than should.
+        blocks: number of readable blocks.
+        size_bytes: their payload size, not counting replicas.
+        under_replicated: blocks held by fewer than the target number of zones.
     """
 
     blocks: int = 0
@@ -100,11 +98,11 @@ class Usage(NamedTuple):
 
 
 class Manifests:
-    """The manifests of a shard, and what each namespace uses.
+    """A shard's manifests, with usage per namespace.
 
     Attributes:
-        zones_target: zones that should hold a payload.
-        floors: the oldest readable generation of each namespace that was ever invalidated.
+        zones_target: the number of zones that should hold each payload.
+        floors: the oldest readable generation of each invalidated namespace.
     """
 
     def __init__(self) -> None:
@@ -117,7 +115,7 @@ class Manifests:
         return len(self._records)
 
     def usage(self, namespace: int) -> Usage:
-        """Return what a namespace uses."""
+        """Return a namespace's usage."""
         total = Usage()
         for usage in self._usage.get(namespace, {}).values():
             total = Usage(*map(sum, zip(total, usage, strict=True)))
@@ -125,13 +123,13 @@ class Manifests:
 
     @property
     def under_replicated(self) -> int:
-        """Readable blocks that fewer zones hold than should."""
+        """Number of readable blocks held by fewer than `zones_target` zones."""
         return sum(
             usage.under_replicated for ages in self._usage.values() for usage in ages.values()
         )
 
     def find(self, key: bytes) -> Manifest | None:
-        """Return the manifest that is readable under a key, or None."""
+        """Return a readable manifest, or None."""
         record = self._records.get(key)
         if record is None:
             return None
@@ -139,12 +137,12 @@ class Manifests:
         return found if self._is_readable(key, found) else None
 
     def remains(self, key: bytes) -> Manifest | None:
-        """Return what is kept under a key, readable or not: why there is nothing to read."""
+        """Return the stored manifest, even if it is a tombstone or invalidated."""
         record = self._records.get(key)
         return None if record is None else manifest_of(record)
 
     def put(self, key: bytes, manifest: Manifest) -> bytes:
-        """Put a manifest or a tombstone in the place of what is there; return its record."""
+        """Store a manifest or tombstone and return its record."""
         old = self._records.get(key)
         if old is not None:
             self._count(key, manifest_of(old), -1)
@@ -154,11 +152,11 @@ class Manifests:
         return record
 
     def has_room_for(self, key: bytes) -> bool:
-        """Whether a manifest may be put under a key."""
+        """Whether the table can store `key`."""
         return len(self._records) < MANIFESTS_MAX or self._records.get(key) is not None
 
     def raise_floor(self, namespace: int, generation: int) -> None:
-        """Make all blocks of a namespace that are older than a generation unreadable, at once."""
+        """Atomically make a namespace's blocks of earlier generations unreadable."""
         self.floors[namespace] = generation
         ages = self._usage.pop(namespace, {})
         young = {age: usage for age, usage in ages.items() if age >= generation}
@@ -166,14 +164,14 @@ class Manifests:
             self._usage[namespace] = young
 
     def has_dead(self, part: int, clock_ms: int) -> bool:
-        """Whether `sweep` would remove anything from one part."""
+        """Whether `sweep` would remove anything from a partition."""
         return any(
             self._is_dead(key, manifest_of(record), clock_ms)
             for key, record in self._records.unordered(part)
         )
 
     def sweep(self, part: int, clock_ms: int) -> int:
-        """Remove what nobody can read from one part; return how many went."""
+        """Remove a partition's invalidated blocks and expired tombstones; return the count."""
         dead = [
             key
             for key, record in self._records.part(part)
@@ -184,46 +182,37 @@ class Manifests:
         return len(dead)
 
     def items(self, part: int) -> Iterator[tuple[bytes, Manifest]]:
-        """Yield one part in the order of the keys, what cannot be read included."""
+        """Yield a partition in key order, including unreadable manifests."""
         for key, record in self._records.part(part):
             yield key, manifest_of(record)
 
     def readable(self, part: int) -> Iterator[Manifest]:
-        """Yield what can be read of one part."""
+        """Yield a partition's readable manifests."""
         return (found for key, found in self.items(part) if self._is_readable(key, found))
 
     def of_slots(self, part: int, slots: Container[bytes]) -> list[tuple[bytes, bytes]]:
-        """Return the keys and records of one part that are of some slots, in no order.
-
-        Args:
-            part: which.
-            slots: as records have them: two bytes, little-endian.
-        """
+        """Return a partition's unordered (key, record) pairs in `slots`, each 2 bytes LE."""
         return [row for row in self._records.unordered(part) if row[1][_SLOT] in slots]
 
     def part_size(self, part: int) -> int:
-        """Return how many entries one part has."""
+        """Return the number of entries in a partition."""
         return len(self._records.unordered(part))
 
     def remove(self, key: bytes) -> None:
-        """Remove what is kept under a key, if anything is."""
+        """Remove an entry if it exists."""
         old = self._records.get(key)
         if old is not None:
             self._count(key, manifest_of(old), -1)
             self._records.remove(key)
 
     def view(self, *, frozen: bool) -> MapView[bytes]:
-        """Return all manifests for `encoded`; `frozen` as they are now."""
+        """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._records.freeze() if frozen else self._records.live()
 
     def take(self, data: bytes) -> None:
-        """Add the manifests of one piece of a snapshot; the floors must be there before.
-
-        Raises:
-            MalformedError: the piece is not what `encoded` makes.
-        """
+        """Load a chunk from `encoded`, or raise `MalformedError`. Load the floors first."""
         if len(data) % _ITEM_BYTES:
-            raise MalformedError("a manifest is cut off")
+            raise MalformedError("truncated manifest")
         for start in range(0, len(data), _ITEM_BYTES):
             key = data[start : start + KEY_BYTES]
             record = data[start + KEY_BYTES : start + _ITEM_BYTES]
@@ -231,7 +220,7 @@ class Manifests:
             self._count(key, manifest_of(record), 1)
 
     def discarded(self) -> list[object]:
-        """Return the parts, for a table that is not used any more."""
+        """Return the partitions of a replaced table, to be freed incrementally."""
         return self._records.discarded()
 
     def _is_readable(self, key: bytes, manifest: Manifest) -> bool:
@@ -260,7 +249,7 @@ class Manifests:
 
 
 def encoded(view: MapView[bytes], chunk_bytes: int) -> Iterator[bytes]:
-    """Yield the bytes of each part of the manifests, in pieces that end with a manifest."""
+    """Yield the manifests as snapshot chunks, without splitting an entry."""
     step = max(chunk_bytes // _ITEM_BYTES, 1)
     for part in view.parts():
         for start in range(0, len(part), step):

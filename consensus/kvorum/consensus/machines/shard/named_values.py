@@ -1,8 +1,8 @@
-"""Named values: small mutable entries with versions, in the order of their names.
+"""The named value table: small versioned entries, ordered by name.
 
-A value up to `INLINE_BYTES_MAX` is kept here and travels through the log; of a larger one there is
-a reference to its payload, which was staged as a block's is. An entry with a time to live is
-unreadable from the moment that the log's clock passes its end; a sweep removes it.
+A value of up to `INLINE_BYTES_MAX` is stored inline and replicated through the log. A larger one is
+staged like a block's payload and stored as a reference. An entry is unreadable once log time
+reaches its expiry, and a later sweep removes it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Container, Iterator
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines.encoding import MalformedError
+from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
 from kvorum.consensus.machines.partitioned_map import MapView, PartitionedMap
 from kvorum.consensus.machines.shard.manifests import manifest_key
 from kvorum.core.checksum import crc32c
@@ -25,21 +25,14 @@ NAMED_PARTS: Final = 256
 NAMED_SIZE_MAX: Final = 64 << 20
 
 _RECORD: Final = struct.Struct("<QQQIHB")
-_SLOT: Final = slice(28, 30)  # of a record
+_SLOT: Final = slice(28, 30)  # within a record
 _LENGTHS: Final = struct.Struct("<HI")
 _REFERENCE: Final = struct.Struct("<16s32sQH")
 REFERENCE_BYTES: Final = _REFERENCE.size
 
 
 class Reference(NamedTuple):
-    """The payload of a value that is too large to be kept inline.
-
-    Attributes:
-        write_id: under which the payload was staged, 16 bytes.
-        digest: names the payload, 32 bytes.
-        size_bytes: its length.
-        zones: bit i is set if the i-th member of the shard, by zone, holds it.
-    """
+    """A reference to the payload of a large value. See `Manifest` for the fields."""
 
     write_id: bytes
     digest: bytes
@@ -47,32 +40,28 @@ class Reference(NamedTuple):
     zones: int
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the reference."""
         return _REFERENCE.pack(*self)
 
     @classmethod
     def decode(cls, data: bytes) -> Reference:
-        """Return a reference from its bytes.
-
-        Raises:
-            MalformedError: they are not as many as a reference has.
-        """
+        """Decode a reference, or raise `MalformedError`."""
         if len(data) != _REFERENCE.size:
-            raise MalformedError(f"a reference of {len(data)} bytes")
+            raise MalformedError(
+                f"invalid reference size: expected {_REFERENCE.size} bytes, got {len(data)}"
+            )
         return cls._make(_REFERENCE.unpack(data))
 
 
 class NamedValue(NamedTuple):
-    """One entry.
+    """One named value.
 
     Attributes:
-        version: revision of the shard's machine that wrote it.
-        expires_ms: when it ends by the log's clock; 0 for never.
-        changed_ms: the log's clock when it was written.
-        generation: of the namespace when it was written.
-        slot: the entry's slot.
-        is_reference: 1 if `data` is a `Reference`, 0 if it is the value.
-        data: the value, or the reference to it.
+        version: the shard revision that wrote it.
+        expires_ms: log time of its expiry; 0 for never.
+        changed_ms: log time of the write.
+        generation: the namespace's generation at the write.
+        is_reference: 1 if `data` is an encoded `Reference`, 0 if it is the value.
     """
 
     version: int
@@ -84,26 +73,26 @@ class NamedValue(NamedTuple):
     data: bytes
 
     def encode(self) -> bytes:
-        """Return its record."""
+        """Encode the value as a record."""
         return _RECORD.pack(*self[:6]) + self.data
 
     @property
     def reference(self) -> Reference | None:
-        """The payload that it refers to; None for a value that is kept inline."""
+        """The reference to its payload, or None if it is inline."""
         return Reference.decode(self.data) if self.is_reference else None
 
 
 NAMED_RECORD_BYTES: Final = _RECORD.size
-"""What a record has besides its data."""
+"""Size of a record without its data."""
 
 
 def named_of(record: bytes) -> NamedValue:
-    """Return the entry of a record."""
+    """Decode a record."""
     return NamedValue._make((*_RECORD.unpack_from(record), record[_RECORD.size :]))
 
 
 def named_key(namespace: int, name: str) -> bytes:
-    """Return what an entry is found under: its namespace's number, big-endian, and its name."""
+    """Return a value's table key: the big-endian namespace number, then the name."""
     return manifest_key(namespace, name.encode())
 
 
@@ -112,11 +101,7 @@ def _place(key: bytes) -> int:
 
 
 class NamedValues:
-    """The named values of a shard.
-
-    Attributes:
-        floors: the oldest readable generation of each namespace; that of the manifests.
-    """
+    """A shard's named values. `floors` is shared with `Manifests`."""
 
     def __init__(self, floors: dict[int, int]) -> None:
         self.floors = floors
@@ -129,11 +114,11 @@ class NamedValues:
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes of all records and their names."""
+        """Total size of all keys and records."""
         return self._bytes
 
     def find(self, key: bytes, clock_ms: int) -> NamedValue | None:
-        """Return the entry that is readable under a key, or None."""
+        """Return a readable value, or None."""
         record = self._records.get(key)
         if record is None:
             return None
@@ -141,12 +126,12 @@ class NamedValues:
         return found if self._is_readable(key, found, clock_ms) else None
 
     def remains(self, key: bytes) -> NamedValue | None:
-        """Return what is kept under a key, readable or not."""
+        """Return the stored value, even if it is expired or invalidated."""
         record = self._records.get(key)
         return None if record is None else named_of(record)
 
     def has_room_for(self, key: bytes, value: NamedValue) -> bool:
-        """Whether an entry may be put under a key."""
+        """Whether the table can store `value` under `key`."""
         old = self._records.get(key)
         grown = self._bytes + len(key) + _RECORD.size + len(value.data)
         if old is not None:
@@ -154,7 +139,7 @@ class NamedValues:
         return len(self._records) < NAMED_MAX and grown <= NAMED_BYTES_MAX
 
     def put(self, key: bytes, value: NamedValue) -> None:
-        """Put an entry in the place of what is there."""
+        """Store a value."""
         old = self._records.get(key)
         record = value.encode()
         if old is None:
@@ -165,7 +150,7 @@ class NamedValues:
         self._records.put(key, record)
 
     def remove(self, key: bytes) -> None:
-        """Remove an entry, which must be there."""
+        """Remove an entry if it exists."""
         record = self._records.get(key)
         if record is not None:
             del self._order[bisect_left(self._order, key)]
@@ -180,14 +165,14 @@ class NamedValues:
         clock_ms: int,
         answers: Callable[[int], bool] = lambda _: True,
     ) -> Iterator[tuple[bytes, NamedValue]]:
-        """Yield readable entries in the order of their keys.
+        """Yield readable entries in key order.
 
         Args:
-            prefix: what their keys begin with; the namespace's four bytes at least.
-            after: the last key of the page before; empty for the first page.
-            count: entries at most.
-            clock_ms: the log's clock.
-            answers: whether entries of a slot are read here; all are by default.
+            prefix: the key prefix, including the 4-byte namespace number.
+            after: the last key of the previous page; empty for the first page.
+            count: the maximum number of entries.
+            clock_ms: the current log time.
+            serves_reads: selects the slots to include; all by default.
         """
         at = max(bisect_left(self._order, prefix), bisect_right(self._order, after))
         while count and at < len(self._order) and self._order[at].startswith(prefix):
@@ -198,7 +183,7 @@ class NamedValues:
             at += 1
 
     def sweep(self, part: int, clock_ms: int) -> list[tuple[bytes, NamedValue]]:
-        """Remove what nobody can read from one part; return what went, by key."""
+        """Remove a partition's unreadable entries and return them."""
         found = ((key, named_of(record)) for key, record in self._records.part(part))
         dead = [one for one in found if not self._is_readable(*one, clock_ms)]
         for key, _ in dead:
@@ -206,40 +191,36 @@ class NamedValues:
         return dead
 
     def of_slots(self, part: int, slots: Container[bytes]) -> list[tuple[bytes, bytes]]:
-        """Return the keys and records of one part of some slots; see `Manifests.of_slots`."""
+        """See `Manifests.of_slots`."""
         return [row for row in self._records.unordered(part) if row[1][_SLOT] in slots]
 
     def part_size(self, part: int) -> int:
-        """Return how many entries one part has."""
+        """Return the number of entries in a partition."""
         return len(self._records.unordered(part))
 
     def view(self, *, frozen: bool) -> MapView[bytes]:
-        """Return all entries for `encoded`; `frozen` as they are now."""
+        """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._records.freeze() if frozen else self._records.live()
 
     def take(self, data: bytes) -> None:
-        """Add the entries of one piece of a snapshot.
-
-        Raises:
-            MalformedError: the piece is not what `encoded` makes.
-        """
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         at = 0
         while at < len(data):
             if at + _LENGTHS.size > len(data):
-                raise MalformedError("a named value is cut off")
+                raise MalformedError("truncated named value")
             key_bytes, record_bytes = _LENGTHS.unpack_from(data, at)
             middle = at + _LENGTHS.size + key_bytes
             key, record = data[at + _LENGTHS.size : middle], data[middle : middle + record_bytes]
             if len(record) != record_bytes or record_bytes < _RECORD.size or len(key) <= 4:
-                raise MalformedError("a named value is cut off")
+                raise MalformedError("truncated named value")
             self._records.put(key, record)
             self._order.append(key)
             self._bytes += len(key) + len(record)
             at = middle + record_bytes
-        self._order.sort()  # quick: it was sorted but for these few
+        self._order.sort()  # fast, because it is nearly sorted
 
     def discarded(self) -> list[object]:
-        """Return the parts, for a table that is not used any more."""
+        """Return the partitions of a replaced table, to be freed incrementally."""
         return [*self._records.discarded(), self._order]
 
     def _is_readable(self, key: bytes, value: NamedValue, clock_ms: int) -> bool:
@@ -250,13 +231,7 @@ class NamedValues:
 
 
 def encoded(view: MapView[bytes], chunk_bytes: int) -> Iterator[bytes]:
-    """Yield the bytes of each part of the named values, in pieces that end with an entry."""
+    """Yield the named values as snapshot chunks, without splitting an entry."""
     for part in view.parts():
-        out = bytearray()
-        for key, record in part:
-            if out and len(out) + len(key) + len(record) + _LENGTHS.size > chunk_bytes:
-                yield bytes(out)
-                out.clear()
-            out += _LENGTHS.pack(len(key), len(record)) + key + record
-        if out:
-            yield bytes(out)
+        rows = (_LENGTHS.pack(len(key), len(record)) + key + record for key, record in part)
+        yield from pack_chunks(rows, chunk_bytes)

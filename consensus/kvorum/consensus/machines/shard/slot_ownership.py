@@ -1,25 +1,20 @@
-"""Territory: which slots a shard owns, and what it does with those that come or go.
+"""The slots that a shard owns, and the per-slot state machine for migrations.
 
-A map of a later epoch says what a shard owns (`own`), but for slots that are on their way: these
-change hands by turns (`turn`), so that their new owner takes no write before the former one has
-given them up.
+Ownership follows the cluster map (`own`), except for migrating slots. Those change owner through
+transitions, so that the target accepts no write before the source has released them:
 
-Passages: how far each slot is on its way from one shard to another, as one of them sees it.
+    source:  STABLE ─FREEZE─▶ FROZEN ─RELEASE─▶ RELEASED ─(discarded)─▶ STABLE
+          STABLE ◀─UNFREEZE─ FROZEN
+    target:  STABLE ─IMPORT─▶ IMPORTING ─SERVE_READS─▶ READABLE ─ACTIVATE─▶ STABLE, owned
+          IMPORTING ─RELEASE─▶ RELEASED ─(discarded)─▶ STABLE
 
-    source:  CALM ──HOLD──▶ HELD ──LEAVE──▶ LEFT ──(all of it is discarded)──▶ CALM
-              ▲──────FREE────┘
-    target:  CALM ──ADMIT─▶ COMING ──SHOW──▶ SHOWN ──OPEN──▶ CALM, and it owns the slot
-              ▲─(all of it is discarded)── LEFT ◀──LEAVE──┘
+Transitions are idempotent. Every transition, import and discard carries a *fence*, and is rejected
+if the shard has seen a greater one for the slot. A finished migration's state is kept for its
+fence.
 
-Every turn may be taken again. Each carries a *fence*, as does all that is imported or discarded,
-and a shard that has seen a greater one for a slot refuses it: nothing takes effect after what was
-ordered later. That is why a passage stays when it is over.
-
-Gains: since when a shard owns the slots that it has not always owned.
-
-A write names the epoch at which it began. If its slot came to the shard later than that, the shard
-has not seen all that happened to the slot since, nor kept what the write staged: it is refused. All
-other writes go on, however often the map changes meanwhile.
+A write carries the epoch at which it started. If the shard gained the slot after that epoch, it has
+neither the slot's history nor the staged payload, so it rejects the write. Other writes are
+unaffected by map changes.
 """
 
 from __future__ import annotations
@@ -31,16 +26,16 @@ from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines.command import Outcome
-from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 from kvorum.consensus.machines.shard.commands import Ownership, slot_bits
 from kvorum.consensus.machines.snapshot import PIECE_BYTES
 from kvorum.core import limits
 from kvorum.placement.moves import BATCH_SLOTS_MAX, Fence
 
 NOWHERE: Final = 2**32 - 1
-"""In place of a shard's number: the slot did not come from another one."""
+"""Origin of a slot that was not imported from another shard."""
 NUMBER_MAX: Final = 2**62
-"""The greatest revision, epoch or time that a command may name."""
+"""The highest revision, epoch or time that a command may contain."""
 _SIGNED: Final = struct.Struct("<q")
 _ROW: Final = struct.Struct("<HBQQIq")
 
@@ -50,43 +45,44 @@ _NOTHING_OWNED: Final = Ownership(0, 1, 1, bytes(2_048))
 
 
 class MigrationStage(enum.IntEnum):
-    """How far a slot's passage is; numbers are part of snapshots."""
+    """A slot's migration stage on one shard. The values are part of the snapshot format."""
 
-    CALM = 0
-    """It is not on its way: its owner reads and writes it."""
-    HELD = 1
-    """Its owner answers reads, and writes wait."""
-    LEFT = 2
-    """Nobody reads or writes what is here of it, until it is discarded."""
-    COMING = 3
-    """Its next owner is brought its entries; whoever asks waits."""
-    SHOWN = 4
-    """Its next owner answers reads; writes wait until the former one has left it."""
+    STABLE = 0
+    """Not migrating. The owner serves reads and writes."""
+    FROZEN = 1
+    """The source serves reads, and writes wait."""
+    RELEASED = 2
+    """The local entries are neither read nor written, and await a discard."""
+    IMPORTING = 3
+    """The target is receiving entries, and requests wait."""
+    READABLE = 4
+    """The target serves reads. Writes wait until the source has released the slot."""
 
 
-WAITING: Final = frozenset({MigrationStage.HELD, MigrationStage.COMING, MigrationStage.SHOWN})
-"""Stages at which writes wait; at others they are taken, or sent elsewhere."""
+WAITING: Final = frozenset(
+    {MigrationStage.FROZEN, MigrationStage.IMPORTING, MigrationStage.READABLE}
+)
+"""Stages in which writes wait. In others they are accepted or redirected."""
 
 
 class Transition(enum.IntEnum):
-    """What brings a passage on; numbers are never given to another meaning."""
+    """A change of migration stage. The values are part of the log format and never reused."""
 
-    HOLD = 1
-    FREE = 2
-    LEAVE = 3
-    ADMIT = 4
-    SHOW = 5
-    OPEN = 6
+    FREEZE = 1
+    UNFREEZE = 2
+    RELEASE = 3
+    IMPORT = 4
+    SERVE_READS = 5
+    ACTIVATE = 6
 
 
 class SlotMigration(NamedTuple):
-    """One slot's passage; the latest one if it is over.
+    """The state of a slot's current or last migration.
 
     Attributes:
-        stage: how far it is.
-        fence: the greatest that was seen.
-        origin: the shard that the slot came from, or `NOWHERE`. Payloads may still be there.
-        shift_ms: what makes times of that shard's log times of this one's, if it is added.
+        fence: the greatest fence seen.
+        origin: the source shard, which may still hold payloads, or `NOWHERE`.
+        shift_ms: the offset that converts the source's log time to this shard's.
     """
 
     stage: MigrationStage
@@ -96,17 +92,13 @@ class SlotMigration(NamedTuple):
 
 
 class TransitionSlots(NamedTuple):
-    """The body of a `TURN_SLOTS`. What its turn does not need is 0.
+    """The body of a `TURN_SLOTS`. Fields that the transition does not use are 0.
 
     Attributes:
-        fence: see `kvorum.placement.moves.Fence`.
-        slots: which, in ascending order.
-        turn: what happens to them.
-        epoch: to give a slot up, or own it: of a map that has the slots at their new owner.
-        origin: to admit slots: the shard that they come from.
-        shift_ms: to admit slots: see `SlotMigration`.
-        revision: to show slots: the revision of their former owner when writes waited already.
-        clock_ms: to show slots: its log's clock at that time.
+        slots: in ascending order.
+        epoch: for RELEASE and ACTIVATE, a map epoch at which the target owns the slots.
+        origin, shift_ms: for IMPORT; see `SlotMigration`.
+        revision, clock_ms: for SERVE_READS, the source's revision and log time once frozen.
     """
 
     fence: Fence
@@ -119,18 +111,14 @@ class TransitionSlots(NamedTuple):
     clock_ms: int = 0
 
     def encode(self) -> bytes:
-        """Return its bytes."""
+        """Encode the body."""
         writer = write_fenced(Writer(), self.fence, self.slots).u8(self.turn).u64(self.epoch)
         writer.u32(self.origin).raw(_SIGNED.pack(self.shift_ms))
         return writer.u64(self.revision).u64(self.clock_ms).finish()
 
     @classmethod
     def decode(cls, body: bytes) -> TransitionSlots:
-        """Return it from its bytes.
-
-        Raises:
-            MalformedError: they are none.
-        """
+        """Decode the body, or raise `MalformedError`."""
         reader = Reader(body)
         fence, slots = read_fenced(reader)
         turn, epoch, origin = _turn(reader.u8()), reader.u64(), reader.u32()
@@ -138,97 +126,88 @@ class TransitionSlots(NamedTuple):
         revision, clock_ms = reader.u64(), reader.u64()
         reader.end()
         if max(epoch, revision, clock_ms, abs(shift_ms)) > NUMBER_MAX:
-            raise MalformedError("an epoch, a revision or a time is out of range")
+            raise MalformedError("an epoch, revision or time is out of range")
         return cls(fence, slots, turn, epoch, origin, shift_ms, revision, clock_ms)
 
 
 class SlotMigrations:
-    """The passages of all slots that ever began one."""
+    """Migration state of every slot that has ever migrated from or to this shard."""
 
     def __init__(self) -> None:
         self._passages: dict[int, SlotMigration] = {}
 
     def stage(self, slot: int) -> MigrationStage:
-        """Return how far a slot's passage is."""
+        """Return a slot's migration stage."""
         passage = self._passages.get(slot)
-        return MigrationStage.CALM if passage is None else passage.stage
+        return MigrationStage.STABLE if passage is None else passage.stage
 
     def find(self, slot: int) -> SlotMigration | None:
-        """Return a slot's passage; None if it never had one."""
+        """Return a slot's migration state, or None if it never migrated."""
         return self._passages.get(slot)
 
     def under_way(self) -> Iterator[int]:
-        """Yield the slots that are on their way."""
-        calm = MigrationStage.CALM  # looking a member up takes longer than all the rest
+        """Yield the slots that are migrating."""
+        calm = MigrationStage.STABLE  # hoisted: the enum lookup would dominate the loop
         return (slot for slot, one in self._passages.items() if one.stage is not calm)
 
     def is_overtaken(self, fence: Fence, slots: Iterable[int]) -> bool:
-        """Whether something with a greater fence was seen for one of the slots."""
+        """Whether any of the slots has seen a greater fence."""
         known = set(map(self._passages.get, slots))
         return any(passage is not None and passage.fence > fence for passage in known)
 
     def are_at(self, slots: Iterable[int], *stages: MigrationStage) -> bool:
-        """Whether all slots are at one of some stages."""
+        """Whether every slot is in one of `stages`."""
         known = set(map(self._passages.get, slots))
-        return all((MigrationStage.CALM if one is None else one.stage) in stages for one in known)
+        return all((MigrationStage.STABLE if one is None else one.stage) in stages for one in known)
 
     def begin(self, slots: Iterable[int], passage: SlotMigration) -> None:
-        """Let slots begin a passage, all the same one."""
+        """Set the same migration state for all `slots`."""
         self._passages.update(dict.fromkeys(slots, passage))
 
     def advance(
         self, slots: Iterable[int], fence: Fence, stage: MigrationStage | None = None
     ) -> None:
-        """Take note of a fence, and of the stage that slots come to, if they do."""
-        calm = SlotMigration(MigrationStage.CALM, fence)
+        """Record a fence and, if given, a new stage."""
+        calm = SlotMigration(MigrationStage.STABLE, fence)
         for old, alike in groupby(slots, lambda slot: self._passages.get(slot, calm)):
             self.begin(
                 alike, old._replace(fence=fence, stage=old.stage if stage is None else stage)
             )
 
     def encoded(self) -> list[bytes]:
-        """Return it as the pieces of a section of a snapshot."""
+        """Return the state as snapshot chunks."""
         rows = [
             _ROW.pack(slot, one.stage, *one.fence, one.origin, one.shift_ms)
             for slot, one in sorted(self._passages.items())
         ]
-        step = PIECE_BYTES // _ROW.size
-        return [b"".join(rows[start : start + step]) for start in range(0, len(rows), step)]
+        return list(pack_chunks(rows, PIECE_BYTES))
 
     def take(self, data: bytes) -> None:
-        """Take a piece of such a section.
-
-        Raises:
-            MalformedError: it is none.
-        """
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         if len(data) % _ROW.size:
-            raise MalformedError("a passage is cut off")
+            raise MalformedError("truncated slot migration")
         for slot, stage, token, serial, origin, shift_ms in _ROW.iter_unpack(data):
             if slot >= limits.SLOTS or stage > max(MigrationStage):
-                raise MalformedError(f"the slot {slot} is at the stage {stage}")
+                raise MalformedError(f"invalid slot {slot} or stage {stage}")
             self._passages[slot] = SlotMigration(
                 MigrationStage(stage), Fence(token, serial), origin, shift_ms
             )
 
 
 def write_fenced(writer: Writer, fence: Fence, slots: Sequence[int]) -> Writer:
-    """Write what every command about slots on their way begins with."""
+    """Write the fence and slots that start every migration command."""
     writer.u64(fence.token).u64(fence.serial).u16(len(slots))
     return writer.raw(struct.pack(f"<{len(slots)}H", *slots))
 
 
 def read_fenced(reader: Reader) -> tuple[Fence, tuple[int, ...]]:
-    """Read what such a command begins with: its fence, and which slots it is about.
-
-    Raises:
-        MalformedError: it does not begin so.
-    """
+    """Read the fence and slots of a migration command, or raise `MalformedError`."""
     fence, count = Fence(reader.u64(), reader.u64()), reader.u16()
     if not 1 <= count <= BATCH_SLOTS_MAX:
-        raise MalformedError(f"{count} slots")
+        raise MalformedError(f"invalid slot count {count}")
     slots = struct.unpack(f"<{count}H", reader.raw(2 * count))
     if slots[-1] >= limits.SLOTS or any(slot >= after for slot, after in pairwise(slots)):
-        raise MalformedError("the slots are out of order, or there are none such")
+        raise MalformedError("the slots are unsorted or out of range")
     return fence, slots
 
 
@@ -236,17 +215,17 @@ def _turn(number: int) -> Transition:
     try:
         return Transition(number)
     except ValueError as error:
-        raise MalformedError(f"the turn {number} is unknown") from error
+        raise MalformedError(f"unknown transition {number}") from error
 
 
 class OwnershipEpochs:
-    """Epochs by slot; none for the slots that the shard was born with."""
+    """The epoch at which each slot was gained; absent for the shard's initial slots."""
 
     def __init__(self) -> None:
         self._since: dict[int, int] = {}
 
     def note(self, before: Ownership, after: Ownership) -> None:
-        """Take note of what a shard owns from now on."""
+        """Record a change of ownership."""
         if not before.epoch:
             return
         changed = int.from_bytes(before.slots, "little") ^ int.from_bytes(after.slots, "little")
@@ -259,35 +238,30 @@ class OwnershipEpochs:
                 self._since.pop(slot, None)
 
     def came_after(self, slot: int, epoch: int) -> bool:
-        """Whether the shard got a slot that it owns later than at `epoch`."""
+        """Whether the shard gained an owned slot after `epoch`."""
         return self._since.get(slot, 0) > epoch
 
     def encoded(self) -> list[bytes]:
-        """Return it as the pieces of a section of a snapshot."""
+        """Return the state as snapshot chunks."""
         rows = [_EPOCH_ROW.pack(slot, epoch) for slot, epoch in sorted(self._since.items())]
-        step = PIECE_BYTES // _EPOCH_ROW.size
-        return [b"".join(rows[start : start + step]) for start in range(0, len(rows), step)]
+        return list(pack_chunks(rows, PIECE_BYTES))
 
     def take(self, data: bytes) -> None:
-        """Take a piece of such a section.
-
-        Raises:
-            MalformedError: it is none.
-        """
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         if len(data) % _EPOCH_ROW.size:
-            raise MalformedError("a slot's epoch is cut off")
+            raise MalformedError("truncated slot epoch")
         self._since.update(_EPOCH_ROW.iter_unpack(data))
         if any(slot >= limits.SLOTS for slot in self._since):
-            raise MalformedError("there is no such slot")
+            raise MalformedError("a slot is out of range")
 
 
 class SlotOwnership:
-    """See the module.
+    """Decides which slots a shard serves.
 
     Attributes:
-        ownership: which slots the shard owns, at which epoch.
-        gains: since when it owns those that no move brought.
-        passages: slots that come or go, or did.
+        ownership: the owned slots and their epoch.
+        epochs: when slots were gained by a map change rather than a migration.
+        migrations: the state of migrating and migrated slots.
     """
 
     def __init__(self) -> None:
@@ -296,15 +270,15 @@ class SlotOwnership:
         self.passages = SlotMigrations()
 
     def answers(self, slot: int) -> bool:
-        """Whether the shard answers reads of a slot."""
-        return self.ownership.owns(slot) or self.passages.stage(slot) is MigrationStage.SHOWN
+        """Whether the shard serves reads of a slot."""
+        return self.ownership.owns(slot) or self.passages.stage(slot) is MigrationStage.READABLE
 
     def is_awaited(self, slot: int) -> bool:
-        """Whether writes of a slot have to wait, for a moment."""
+        """Whether writes to a slot must wait for its migration."""
         return self.passages.stage(slot) in WAITING
 
     def refusal(self, slot: int, epoch: int) -> Outcome:
-        """Return whether a write that names an epoch may be taken, or why not."""
+        """Return OK if a write that started at `epoch` may be applied, else the reason."""
         if self.is_awaited(slot):
             return Outcome.HELD
         if not self.ownership.owns(slot):
@@ -312,7 +286,7 @@ class SlotOwnership:
         return Outcome.STALE_EPOCH if self.gains.came_after(slot, epoch) else Outcome.OK
 
     def own(self, told: Ownership) -> Outcome:
-        """Go by what a map says, but for slots that are on their way."""
+        """Adopt the ownership from a cluster map, except for migrating slots."""
         if told == self.ownership:
             return Outcome.OK
         if told.epoch <= self.ownership.epoch:
@@ -324,7 +298,7 @@ class SlotOwnership:
         return Outcome.OK
 
     def is_switching_to(self, told: Ownership) -> bool:
-        """Whether a map has news for this shard, and turns are about to bring all of it."""
+        """Whether `assigned` differs from the current ownership, and only in migrating slots."""
         unlike = self._unlike(told)
         return bool(unlike) and not unlike & ~self._under_way()
 
@@ -335,10 +309,7 @@ class SlotOwnership:
         return int.from_bytes(slot_bits(set(self.passages.under_way())), "little")
 
     def turn(self, asked: TransitionSlots) -> Outcome:
-        """Bring the passages of some slots on, of all or of none.
-
-        A turn that was taken before is taken again, and changes nothing.
-        """
+        """Apply a transition to all of its slots or to none. Repeating one changes nothing."""
         fence, slots, turn = asked[:3]
         if self.passages.is_overtaken(fence, slots):
             return Outcome.STALE_TOKEN
@@ -348,56 +319,61 @@ class SlotOwnership:
         outcome, stage = self._owned(asked) if owned else self._foreign(asked)
         if outcome is not Outcome.OK:
             return outcome
-        if turn is Transition.ADMIT:
+        if turn is Transition.IMPORT:
             self.passages.begin(
-                slots, SlotMigration(MigrationStage.COMING, fence, asked.origin, asked.shift_ms)
+                slots, SlotMigration(MigrationStage.IMPORTING, fence, asked.origin, asked.shift_ms)
             )
         else:
             self.passages.advance(slots, fence, stage)
         return outcome
 
     def _owned(self, asked: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
-        """Return what a turn comes to if the shard owns the slots, and the stage after it."""
+        """Return the outcome and next stage of a transition on owned slots."""
         match asked.turn:
-            case Transition.HOLD:
-                return Outcome.OK, MigrationStage.HELD
-            case Transition.FREE:
-                return Outcome.OK, MigrationStage.CALM
-            case Transition.LEAVE if asked.epoch:
+            case Transition.FREEZE:
+                return Outcome.OK, MigrationStage.FROZEN
+            case Transition.UNFREEZE:
+                return Outcome.OK, MigrationStage.STABLE
+            case Transition.RELEASE if asked.epoch:
                 self._change(asked, owns=False)
-                return Outcome.OK, MigrationStage.LEFT
-            case Transition.SHOW | Transition.OPEN:
+                return Outcome.OK, MigrationStage.RELEASED
+            case Transition.SERVE_READS | Transition.ACTIVATE:
                 return Outcome.OK, None
             case _:
                 return Outcome.FORBIDDEN, None
 
     def _foreign(self, asked: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
-        """Return the same if it doesn't own them."""
+        """Return the outcome and next stage of a transition on slots that are not owned."""
         at = self.passages.are_at
         match asked.turn:
-            case Transition.HOLD | Transition.FREE:
+            case Transition.FREEZE | Transition.UNFREEZE:
                 return Outcome.NOT_OWNER, None
-            case Transition.LEAVE if at(
-                asked.slots, MigrationStage.CALM, MigrationStage.COMING, MigrationStage.LEFT
+            case Transition.RELEASE if at(
+                asked.slots,
+                MigrationStage.STABLE,
+                MigrationStage.IMPORTING,
+                MigrationStage.RELEASED,
             ):
-                return Outcome.OK, MigrationStage.LEFT
-            case Transition.ADMIT if at(asked.slots, MigrationStage.CALM):
-                return Outcome.OK, MigrationStage.COMING
-            case Transition.SHOW if at(asked.slots, MigrationStage.COMING, MigrationStage.SHOWN):
-                return Outcome.OK, MigrationStage.SHOWN
-            case Transition.OPEN if asked.epoch and at(asked.slots, MigrationStage.SHOWN):
+                return Outcome.OK, MigrationStage.RELEASED
+            case Transition.IMPORT if at(asked.slots, MigrationStage.STABLE):
+                return Outcome.OK, MigrationStage.IMPORTING
+            case Transition.SERVE_READS if at(
+                asked.slots, MigrationStage.IMPORTING, MigrationStage.READABLE
+            ):
+                return Outcome.OK, MigrationStage.READABLE
+            case Transition.ACTIVATE if asked.epoch and at(asked.slots, MigrationStage.READABLE):
                 self._change(asked, owns=True)
-                return Outcome.OK, MigrationStage.CALM
+                return Outcome.OK, MigrationStage.STABLE
             case _:
                 return Outcome.FORBIDDEN, None
 
     def _change(self, asked: TransitionSlots, *, owns: bool) -> None:
-        """Own slots from now on, or no more, whatever maps before that epoch say."""
+        """Gain or release slots, overriding any map before the command's epoch."""
         before, changed = self.ownership, int.from_bytes(slot_bits(set(asked.slots)), "little")
         slots = int.from_bytes(before.slots, "little")
         slots = slots | changed if owns else slots & ~changed
         self.ownership = before._replace(
-            # The map of that epoch may have more to say, and is still to be heard.
+            # One less, so that the map of that epoch, which may have other changes, still applies.
             epoch=max(before.epoch, asked.epoch - 1),
             slots=slots.to_bytes(len(before.slots), "little"),
         )

@@ -61,7 +61,7 @@ def test_entries_come_with_versions_and_what_is_left_of_their_time() -> None:
     source.delete(DeleteItem(NAMESPACE, key_of(2), 5))
     source.put("mortal", b"value", ttl_ms=400)
     source.put_reference("large", 9)
-    assert turn(target, Transition.ADMIT, 1, origin=3, shift_ms=1_000 - 50_000) is Outcome.OK
+    assert turn(target, Transition.IMPORT, 1, origin=3, shift_ms=1_000 - 50_000) is Outcome.OK
     bring_all(source, target)
     found = target.machine.block(NAMESPACE, key_of(1))
     assert found is not None
@@ -77,7 +77,7 @@ def test_entries_come_with_versions_and_what_is_left_of_their_time() -> None:
     assert large.reference.zones == 0
     # It was seen to have ended: it is gone here, too, though nobody ticked.
     assert (
-        turn(target, Transition.SHOW, 1, revision=source.machine.revision, clock_ms=50_400)
+        turn(target, Transition.SERVE_READS, 1, revision=source.machine.revision, clock_ms=50_400)
         is Outcome.OK
     )
     assert target.value("mortal") is None
@@ -89,7 +89,7 @@ def test_what_changed_is_brought_and_what_went_goes() -> None:
     source.commit(block(1, write=7))
     source.put("a", b"1")
     source.put("b", b"1")
-    turn(target, Transition.ADMIT, 1)
+    turn(target, Transition.IMPORT, 1)
     bring_all(source, target)
     known = source.machine.revision
     source.commit(block(1, write=8, condition=Condition.OVERWRITE))
@@ -116,7 +116,7 @@ def test_late_and_misplaced_entries_are_refused() -> None:
     (page,) = pack_pages(NAMED, changes[NAMED])
     early = Import(Fence(1, 1), SLOTS, page).encode()
     assert target.run(Kind.IMPORT, early).outcome is Outcome.FORBIDDEN  # nobody admitted them
-    turn(target, Transition.ADMIT, 2)
+    turn(target, Transition.IMPORT, 2)
     assert target.run(Kind.IMPORT, early).outcome is Outcome.STALE_TOKEN
     other = Import(Fence(1, 2), (6,), page).encode()
     assert target.run(Kind.IMPORT, other).outcome is Outcome.MALFORMED
@@ -131,11 +131,11 @@ def test_everything_of_some_slots_is_discarded_a_few_thousand_entries_at_a_time(
     shard.put("a", b"1")
     body = Discard(Fence(1, 1), SLOTS).encode()
     assert shard.run(Kind.DISCARD, body).outcome is Outcome.FORBIDDEN  # they are in use
-    assert turn(shard, Transition.LEAVE, 2, epoch=5) is Outcome.OK
+    assert turn(shard, Transition.RELEASE, 2, epoch=5) is Outcome.OK
     told = shard.machine.revision
     assert discard(shard, 2) >= 2
     manifests = shard.machine.manifests
     assert {one.slot for part in range(PARTS) for one in manifests.readable(part)} == {7}
     assert manifests.usage(NAMESPACE).blocks == len(manifests)
     assert shard.machine.feed.since(told, 9) == []  # who watches hears of no deletion
-    assert turn(shard, Transition.ADMIT, 3) is Outcome.OK  # they may come back
+    assert turn(shard, Transition.IMPORT, 3) is Outcome.OK  # they may come back

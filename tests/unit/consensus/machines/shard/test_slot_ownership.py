@@ -45,12 +45,12 @@ def site(*, owns: bool) -> Site:
 @pytest.mark.parametrize("owns", [True, False])
 def test_a_turn_that_does_not_fit_is_refused(owns: bool) -> None:
     outcomes = {
-        Transition.HOLD: Outcome.OK if owns else Outcome.NOT_OWNER,
-        Transition.FREE: Outcome.OK if owns else Outcome.NOT_OWNER,
-        Transition.LEAVE: Outcome.FORBIDDEN if owns else Outcome.OK,  # an owner needs an epoch
-        Transition.ADMIT: Outcome.FORBIDDEN if owns else Outcome.OK,
-        Transition.SHOW: Outcome.OK if owns else Outcome.FORBIDDEN,
-        Transition.OPEN: Outcome.OK if owns else Outcome.FORBIDDEN,
+        Transition.FREEZE: Outcome.OK if owns else Outcome.NOT_OWNER,
+        Transition.UNFREEZE: Outcome.OK if owns else Outcome.NOT_OWNER,
+        Transition.RELEASE: Outcome.FORBIDDEN if owns else Outcome.OK,  # an owner needs an epoch
+        Transition.IMPORT: Outcome.FORBIDDEN if owns else Outcome.OK,
+        Transition.SERVE_READS: Outcome.OK if owns else Outcome.FORBIDDEN,
+        Transition.ACTIVATE: Outcome.OK if owns else Outcome.FORBIDDEN,
     }
     for turn, outcome in outcomes.items():
         shard = site(owns=owns)
@@ -61,17 +61,17 @@ def test_a_turn_that_does_not_fit_is_refused(owns: bool) -> None:
 
 def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
     source, target = site(owns=True), site(owns=False)
-    assert source.turn(Transition.HOLD) is Outcome.OK
+    assert source.turn(Transition.FREEZE) is Outcome.OK
     assert source.write() is Outcome.HELD
     assert source.machine.territory.answers(SLOT)
     assert source.commit(block(2, slot=7))[0].outcome is Outcome.OK  # others go on
-    assert target.turn(Transition.ADMIT, origin=0) is Outcome.OK
+    assert target.turn(Transition.IMPORT, origin=0) is Outcome.OK
     assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, False)
-    assert target.turn(Transition.SHOW, revision=1_000) is Outcome.OK
+    assert target.turn(Transition.SERVE_READS, revision=1_000) is Outcome.OK
     assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, True)
-    assert source.turn(Transition.LEAVE, epoch=5) is Outcome.OK
+    assert source.turn(Transition.RELEASE, epoch=5) is Outcome.OK
     assert (source.write(), source.machine.territory.answers(SLOT)) == (Outcome.NOT_OWNER, False)
-    assert target.turn(Transition.OPEN, epoch=5) is Outcome.OK
+    assert target.turn(Transition.ACTIVATE, epoch=5) is Outcome.OK
     assert target.write() is Outcome.OK
     assert target.machine.revision > 1_000
 
@@ -79,17 +79,17 @@ def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
 def test_maps_do_not_move_a_slot_that_is_on_its_way_nor_undo_what_turns_did() -> None:
     source, target = site(owns=True), site(owns=False)
     moved = slot_bits({7})
-    source.turn(Transition.HOLD)
-    target.turn(Transition.ADMIT)
+    source.turn(Transition.FREEZE)
+    target.turn(Transition.IMPORT)
     source.own(epoch=5, slots=moved)
     target.own(epoch=5, slots=slot_bits({SLOT, FAR, 7}))
     assert source.machine.ownership.owns(SLOT)
     assert not target.machine.ownership.owns(SLOT)
     late = site(owns=True), site(owns=False)
-    late[0].turn(Transition.LEAVE, epoch=5)
-    late[1].turn(Transition.ADMIT)
-    late[1].turn(Transition.SHOW)
-    late[1].turn(Transition.OPEN, epoch=5)
+    late[0].turn(Transition.RELEASE, epoch=5)
+    late[1].turn(Transition.IMPORT)
+    late[1].turn(Transition.SERVE_READS)
+    late[1].turn(Transition.ACTIVATE, epoch=5)
     late[0].own(epoch=4, slots=slot_bits({SLOT, FAR, 7}))  # of before
     late[1].own(epoch=4, slots=moved)
     assert [one.machine.ownership.owns(SLOT) for one in late] == [False, True]
@@ -100,14 +100,14 @@ def test_maps_do_not_move_a_slot_that_is_on_its_way_nor_undo_what_turns_did() ->
 
 def test_what_was_overtaken_is_refused() -> None:
     shard = site(owns=True)
-    assert shard.turn(Transition.FREE, serial=3) is Outcome.OK
-    assert shard.turn(Transition.HOLD, serial=2) is Outcome.STALE_TOKEN
+    assert shard.turn(Transition.UNFREEZE, serial=3) is Outcome.OK
+    assert shard.turn(Transition.FREEZE, serial=2) is Outcome.STALE_TOKEN
     assert shard.write() is Outcome.OK
-    assert shard.turn(Transition.HOLD, serial=3) is Outcome.OK
+    assert shard.turn(Transition.FREEZE, serial=3) is Outcome.OK
     restart = Site(restored(shard.machine))
-    assert (restart.turn(Transition.FREE, serial=2), restart.stage) == (
+    assert (restart.turn(Transition.UNFREEZE, serial=2), restart.stage) == (
         Outcome.STALE_TOKEN,
-        MigrationStage.HELD,
+        MigrationStage.FROZEN,
     )
 
 
@@ -120,8 +120,8 @@ def test_a_write_that_is_tried_again_after_its_slot_left_takes_effect_once() -> 
     body = encode_commit(9, [block(slot=SLOT, condition=0)])
     first = shard.apply(write.command(Kind.COMMIT, body))
     version = shard.machine.revision
-    shard.turn(Transition.HOLD)
-    shard.turn(Transition.LEAVE, epoch=5)
+    shard.turn(Transition.FREEZE)
+    shard.turn(Transition.RELEASE, epoch=5)
     assert shard.apply(write.command(Kind.COMMIT, body)) == first
     refused = shard.apply(late.command(Kind.COMMIT, body))
     assert refused.body[0] == Outcome.NOT_OWNER
@@ -131,7 +131,7 @@ def test_a_write_that_is_tried_again_after_its_slot_left_takes_effect_once() -> 
 
 
 def test_a_group_that_does_not_know_its_zones_admits_nothing() -> None:
-    assert Site(ShardMachine()).turn(Transition.ADMIT) is Outcome.FORBIDDEN
+    assert Site(ShardMachine()).turn(Transition.IMPORT) is Outcome.FORBIDDEN
 
 
 def test_ownership_is_kept_as_it_was_told() -> None:
@@ -144,8 +144,8 @@ def test_a_map_waits_for_turns_and_for_nothing_else() -> None:
     territory.own(Ownership(1, 2, 3, slot_bits({1, 2})))
     switched = Ownership(2, 2, 3, slot_bits({1}))
     assert not territory.is_switching_to(switched)
-    territory.turn(TransitionSlots(Fence(1, 1), (2,), Transition.HOLD))
+    territory.turn(TransitionSlots(Fence(1, 1), (2,), Transition.FREEZE))
     assert territory.is_switching_to(switched)
     assert not territory.is_switching_to(switched._replace(slots=slot_bits({1, 3})))
-    territory.turn(TransitionSlots(Fence(1, 2), (2,), Transition.LEAVE, epoch=2))
+    territory.turn(TransitionSlots(Fence(1, 2), (2,), Transition.RELEASE, epoch=2))
     assert not territory.is_switching_to(switched)
