@@ -46,7 +46,7 @@ STRONG_BLOCKS: Final = 96
 """Enough for two in nearly every batch."""
 _SMALL_BYTES: Final = 1 << 10
 _JUDGED: Final = ("read", "store", "strong read", "strong store")
-_WAITED: Final = re.compile(r"writes waited: batch=\d+ ms=(\d+)")
+_WAITED: Final = re.compile(r"strong writes resumed: batch=\d+ ms=(\d+)")
 _NODE: Final = """
 import os
 os.nice({nice})

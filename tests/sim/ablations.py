@@ -1,7 +1,7 @@
 """The cures of the embedded engine, each with the cut that takes it out again.
 
 A cure that no seed misses would be a cure of nothing: `test_ablations.py` has, for each, seeds that
-fail without it. Names of defects (H1 to H11) are those of docs/consensus.md.
+fail without it. Names of defects (H1 to H11) are those of docs/design/consensus.md.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     "h1-commit-by-snapshot": (
         _cut(
             "raft:Raft._replicate_to",
-            "Append(self.term, self.seq, 0, 0, 0, [])",
-            "Append(self.term, self.seq, self.commit_index, 0, 0, [])",
+            "AppendEntries(self.term, self.seq, 0, 0, 0, [])",
+            "AppendEntries(self.term, self.seq, self.commit_index, 0, 0, [])",
         ),
         _cut(
             "raft:Raft._on_append",
@@ -96,14 +96,12 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     "h6-no-quorum-check": (_cut("raft:Raft.tick", "self._check_quorum()", "pass"),),
     # A command that no state machine can apply is an end of the replica, not a result.
     "h7-apply-raises": (
-        _cut(
-            "proposals:Proposals._apply", "except Exception as error:", "except OSError as error:"
-        ),
+        _cut("requests:Proposals._apply", "except Exception as error:", "except OSError as error:"),
     ),
     # Whoever waits for an index gets what was applied there, whoever proposed it.
     "h8-answer-by-index": (
         _cut(
-            "proposals:Proposals.apply_committed",
+            "requests:Proposals.apply_committed",
             "outcome if waiting[0] == term else lost",
             "outcome",
         ),
@@ -115,16 +113,14 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     # A leader answers reads without asking whether it still is one.
     "h10-unconfirmed-reads": (
         _cut(
-            "read_index:ReadIndex._is_confirmed",
+            "requests:ReadIndex._is_confirmed",
             "return acks + 1 >= self._raft.settings.quorum",
             "return True",
         ),
     ),
     # A new leader answers reads before it knows what its predecessor committed.
     "h10-reads-before-first-commit": (
-        _cut(
-            "read_index:ReadIndex.start_round", "if not raft.has_committed_in_term():", "if False:"
-        ),
+        _cut("requests:ReadIndex.start_round", "if not raft.has_committed_in_term():", "if False:"),
     ),
     # A leader counts its own copy of an entry before it is on its disk.
     "h11-counts-itself-early": (
@@ -148,7 +144,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     # Nothing is synced before it is promised.
     "wal-no-sync": (
         _cut(
-            "wal:Wal.flush",
+            "storage.wal:Wal.flush",
             "operations += [Append(name, data), Sync(name)]",
             "operations += [Append(name, data)]",
         ),
@@ -171,13 +167,15 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
         _cut("raft:Raft._campaign", "request, self._vote_mark)", "request, 0)"),
     ),
     # What a crash tore stays where the next block is written behind it.
-    "torn-tail-stays": (_cut("wal:recover", "disk.run([Truncate(name, end)])", "end = len(data)"),),
+    "torn-tail-stays": (
+        _cut("storage.wal:recover", "disk.run([Truncate(name, end)])", "end = len(data)"),
+    ),
     # What was read back may have been in memory only.
-    "recovery-no-sync": (_cut("wal:recover", "            Sync(SCRATCH),\n", ""),),
+    "recovery-no-sync": (_cut("storage.wal:recover", "            Sync(SCRATCH),\n", ""),),
     # The kernel holds what a failed sync left to be clean, and syncs it no more.
     "recovery-no-rewrite": (
         _cut(
-            "wal:recover",
+            "storage.wal:recover",
             "            Append(SCRATCH, bytes(data[: files[-1].size_bytes])),\n"
             "            Sync(SCRATCH),\n"
             "            Rename(SCRATCH, segment_name(files[-1].number)),\n",
@@ -185,21 +183,25 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
         ),
     ),
     # A new file of the log may have no name after a power loss.
-    "segment-no-folder-sync": (_cut("wal:_beginning", "        SyncFolder(),\n", ""),),
+    "segment-no-folder-sync": (
+        _cut("storage.wal:_create_segment", "        SyncDirectory(),\n", ""),
+    ),
     # The log is compacted behind a snapshot that may not be on the disk.
-    "snapshot-no-sync": (_cut("snapshots:SnapshotStore._finish", "Sync(snapshot_file.MADE),", ""),),
+    "snapshot-no-sync": (
+        _cut("snapshots:SnapshotStore._finish", "Sync(snapshot_format.BUILDING),", ""),
+    ),
     # The log is compacted behind a snapshot that may have no name on the disk.
-    "snapshot-no-folder-sync": (_cut("snapshots:SnapshotStore._finish", "SyncFolder(),", ""),),
+    "snapshot-no-folder-sync": (_cut("snapshots:SnapshotStore._finish", "SyncDirectory(),", ""),),
     # The same for a snapshot that a leader sent.
     "received-no-sync": (
-        _cut("snapshots:SnapshotReceiver._verified", "Sync(snapshot_file.RECEIVED),", ""),
+        _cut("snapshots:SnapshotReceiver._verified", "Sync(snapshot_format.RECEIVED),", ""),
     ),
     # A failed write is taken for a durable one.
-    "no-fail-stop": (_cut("wal:Wal._written", "if error is not None:", "if False:"),),
+    "no-fail-stop": (_cut("storage.wal:Wal._written", "if error is not None:", "if False:"),),
     # Damage isn't noticed.
     "no-checksum": (
         _cut(
-            "records:body_at",
+            "storage.wal_format:body_at",
             "return body if crc32c(body, crc32c(_SEED.pack(salt, size, found))) == crc else None",
             "return body",
         ),
@@ -207,25 +209,29 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     # Who lost its disk takes part at once, and is accepted under its old name.
     "any-incarnation": (
         _cut(
-            "identity:establish",
-            "else Standing.NEWBORN",
-            "else Standing.MEMBER",
+            "storage.identity:load_or_create",
+            "else VoterState.BOOTSTRAPPING",
+            "else VoterState.MEMBER",
         ),
         _cut(
-            "handshake:Handshakes._refusal",
+            "transport.handshake:Handshakes._check_hello",
             "and known.incarnation != hello.incarnation",
             "and False",
         ),
     ),
     # Who was away while another one was readmitted refuses it until it has that entry.
     "readmitted-unheard": (
-        _cut("handshake:Handshakes._refusal", "and known.index >= hello.readmitted", "and True"),
+        _cut(
+            "transport.handshake:Handshakes._check_hello",
+            "and known.index >= hello.readmitted",
+            "and True",
+        ),
     ),
     # Who is caught up after losing its disk votes before it is.
     "joining-votes": (
         _cut(
             "raft:Raft.may_vote",
-            "return self.wal.standing is Standing.MEMBER",
+            "return self.wal.voter_state is VoterState.MEMBER",
             "return True",
         ),
     ),

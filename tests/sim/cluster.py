@@ -19,7 +19,7 @@ WATCH_S = 0.03
 OPERATE_S = 0.7
 READERS = 2
 DISK_LOST = "its disk was lost"
-DAMAGED = ("damaged", "CorruptLog", "CorruptSnapshot")
+DAMAGED = ("corrupt", "CorruptLog", "CorruptSnapshot")
 
 
 class Make(Protocol):
@@ -130,7 +130,7 @@ class Cluster:
             host.disk.wipe()
             self.lost_disk(host)
         # What happened to the new disk since may be the excuse by now.
-        if host.excuse == DISK_LOST or "another incarnation" in reason:
+        if host.excuse == DISK_LOST or "rejected this incarnation" in reason:
             host.rejoins = True
 
     def _operate(self) -> None:

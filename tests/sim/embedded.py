@@ -122,7 +122,7 @@ class EmbeddedNode:
     def readmit(self, node: str, incarnation: int) -> None:
         """Do what an operator does for a voter that lost its disk; here on the leader."""
         if self._replica is not None:
-            self._replica.readmission(node, incarnation, DEADLINE_S, lambda _: None)
+            self._replica.propose_readmission(node, incarnation, DEADLINE_S, lambda _: None)
 
     def state(self) -> bytes:
         return self._subject.digest(self.watched.inner)

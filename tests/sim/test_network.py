@@ -57,18 +57,18 @@ def chatter(seed: int, disturb: Callable[[World, Network], None]) -> dict[str, L
 
 def check_contract(listener: Listener) -> None:
     """Up, frames in order and none twice, down, and again with a higher epoch."""
-    standing: dict[str, int] = {}
+    voter_state: dict[str, int] = {}
     last: dict[str, int] = {}
     newest: dict[str, int] = {}
     for what, peer, epoch, frame in listener.heard:
         if what == "up":
-            assert peer not in standing
+            assert peer not in voter_state
             assert epoch > newest.get(peer, 0)
-            standing[peer] = newest[peer] = epoch
+            voter_state[peer] = newest[peer] = epoch
         elif what == "down":
-            assert standing.pop(peer) == epoch
+            assert voter_state.pop(peer) == epoch
         else:
-            assert standing[peer] == epoch
+            assert voter_state[peer] == epoch
             assert int(frame) > last.get(peer, 0)
             last[peer] = int(frame)
 

@@ -129,7 +129,7 @@ def _moves() -> Iterable[Step]:
     )
     yield "writes wait", Kind.TURN_SLOTS, moved.encode(), at
     yield "a write that waits", Kind.COMMIT, encode_commit(4, [item]), at
-    leave = moved._replace(fence=Fence(40, 2), turn=Transition.RELEASE, epoch=6)
+    leave = moved._replace(fence=Fence(40, 2), transition=Transition.RELEASE, epoch=6)
     yield "slots leave", Kind.TURN_SLOTS, leave.encode(), at
     yield "an overtaken turn", Kind.TURN_SLOTS, moved.encode(), at
     yield "nothing is left of them", Kind.DISCARD, Discard(Fence(40, 3), slots).encode(), at
@@ -142,12 +142,12 @@ def _moves() -> Iterable[Step]:
     rows = [(named_key(9, "größe/1"), value.encode()), (named_key(9, "gone"), b"")]
     (page,) = pack_pages(NAMED, rows)
     yield "a named value comes", Kind.IMPORT, Import(Fence(41, 1), slots, page).encode(), at
-    show = back._replace(turn=Transition.SERVE_READS, revision=1_000, clock_ms=13_500)
+    show = back._replace(transition=Transition.SERVE_READS, revision=1_000, clock_ms=13_500)
     yield "they are read", Kind.TURN_SLOTS, show.encode(), at
     yield (
         "they are owned",
         Kind.TURN_SLOTS,
-        back._replace(turn=Transition.ACTIVATE, epoch=9).encode(),
+        back._replace(transition=Transition.ACTIVATE, epoch=9).encode(),
         at,
     )
     yield "a write that waits no more", Kind.COMMIT, encode_commit(8, [item]), at

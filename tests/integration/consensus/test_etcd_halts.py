@@ -76,7 +76,7 @@ async def test_a_value_that_is_damaged_or_of_a_later_format_halts(
         patched.setattr(schema, "FORMAT_VERSION", version)
         value = schema.pack_entry(key, schema.Entry(1, bytes(16), b"b=2"))
     await meddler.txn((), [put(key, value if version == 2 else value[:-1] + b"3")])
-    await all_halt(group, "format 2.1" if version == 2 else "damaged")
+    await all_halt(group, "format 2.1" if version == 2 else "corrupt")
     assert all(set(machine.values) == {"a"} for machine in group.machines.values())
 
 
@@ -86,7 +86,7 @@ async def test_a_value_at_anothers_key_halts(group: EtcdGroup, meddler: Connecti
     await all_have(group, 1)
     ((found,),), _ = await meddler.read(get(KEYS.entry(1)))
     await meddler.txn((), [put(KEYS.entry(2), found.value)])
-    await all_halt(group, "damaged")
+    await all_halt(group, "corrupt")
 
 
 async def test_an_etcd_that_lost_its_data_halts_whoever_knows_better(group: EtcdGroup) -> None:
@@ -96,7 +96,7 @@ async def test_an_etcd_that_lost_its_data_halts_whoever_knows_better(group: Etcd
     group.server.kill()
     group.server.forget()
     await group.server.start()
-    await all_halt(group, "etcd lost what was acknowledged")
+    await all_halt(group, "etcd lost acknowledged entries")
 
 
 async def test_keys_of_another_cluster_halt(group: EtcdGroup) -> None:
@@ -104,7 +104,9 @@ async def test_keys_of_another_cluster_halt(group: EtcdGroup) -> None:
     await group.write("a=1")
     await group.start("n1", cluster="another")
     await until(lambda: bool(group.replicas["n1"].status().halted))
-    assert "the keys are of Identity(cluster='c'" in group.replicas["n1"].status().halted
+    assert (
+        "the etcd keys belong to GroupIdentity(cluster='c'" in group.replicas["n1"].status().halted
+    )
     assert group.machines["n1"].values == {}
     assert not group.replicas["n0"].status().halted
 

@@ -75,7 +75,7 @@ async def slowed(group: EtcdGroup, proxy: FaultProxy) -> Consensus:
     """
     leader = group.replicas["n0"]
     await leader.propose(b"a=1", 5.0)
-    await until(lambda: leader._proposing.is_empty)  # type: ignore[attr-defined]
+    await until(lambda: leader._proposer.is_empty)  # type: ignore[attr-defined]
     proxy.arm(Delay(Direction.TO_CLIENT, 3.0))
     return leader
 
@@ -212,7 +212,7 @@ async def test_when_a_leader_dies_without_a_word_another_one_leads_after_its_lea
     dead = await group.leader()
     name = dead.status().node
     assert isinstance(dead, EtcdConsensus)
-    dead._electing._lease = 0  # as a process that is killed: nobody ends its lease
+    dead._election._lease = 0  # as a process that is killed: nobody ends its lease
     await group.stop(name)
     second = await group.leader(but=name)
     await second.propose(b"b=2", 5.0)

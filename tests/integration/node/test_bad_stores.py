@@ -143,7 +143,7 @@ async def test_what_opens_a_store(caller: Caller, case: str) -> None:
         await caller.send([opened, put_frame((0, 0, 100), payload=one.data)])
     assert type(caught.value) is kind, caught.value
     assert caught.value.field == field
-    assert caught.value.limit or kind is errors.FingerprintError
+    assert caught.value.limit or caught.value.hint or kind is errors.FingerprintError
     assert (await caller.status()).staged_bytes == 0
     assert (await caller.lookup([one.key])).present_blocks == 0
 

@@ -196,7 +196,7 @@ class Zones:
         members = other.zones[0].context.members
         far = [PeerClient(member, bit, channels, b"") for bit, member in enumerate(members)]
         for zone in self.zones:
-            object.__setattr__(zone.context, "far", lambda _: far)
+            object.__setattr__(zone.context, "remote_peers", lambda _: far)
 
     def _open(self, member: Member) -> grpc.aio.Channel:
         channel = grpc.aio.insecure_channel(member.address)

@@ -38,21 +38,21 @@ class EmbeddedConsensus:
     async def propose(self, command: bytes, deadline_s: float) -> Applied:
         """See `Consensus.propose`."""
         check_deadline(deadline_s)
-        return await _outcome(lambda done: self.replica.propose(command, deadline_s, done))
+        return await _await_callback(lambda done: self.replica.propose(command, deadline_s, done))
 
     async def read_barrier(self, deadline_s: float) -> int:
         """See `Consensus.read_barrier`."""
         check_deadline(deadline_s)
-        return await _outcome(lambda done: self.replica.read_barrier(deadline_s, done))
+        return await _await_callback(lambda done: self.replica.read_barrier(deadline_s, done))
 
     async def transfer(self, to: str, deadline_s: float) -> None:
         """See `Consensus.transfer`."""
         check_deadline(deadline_s)
 
-        def ask(done: Callable[[KvorumError | None], None]) -> None:
+        def start_call(done: Callable[[KvorumError | None], None]) -> None:
             self.replica.transfer(to, deadline_s, done)
 
-        await _outcome(ask)
+        await _await_callback(start_call)
 
     async def readmit(self, node: str, incarnation: int, deadline_s: float) -> None:
         """Readmit a voter that lost its disk, under its new incarnation.
@@ -66,10 +66,10 @@ class EmbeddedConsensus:
         """
         check_deadline(deadline_s)
 
-        def ask(done: Callable[[Applied | KvorumError], None]) -> None:
-            self.replica.readmission(node, incarnation, deadline_s, done)
+        def start_call(done: Callable[[Applied | KvorumError], None]) -> None:
+            self.replica.propose_readmission(node, incarnation, deadline_s, done)
 
-        await _outcome(ask)
+        await _await_callback(start_call)
 
     def leader(self) -> str | None:
         """See `Consensus.leader`."""
@@ -98,7 +98,7 @@ class EmbeddedConsensus:
         self.replica.close()
 
 
-async def _outcome(ask: Callable[[Callable[[_T | KvorumError], None]], None]) -> _T:
+async def _await_callback(start_call: Callable[[Callable[[_T | KvorumError], None]], None]) -> _T:
     """Start a callback-based operation and await its result."""
     future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
 
@@ -110,7 +110,7 @@ async def _outcome(ask: Callable[[Callable[[_T | KvorumError], None]], None]) ->
         else:
             future.set_result(outcome)
 
-    ask(done)
+    start_call(done)
     return await future
 
 
@@ -178,9 +178,9 @@ async def start(
         )
     loop = asyncio.get_running_loop()
     disk = LocalDisk(folder, loop)
-    chance = random.SystemRandom()
-    links = StreamLinks(settings.group, settings.node, peers, chance)
-    ports = Ports(LoopClock(loop), chance, disk, links)
+    rng = random.SystemRandom()
+    links = StreamLinks(settings.group, settings.node, peers, rng)
+    ports = Ports(LoopClock(loop), rng, disk, links)
     try:
         replica = await asyncio.to_thread(Replica, settings, machine, ports)
         service.add(links)

@@ -213,6 +213,6 @@ class Ports:
     """All external dependencies of one replica."""
 
     clock: Clock
-    chance: RandomSource
+    random: RandomSource
     disk: Disk
     links: Links

@@ -47,17 +47,17 @@ SHA256: Final[dict[str, str]] = {
 }
 """Digests of the released files that are executed or subclassed."""
 
-_world: ContextVar[Ports] = ContextVar("_world")
+_ports: ContextVar[Ports] = ContextVar("_ports")
 
 
 @contextmanager
 def use_ports(ports: Ports) -> Iterator[None]:
     """Make pysyncobj use the clock and randomness of `ports` within the context."""
-    token = _world.set(ports)
+    token = _ports.set(ports)
     try:
         yield
     finally:
-        _world.reset(token)
+        _ports.reset(token)
 
 
 def verify_sources(folder: Path, expected: Mapping[str, str] = SHA256) -> None:
@@ -81,10 +81,10 @@ class _NoPickle:
     """Replaces `pickle`, which the engine must never use."""
 
     @staticmethod
-    def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
+    def _forbidden(*_args: object, **_kwargs: object) -> NoReturn:
         raise AssertionError("the embedded engine neither pickles nor unpickles")
 
-    dumps = loads = to_bytes = _refuse
+    dumps = loads = to_bytes = _forbidden
 
 
 class _Random:
@@ -92,7 +92,7 @@ class _Random:
 
     @staticmethod
     def random() -> float:
-        return _world.get().chance.random()
+        return _ports.get().random.random()
 
 
 class _NoPoller:
@@ -113,11 +113,11 @@ class _NoResolver:
 
 
 def _now_s() -> float:
-    return _world.get().clock.now_s()
+    return _ports.get().clock.now_s()
 
 
-def _given(thing: object, *_rest: object) -> object:
-    return thing
+def _first_argument(value: object, *_rest: object) -> object:
+    return value
 
 
 def _load() -> ModuleType:
@@ -143,8 +143,8 @@ def _load() -> ModuleType:
     spec.loader.exec_module(module)
     replaced: dict[str, Any] = {
         "PIPE_NOTIFIER_ENABLED": False,
-        "Serializer": _given,
-        "createJournal": _given,
+        "Serializer": _first_argument,
+        "createJournal": _first_argument,
         "createPoller": lambda _kind: _NoPoller(),
         "globalDnsResolver": _NoResolver,
         "monotonicTime": _now_s,

@@ -196,7 +196,7 @@ class Raft(SyncObj):
     @property
     def may_vote(self) -> bool:
         """Whether this replica is a voter; false while it catches up after losing its disk."""
-        return self.wal.standing is VoterState.MEMBER
+        return self.wal.voter_state is VoterState.MEMBER
 
     @property
     def transfer_target(self) -> str | None:

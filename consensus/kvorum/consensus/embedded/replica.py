@@ -48,7 +48,7 @@ WAITING_MAX: Final = 4_096
 log = logging.getLogger(__name__)
 
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
-_ROOM_S: Final = 1.0
+_FREE_SPACE_CHECK_S: Final = 1.0
 """Interval between checks of free disk space."""
 
 
@@ -63,26 +63,26 @@ class Guard(Protocol):
 class GuardedClock:
     """A `Clock` whose callbacks run through a `Guard`."""
 
-    def __init__(self, clock: Clock, door: Guard) -> None:
+    def __init__(self, clock: Clock, guard: Guard) -> None:
         self._clock = clock
-        self._door = door
+        self._guard = guard
         self.now_s = clock.now_s
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """See `Clock`."""
-        self._clock.call_soon(lambda: self._door(callback))
+        self._clock.call_soon(lambda: self._guard(callback))
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         """See `Clock`."""
-        return self._clock.call_later(delay_s, lambda: self._door(callback))
+        return self._clock.call_later(delay_s, lambda: self._guard(callback))
 
 
 class GuardedDisk:
     """A `Disk` whose callbacks run through a `Guard`."""
 
-    def __init__(self, disk: Disk, door: Guard) -> None:
+    def __init__(self, disk: Disk, guard: Guard) -> None:
         self._disk = disk
-        self._door = door
+        self._guard = guard
         self.names, self.size, self.read, self.run = disk.names, disk.size, disk.read, disk.run
         self.free_bytes, self.close = disk.free_bytes, disk.close
 
@@ -90,7 +90,7 @@ class GuardedDisk:
         """See `Disk`."""
 
         def called(error: DiskError | None) -> None:
-            self._door(lambda: done(error))
+            self._guard(lambda: done(error))
 
         self._disk.submit(lane, operations, called)
 
@@ -100,7 +100,7 @@ class GuardedDisk:
         """See `Disk`."""
 
         def called(data: bytes | DiskError) -> None:
-            self._door(lambda: done(data))
+            self._guard(lambda: done(data))
 
         self._disk.submit_read(lane, name, offset, size_bytes, called)
 
@@ -118,11 +118,11 @@ class Outbox:
         self,
         durable: Callable[[], int],
         send: Callable[[str, int, bytes], None],
-        give_up: Callable[[str, int], None],
+        disconnect: Callable[[str, int], None],
     ) -> None:
         self._durable = durable
         self._send = send
-        self._give_up = give_up
+        self._disconnect = disconnect
         self._waiting: dict[str, deque[tuple[int, bytes]]] = {}
         self._epochs: dict[str, int] = {}
 
@@ -144,7 +144,7 @@ class Outbox:
         if not waiting and mark <= self._durable():
             self._send(peer, self._epochs[peer], frame)
         elif len(waiting) >= WAITING_MAX:
-            self._give_up(peer, self._epochs[peer])
+            self._disconnect(peer, self._epochs[peer])
         else:
             waiting.append((mark, frame))
 
@@ -172,17 +172,17 @@ class Replica:
         self.settings = settings
         self.halted = ""
         self._closed = False
-        self._awake = False
+        self._work_scheduled = False
         self._epochs: dict[str, int] = {}
         self._subscribers: dict[int, Subscriber] = {}
         self._subscriptions = 0
-        self._room_seen_s = float("-inf")
+        self._free_space_checked_s = float("-inf")
         self._clock = ports.clock
         self._links = ports.links
         self._disk = ports.disk
         self._ports = Ports(
             GuardedClock(ports.clock, self._enter),
-            ports.chance,
+            ports.random,
             GuardedDisk(ports.disk, self._enter),
             ports.links,
         )
@@ -191,13 +191,13 @@ class Replica:
 
     def _recover(self, machine: StateMachine) -> None:
         disk, settings = self._disk, self.settings
-        self.identity = identities.establish(settings, disk, self._ports.chance)
+        self.identity = identities.load_or_create(settings, disk, self._ports.random)
         state, files, tail = wal.recover(disk, self.identity.owner)
         snapshot, readmitted = snapshots.find_latest(disk), dict[str, Admission]()
         if snapshot.index:
-            head = snapshots.restore(disk, snapshot, settings, machine)
-            readmitted = dict(head.readmitted)
-        entries, anew = snapshots.align_log(state.entries, snapshot)
+            header = snapshots.restore(disk, snapshot, settings, machine)
+            readmitted = dict(header.readmitted)
+        entries, needs_reset = snapshots.align_log(state.entries, snapshot)
         self.wal = wal.Wal(
             self._ports.disk,
             self.identity.owner,
@@ -205,18 +205,18 @@ class Replica:
             files,
             tail=tail,
             segment_bytes=settings.segment_bytes,
-            new_salt=lambda: self._ports.chance.getrandbits(62),
-            advanced=self._advanced,
-            failed=self._disk_failed,
+            new_salt=lambda: self._ports.random.getrandbits(62),
+            on_durable=self._on_durable,
+            on_failure=self._disk_failed,
         )
         journal = WalJournal(self.wal, entries)
-        if anew:
+        if needs_reset:
             journal.reset(snapshot.index, snapshot.term)
         self._outbox = Outbox(lambda: self.wal.durable, self._links.send, self._links.disconnect)
         self._handshakes = Handshakes(self.identity, self.wal, self)
-        if settings.rejoin and self.wal.standing is VoterState.NEWBORN:
-            self.wal.stand(VoterState.JOINING)
-        if self.wal.standing is VoterState.JOINING:
+        if settings.rejoin and self.wal.voter_state is VoterState.BOOTSTRAPPING:
+            self.wal.record_voter_state(VoterState.JOINING)
+        if self.wal.voter_state is VoterState.JOINING:
             # Peers log this number when they reject it, unless they never saw the old incarnation.
             log.warning(
                 "not voting until readmitted: group=%s node=%s incarnation=%d",
@@ -262,24 +262,24 @@ class Replica:
 
     def wake(self) -> None:
         """Schedule `Raft.work`."""
-        if not self._awake and not self.stopped:
-            self._awake = True
+        if not self._work_scheduled and not self.stopped:
+            self._work_scheduled = True
             self._clock.call_soon(lambda: self._run(self._work))
 
     def _work(self) -> None:
-        self._awake = False
+        self._work_scheduled = False
         self.raft.work()
 
     def _tick(self) -> None:
         self._ports.clock.call_later(self.settings.tick_s, self._tick)
         now_s = self._ports.clock.now_s()
-        if now_s - self._room_seen_s >= _ROOM_S:
-            self._room_seen_s = now_s
-            room = self._disk.free_bytes() - self.settings.disk_reserve_bytes
-            self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + room
+        if now_s - self._free_space_checked_s >= _FREE_SPACE_CHECK_S:
+            self._free_space_checked_s = now_s
+            free_bytes = self._disk.free_bytes() - self.settings.disk_reserve_bytes
+            self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + free_bytes
         self.raft.tick()
 
-    def _advanced(self) -> None:
+    def _on_durable(self) -> None:
         self._outbox.release()
 
     def _disk_failed(self, error: DiskError) -> None:
@@ -348,9 +348,9 @@ class Replica:
             log.warning("bad frame: group=%s peer=%s: %s", self.settings.group, peer, error)
             self.disconnect(peer)
             return
-        mine = self._handshakes.take(peer, message)
-        if mine is not None:
-            self.raft.receive(peer, mine)
+        raft_message = self._handshakes.receive(peer, message)
+        if raft_message is not None:
+            self.raft.receive(peer, raft_message)
 
     # `RaftHost` and `HandshakeHost`.
 
@@ -359,7 +359,7 @@ class Replica:
         if not self.stopped and self._handshakes.is_up(peer):
             self._outbox.post(peer, encode(message), mark)
 
-    def speak(self, peer: str, message: Message, mark: int) -> None:
+    def post_handshake(self, peer: str, message: Message, mark: int) -> None:
         """See `HandshakeHost`."""
         if not self.stopped:
             self._outbox.post(peer, encode(message), mark)
@@ -395,40 +395,42 @@ class Replica:
 
     def propose(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
         """Propose a command."""
-        self._ask(
-            done, lambda: self.raft.proposals.propose(command, self._moment(deadline_s), done)
+        self._request(
+            done, lambda: self.raft.proposals.propose(command, self._absolute(deadline_s), done)
         )
 
-    def readmission(
+    def propose_readmission(
         self, node: str, incarnation: int, deadline_s: float, done: ProposeDone
     ) -> None:
         """Propose readmitting a voter that lost its disk, under its new incarnation."""
         entry = Readmission(node, incarnation, self._handshakes.founders())
-        self._ask(
+        self._request(
             done,
-            lambda: self.raft.proposals.propose_readmission(entry, self._moment(deadline_s), done),
+            lambda: self.raft.proposals.propose_readmission(
+                entry, self._absolute(deadline_s), done
+            ),
         )
 
     def read_barrier(self, deadline_s: float, done: BarrierDone) -> None:
         """Request a read barrier; `done` receives the read index or an error."""
-        self._ask(done, lambda: self.raft.reads.add(self._moment(deadline_s), done))
+        self._request(done, lambda: self.raft.reads.add(self._absolute(deadline_s), done))
 
     def transfer(self, to: str, deadline_s: float, done: TransferDone) -> None:
         """Transfer leadership; `done` receives None or an error."""
-        self._ask(done, lambda: self.raft.transfer(to, self._moment(deadline_s), done))
+        self._request(done, lambda: self.raft.transfer(to, self._absolute(deadline_s), done))
 
-    def _ask(
+    def _request(
         self,
         done: Callable[[ReplicaStoppedError], None],
         action: Callable[[], None],
     ) -> None:
         if self.stopped:
-            why = f"halted: {self.halted}" if self.halted else "was closed"
-            done(ReplicaStoppedError(f"the replica {why}"))
+            reason = f"halted: {self.halted}" if self.halted else "was closed"
+            done(ReplicaStoppedError(f"the replica {reason}"))
         else:
             self._enter(action)
 
-    def _moment(self, deadline_s: float) -> float:
+    def _absolute(self, deadline_s: float) -> float:
         return self._ports.clock.now_s() + deadline_s
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:

@@ -38,7 +38,7 @@ from kvorum.core.errors import (
 
 log = logging.getLogger(__name__)
 
-_ANSWERED_MAX: Final = 1_024
+_COMPLETED_MAX: Final = 1_024
 
 ProposeDone: TypeAlias = Callable[["Applied | KvorumError"], None]
 BarrierDone: TypeAlias = Callable[["int | KvorumError"], None]
@@ -93,9 +93,9 @@ class Proposals:
 
     def propose(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
         """Queue a command with an absolute deadline; see `Consensus.propose`."""
-        refusal = self._refusal(command)
-        if refusal is not None:
-            done(refusal)
+        rejection = self._check(command)
+        if rejection is not None:
+            done(rejection)
         else:
             self._enqueue(REGULAR + command, deadline_s, done)
 
@@ -104,15 +104,15 @@ class Proposals:
     ) -> None:
         """Queue a readmission entry."""
         node, payload = readmission.node, _encode(readmission)
-        refusal = self._refusal(payload)
+        rejection = self._check(payload)
         if node not in self._raft.progress:
-            refusal = InvalidArgumentError(f"{node!r} is not another voter", field="node")
-        if refusal is not None:
-            done(refusal)
+            rejection = InvalidArgumentError(f"{node!r} is not another voter", field="node")
+        if rejection is not None:
+            done(rejection)
         else:
             self._enqueue(READMIT + payload, deadline_s, done)
 
-    def _refusal(self, command: bytes) -> KvorumError | None:
+    def _check(self, command: bytes) -> KvorumError | None:
         """Return the error that prevents proposing `command` now, if any."""
         raft = self._raft
         limit = raft.settings.command_bytes_max
@@ -133,7 +133,7 @@ class Proposals:
 
     def _overload(self, size_bytes: int) -> OverloadedError | None:
         settings = self._raft.settings
-        for is_over, what, limit in (
+        for is_over, message, limit in (
             (
                 self._count >= settings.proposals_max,
                 f"too many pending proposals: {self._count}",
@@ -156,7 +156,7 @@ class Proposals:
             ),
         ):
             if is_over:
-                return OverloadedError(what, field="command", limit=limit)
+                return OverloadedError(message, field="command", limit=limit)
         return None
 
     def _enqueue(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
@@ -164,7 +164,7 @@ class Proposals:
         self._count += 1
         self._bytes += len(command)
         self._number += 1
-        if len(self._deadlines) > 2 * self._count + _ANSWERED_MAX:
+        if len(self._deadlines) > 2 * self._count + _COMPLETED_MAX:
             # Drop completed proposals rather than keep them until their deadlines.
             self._deadlines = [each for each in self._deadlines if each[2].done is not None]
             heapq.heapify(self._deadlines)
@@ -172,7 +172,7 @@ class Proposals:
         self._queue.append(proposal)
         self._raft.host.wake()
 
-    def _settle(self, proposal: _Proposal, outcome: Applied | KvorumError) -> None:
+    def _complete(self, proposal: _Proposal, outcome: Applied | KvorumError) -> None:
         """Report a proposal's outcome, at most once."""
         done, proposal.done = proposal.done, None
         if done is not None:
@@ -189,7 +189,7 @@ class Proposals:
             if proposal.done is None:
                 continue
             if not raft.is_leader:
-                self._settle(proposal, raft.not_leader())
+                self._complete(proposal, raft.not_leader())
                 continue
             index = raft.journal.last_index + 1
             raft.journal.add(proposal.command, index, raft.term)
@@ -202,16 +202,16 @@ class Proposals:
         while deadlines and (deadlines[0][0] <= self._raft.now_s or deadlines[0][2].done is None):
             proposal = heapq.heappop(deadlines)[2]
             if proposal.index:
-                self._settle(proposal, outcome_unknown("deadline exceeded"))
+                self._complete(proposal, outcome_unknown("deadline exceeded"))
             else:
-                self._settle(proposal, DeadlineError("deadline exceeded; nothing was proposed"))
+                self._complete(proposal, DeadlineError("deadline exceeded; nothing was proposed"))
 
-    def fail_all(self, refusal: KvorumError) -> None:
+    def fail_all(self, rejection: KvorumError) -> None:
         """Fail every pending proposal because the replica is stopping."""
         for proposal in self._queue:
-            self._settle(proposal, refusal)
+            self._complete(proposal, rejection)
         for _, proposal in list(self._waiting.values()):
-            self._settle(proposal, outcome_unknown(str(refusal)))
+            self._complete(proposal, outcome_unknown(str(rejection)))
         self._queue.clear()
         self._waiting.clear()
         self._deadlines.clear()
@@ -234,7 +234,7 @@ class Proposals:
                 continue
             # A different term means that another leader's entry replaced the proposal (H8).
             lost = raft.not_leader("the entry was overwritten by a new leader")
-            self._settle(waiting[1], outcome if waiting[0] == term else lost)
+            self._complete(waiting[1], outcome if waiting[0] == term else lost)
         raft.host.publish(AppliedThrough(raft.applied_index))
         if raft.commit_index > raft.applied_index:
             raft.host.wake()
@@ -279,7 +279,9 @@ class Proposals:
         """Skip to an installed snapshot. Proposals that it covers have unknown outcomes (H8)."""
         self._raft.applied_index = index
         for at in [at for at in self._waiting if at <= index]:
-            self._settle(self._waiting.pop(at)[1], outcome_unknown("a snapshot replaced the entry"))
+            self._complete(
+                self._waiting.pop(at)[1], outcome_unknown("a snapshot replaced the entry")
+            )
         self._raft.host.publish(AppliedThrough(index, restored=True))
 
 

@@ -110,7 +110,7 @@ class SnapshotStore:
         if term is None:
             raise InvariantError(f"applied entry {index} is not in the log")
         settings = raft.settings
-        salt = raft.ports.chance.getrandbits(62)
+        salt = raft.ports.random.getrandbits(62)
         writer = SnapshotWriter(
             SnapshotHeader(
                 FORMAT_VERSION,
@@ -123,36 +123,36 @@ class SnapshotStore:
             )
         )
         self._build = _Build(raft.machine.snapshot(), writer, index, term)
-        self._write([Unlink(snapshot_format.MADE)], writer.head())
+        self._write([Unlink(snapshot_format.BUILDING)], writer.header())
 
     def _write(self, before: list[Operation], data: bytes) -> None:
         build = self._build
         if build is None:
             return
         build.size_bytes += len(data)
-        operations: list[Operation] = [*before, Append(snapshot_format.MADE, data)]
+        operations: list[Operation] = [*before, Append(snapshot_format.BUILDING, data)]
         if build.size_bytes - build.synced_bytes >= _SYNC_EVERY_BYTES:
             build.synced_bytes = build.size_bytes
-            operations.append(Sync(snapshot_format.MADE))
+            operations.append(Sync(snapshot_format.BUILDING))
         self._raft.ports.disk.submit(
-            Lane.SNAPSHOT, operations, lambda error: self._wrote(build, error)
+            Lane.SNAPSHOT, operations, lambda error: self._on_written(build, error)
         )
 
-    def _wrote(self, build: _Build, error: DiskError | None) -> None:
+    def _on_written(self, build: _Build, error: DiskError | None) -> None:
         if self._failed(build, error) or self._build is not build:
             return
-        data, whole = bytearray(), True
+        data, is_complete = bytearray(), True
         for chunk in build.chunks:
             data += build.writer.chunk(chunk)
             if len(data) >= SNAPSHOT_PIECE_BYTES:
-                whole = False
+                is_complete = False
                 break
-        if whole:
-            data += build.writer.tail()
+        if is_complete:
+            data += build.writer.trailer()
         if build.size_bytes + len(data) > self._raft.settings.snapshot_bytes_max:
             log.error("snapshot too large: group=%s", self._raft.settings.group)
             self.abort_build()
-        elif whole:
+        elif is_complete:
             self._finish(build, bytes(data))
         else:
             self._write([], bytes(data))
@@ -162,15 +162,15 @@ class SnapshotStore:
         self._raft.ports.disk.submit(
             Lane.SNAPSHOT,
             [
-                Append(snapshot_format.MADE, data),
-                Sync(snapshot_format.MADE),
-                Rename(snapshot_format.MADE, snapshot.name),
+                Append(snapshot_format.BUILDING, data),
+                Sync(snapshot_format.BUILDING),
+                Rename(snapshot_format.BUILDING, snapshot.name),
                 SyncDirectory(),
             ],
-            lambda error: self._created(build, snapshot, error),
+            lambda error: self._on_created(build, snapshot, error),
         )
 
-    def _created(self, build: _Build, snapshot: Snapshot, error: DiskError | None) -> None:
+    def _on_created(self, build: _Build, snapshot: Snapshot, error: DiskError | None) -> None:
         if self._failed(build, error):
             return
         if self._build is build:
@@ -196,7 +196,7 @@ class SnapshotStore:
         """Abort the snapshot being built, and retry later."""
         if self.release_build():
             self._not_before_s = self._raft.now_s + _CREATE_RETRY_S
-            self.remove(snapshot_format.MADE)
+            self.remove(snapshot_format.BUILDING)
 
     def release_build(self) -> bool:
         """Release the state machine's snapshot iterator; return whether there was one."""
@@ -224,7 +224,7 @@ class SnapshotStore:
         raft = self._raft
         settings, index = raft.settings, self.latest.index
         keep_from = max(
-            index - settings.keep_entries, raft.journal.tail(index, settings.keep_bytes)
+            index - settings.keep_entries, raft.journal.tail_start(index, settings.keep_bytes)
         )
         for transfer in self.transfers.values():
             keep_from = min(keep_from, transfer.snapshot.index)
@@ -241,9 +241,9 @@ class SnapshotStore:
 
     def remove(self, name: str) -> None:
         """Delete an unused file in the background."""
-        self._raft.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._removed)
+        self._raft.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._on_removed)
 
-    def _removed(self, error: DiskError | None) -> None:
+    def _on_removed(self, error: DiskError | None) -> None:
         if error is not None and not isinstance(error, DiskFullError):
             self._raft.host.halt(str(error))
 
@@ -265,10 +265,10 @@ class SnapshotStore:
             transfer.snapshot.name,
             transfer.offset,
             SNAPSHOT_PIECE_BYTES,
-            lambda data: self._read(peer, transfer, data),
+            lambda data: self._on_piece_read(peer, transfer, data),
         )
 
-    def _read(self, peer: str, transfer: _Transfer, data: bytes | DiskError) -> None:
+    def _on_piece_read(self, peer: str, transfer: _Transfer, data: bytes | DiskError) -> None:
         raft = self._raft
         if self.transfers.get(peer) is not transfer or not raft.is_leader:
             return
@@ -372,10 +372,10 @@ class SnapshotReceiver:
             operations.insert(0, Unlink(snapshot_format.RECEIVED))
         incoming.received += len(data)
         self._raft.ports.disk.submit(
-            Lane.SNAPSHOT, operations, lambda error: self._wrote_piece(incoming, error)
+            Lane.SNAPSHOT, operations, lambda error: self._on_piece_written(incoming, error)
         )
 
-    def _wrote_piece(self, incoming: _Incoming, error: DiskError | None) -> None:
+    def _on_piece_written(self, incoming: _Incoming, error: DiskError | None) -> None:
         if self._install_failed(incoming, error):
             return
         if incoming.received < incoming.snapshot.size_bytes:
@@ -409,7 +409,7 @@ class SnapshotReceiver:
         try:
             for chunk in install.reader.feed(data):
                 install.restoration.feed(chunk)
-            head = install.reader.finish() if not data else None
+            header = install.reader.finish() if not data else None
         except CorruptSnapshotError as error:
             log.warning(
                 "received snapshot is corrupt: group=%s from=%s: %s",
@@ -419,7 +419,7 @@ class SnapshotReceiver:
             )
             self._retry_later(incoming)
             return
-        if head is None:
+        if header is None:
             self._verify(install)
             return
         self._raft.ports.disk.submit(
@@ -429,10 +429,12 @@ class SnapshotReceiver:
                 Rename(snapshot_format.RECEIVED, incoming.snapshot.name),
                 SyncDirectory(),
             ],
-            lambda error: self._installed(install, head, error),
+            lambda error: self._installed(install, header, error),
         )
 
-    def _installed(self, install: _Install, head: SnapshotHeader, error: DiskError | None) -> None:
+    def _installed(
+        self, install: _Install, header: SnapshotHeader, error: DiskError | None
+    ) -> None:
         raft = self._raft
         incoming, snapshot = install.incoming, install.incoming.snapshot
         if self._install_failed(incoming, error):
@@ -443,7 +445,7 @@ class SnapshotReceiver:
             return
         self._store.abort_build()
         install.restoration.finish()
-        for node, admission in head.readmitted.items():
+        for node, admission in header.readmitted.items():
             raft.readmitted[node] = admission
             raft.host.readmit(node, admission)
         if raft.journal.term_at(snapshot.index) != snapshot.term:
@@ -471,12 +473,12 @@ class SnapshotReceiver:
         """Discard the received data and request the snapshot again after a delay."""
         self._store.remove(snapshot_format.RECEIVED)
 
-        def ask() -> None:
+        def request_again() -> None:
             if self._incoming is incoming:
                 self._incoming = None
             self._reply(incoming.peer, incoming.snapshot, 0)
 
-        self._raft.ports.clock.call_later(_RECEIVE_RETRY_S, ask)
+        self._raft.ports.clock.call_later(_RECEIVE_RETRY_S, request_again)
 
     def _drop(self, incoming: _Incoming) -> None:
         if self._incoming is incoming:
@@ -498,7 +500,7 @@ def find_latest(disk: Disk) -> Snapshot:
         snapshot = Snapshot(index, term, disk.size(snapshot_format.file_name(index, term)))
         disk.run([SyncDirectory()])  # make its name durable before deleting older ones
     old = [snapshot_format.file_name(*each) for each in found[:-1]]
-    scratch = {snapshot_format.MADE, snapshot_format.RECEIVED} & set(names)
+    scratch = {snapshot_format.BUILDING, snapshot_format.RECEIVED} & set(names)
     disk.run([Unlink(name) for name in (*old, *sorted(scratch))])
     return snapshot
 
@@ -518,14 +520,14 @@ def restore(
         for offset in range(0, snapshot.size_bytes, SNAPSHOT_PIECE_BYTES):
             for chunk in reader.feed(disk.read(snapshot.name, offset, SNAPSHOT_PIECE_BYTES)):
                 restoration.feed(chunk)
-        head = reader.finish()
+        header = reader.finish()
         restoration.finish()
     except CorruptSnapshotError as error:
         raise CorruptSnapshotError(
             f"{snapshot.name}: {error.message}; its state is lost on this disk",
             field=snapshot.name,
         ) from error
-    return head
+    return header
 
 
 def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bool]:

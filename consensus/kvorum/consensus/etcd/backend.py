@@ -46,28 +46,28 @@ class EtcdConsensus:
     def __init__(self, settings: EtcdSettings, machine: StateMachine) -> None:
         settings.validate()
         self._settings = settings
-        self._life = ReplicaIncarnation(settings.node, secrets.token_bytes(NONCE_BYTES))
+        self._incarnation = ReplicaIncarnation(settings.node, secrets.token_bytes(NONCE_BYTES))
         self._numbers = itertools.count(1)
         self._count = 0
         self._bytes = 0
         keys = Keys(settings.prefix, settings.group)
-        self._state = ReplicaState(settings, self._life)
+        self._state = ReplicaState(settings, self._incarnation)
         self._connection = Connection(settings)
-        self._applying = Applier(self._state, machine)
-        self._proposing = Proposer(self._state, keys, self._connection, self._applying)
-        self._reading = ReadBarriers(self._state, keys, self._connection)
-        self._electing = Election(self._state, keys, self._connection, self._proposing)
-        restoring = SnapshotLoader(keys, self._connection, self._applying)
-        following = LogFollower(self._state, keys, self._connection, self._applying, restoring)
-        snapshotting = SnapshotWriter(self._state, keys, self._connection, machine)
+        self._applier = Applier(self._state, machine)
+        self._proposer = Proposer(self._state, keys, self._connection, self._applier)
+        self._barriers = ReadBarriers(self._state, keys, self._connection)
+        self._election = Election(self._state, keys, self._connection, self._proposer)
+        loader = SnapshotLoader(keys, self._connection, self._applier)
+        follower = LogFollower(self._state, keys, self._connection, self._applier, loader)
+        writer = SnapshotWriter(self._state, keys, self._connection, machine)
         parts = (
-            following.run,
-            self._electing.run,
-            self._proposing.run,
-            self._reading.run,
-            snapshotting.run,
+            follower.run,
+            self._election.run,
+            self._proposer.run,
+            self._barriers.run,
+            writer.run,
         )
-        self._woken = self._state.woken()
+        self._changed = self._state.change_event()
         self._running = asyncio.get_running_loop().create_task(self._run(parts))
 
     async def _run(self, parts: tuple[Callable[[], Awaitable[None]], ...]) -> None:
@@ -75,15 +75,15 @@ class EtcdConsensus:
         loop = asyncio.get_running_loop()
         tasks = [loop.create_task(self._guard(part)) for part in parts]
         while not self._state.stopped:
-            await self._woken.wait()
-            self._woken.clear()
+            await self._changed.wait()
+            self._changed.clear()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._proposing.abandon()
-        self._reading.abandon()
+        self._proposer.fail_all()
+        self._barriers.fail_all()
         try:
-            await self._electing.resign()
+            await self._election.resign()
         except (CallFailedError, KvorumError) as error:
             log.info(
                 "failed to revoke the etcd lease, it will expire: group=%s: %s",
@@ -105,11 +105,13 @@ class EtcdConsensus:
         """See `Consensus.propose`."""
         check_deadline(deadline_s)
         self._check(command)
-        number = self._life.nonce + next(self._numbers).to_bytes(PROPOSAL_BYTES - NONCE_BYTES)
+        number = self._incarnation.nonce + next(self._numbers).to_bytes(
+            PROPOSAL_BYTES - NONCE_BYTES
+        )
         proposal = PendingProposal(number, command)
         self._count += 1
         self._bytes += len(command)
-        self._proposing.enqueue(proposal)
+        self._proposer.enqueue(proposal)
         try:
             async with asyncio.timeout(deadline_s):
                 return await proposal.future
@@ -120,7 +122,7 @@ class EtcdConsensus:
         finally:
             self._count -= 1
             self._bytes -= len(command)
-            self._applying.sent.pop(number, None)
+            self._applier.sent.pop(number, None)
 
     def _check(self, command: bytes) -> None:
         """Raise the error that prevents proposing `command` now, if any."""
@@ -136,7 +138,7 @@ class EtcdConsensus:
                 field="command",
                 limit=f"{limit} bytes",
             )
-        if not state.leads:
+        if not state.is_leader:
             raise state.not_leader()
         if state.transferring_to is not None:
             raise state.not_leader(f"leadership is being transferred to {state.transferring_to}")
@@ -160,7 +162,7 @@ class EtcdConsensus:
             raise self._state.stop_error()
         try:
             async with asyncio.timeout(deadline_s):
-                return await self._reading.barrier()
+                return await self._barriers.barrier()
         except TimeoutError as error:
             raise DeadlineError("timed out waiting for etcd to confirm leadership") from error
 
@@ -172,7 +174,7 @@ class EtcdConsensus:
             raise state.stop_error()
         if to not in self._settings.peers:
             raise InvalidArgumentError(f"{to!r} is not another voter", field="to")
-        if not state.leads:
+        if not state.is_leader:
             raise state.not_leader()
         if state.transferring_to is not None:
             raise state.not_leader(f"leadership is being transferred to {state.transferring_to}")
@@ -180,7 +182,7 @@ class EtcdConsensus:
             raise UnavailableError(f"transfer target {to} is not connected", field="to")
         try:
             async with asyncio.timeout(deadline_s):
-                await self._electing.hand_over(to)
+                await self._election.transfer(to)
         except TimeoutError as error:
             raise DeadlineError(f"leadership transfer to {to} timed out") from error
 
@@ -191,7 +193,7 @@ class EtcdConsensus:
     @property
     def is_leader(self) -> bool:
         """See `Consensus.is_leader`."""
-        return self._state.leads
+        return self._state.is_leader
 
     def spread(self) -> None:
         """Do nothing: etcd notifies all watchers immediately."""
@@ -204,9 +206,9 @@ class EtcdConsensus:
         """See `Consensus.status`. `log_bytes` is 0 because the log is in etcd."""
         state = self._state
         return Status(
-            node=self._life.node,
+            node=self._incarnation.node,
             group=self._settings.group,
-            role=Role.LEADER if state.leads else Role.FOLLOWER,
+            role=Role.LEADER if state.is_leader else Role.FOLLOWER,
             is_voter=True,
             term=state.term,
             leader=self.leader(),

@@ -34,15 +34,15 @@ _OPTIONS: Final = (
 )
 _WITH_LEADER: Final = ("hasleader", "true")
 """Makes an etcd member cancel a watch when it loses its leader."""
-_ELSEWHERE: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
+_FAILOVER_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
 
 
-class _Headed(Protocol):
+class _HasHeader(Protocol):
     @property
     def header(self) -> rpc.ResponseHeader: ...
 
 
-ResponseT = TypeVar("ResponseT", bound=_Headed)
+ResponseT = TypeVar("ResponseT", bound=_HasHeader)
 
 
 class CallFailedError(Exception):
@@ -203,7 +203,7 @@ class Connection:
         self,
         call: Callable[[grpc.aio.Channel, float, Sequence[tuple[str, str]]], Awaitable[ResponseT]],
     ) -> ResponseT:
-        for again in (True, False):
+        for may_retry in (True, False):
             token = await self._authenticated()
             try:
                 response = await self._guarded(
@@ -215,7 +215,7 @@ class Connection:
                     raise
                 if self._token == token:
                     self._token = None  # etcd rejects an expired token before executing the call
-                if not again:
+                if not may_retry:
                     raise
             else:
                 self._check_cluster(response.header)
@@ -241,18 +241,18 @@ class Connection:
             async with asyncio.timeout(self._settings.call_s + 1.0):
                 return await translate_error(call)
         except TimeoutError as error:
-            self._go_on(position)
+            self._fail_over(position)
             raise CallFailedError(grpc.StatusCode.DEADLINE_EXCEEDED, "no response") from error
         except CallFailedError as error:
-            if error.code in _ELSEWHERE:
-                self._go_on(position)
+            if error.code in _FAILOVER_CODES:
+                self._fail_over(position)
             raise
 
-    def go_on(self) -> None:
+    def fail_over(self) -> None:
         """Switch to the next endpoint."""
-        self._go_on(self._position)
+        self._fail_over(self._position)
 
-    def _go_on(self, position: int) -> None:
+    def _fail_over(self, position: int) -> None:
         if position != self._position:
             return  # a concurrent call already switched
         self._position += 1
@@ -312,7 +312,7 @@ class Watch:
             raise CallFailedError(grpc.StatusCode.ABORTED, f"cancelled: {response.cancel_reason}")
         return response
 
-    async def nudge(self) -> None:
+    async def request_progress(self) -> None:
         """Request a progress notification, to detect a dead watch."""
         request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
         await translate_error(lambda: self._call.write(request))

@@ -41,18 +41,18 @@ class Election:
     """Keeps this replica's lease alive and campaigns when the leader key is free."""
 
     def __init__(
-        self, state: ReplicaState, keys: Keys, connection: Connection, proposing: Proposer
+        self, state: ReplicaState, keys: Keys, connection: Connection, proposer: Proposer
     ) -> None:
         self._state = state
         self._keys = keys
         self._connection = connection
-        self._proposing = proposing
-        self._own = keys.member(state.life.node)
+        self._proposer = proposer
+        self._own = keys.member(state.incarnation.node)
         self._lease = 0
         self._registered = 0
         self._was_registered = False
-        self._woken = state.woken()
-        self._handing = state.woken()
+        self._changed = state.change_event()
+        self._transfer_changed = state.change_event()
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
@@ -64,79 +64,82 @@ class Election:
         state, backoff = self._state, new_backoff(self._state.settings)
         renewal_s = state.settings.lease_s / _RENEWALS
         while True:
-            self._woken.clear()
+            self._changed.clear()
             try:
-                await self._live(renewal_s)
-                await self._stand()
+                await self._keep_alive(renewal_s)
+                await self._campaign()
             except CallFailedError as error:
-                state.review()
+                state.check_leader()
                 await wait_to_retry(backoff, self._state.settings.group, error)
             else:
                 backoff.reset()
-                state.review()
-                await self._sleep(max(0.0, state.heard_s + renewal_s - self._loop.time()))
+                state.check_leader()
+                await self._sleep(max(0.0, state.renewed_s + renewal_s - self._loop.time()))
 
     async def _sleep(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
-                await self._woken.wait()
+                await self._changed.wait()
         except TimeoutError:
             return
 
-    async def _live(self, renewal_s: float) -> None:
+    async def _keep_alive(self, renewal_s: float) -> None:
         """Grant or renew the lease as needed, and register this replica's member key.
 
         `renewed_s` is taken before the call, so it is never later than the start of etcd's TTL.
         """
-        state, begun_s = self._state, self._loop.time()
+        state, started_s = self._state, self._loop.time()
         if not self._lease:
             self._lease = await self._connection.grant(state.settings.lease_s)
             self._registered = 0
-            state.heard_s = begun_s
-        elif begun_s - state.heard_s >= renewal_s:
+            state.renewed_s = started_s
+        elif started_s - state.renewed_s >= renewal_s:
             if await self._connection.keep_alive(self._lease):
-                state.heard_s = begun_s
+                state.renewed_s = started_s
             else:
                 self._lease = self._registered = 0
                 raise CallFailedError(grpc.StatusCode.NOT_FOUND, "the lease has expired")
-        mine = state.members.get(state.life.node)
-        if self._registered and mine is not None and mine.revision > self._registered:
-            self._check_mine(mine.life)
-            self._registered = mine.revision  # written by an attempt whose response was lost
+        own = state.members.get(state.incarnation.node)
+        if self._registered and own is not None and own.revision > self._registered:
+            self._check_own(own.incarnation)
+            self._registered = own.revision  # written by an attempt whose response was lost
         if not self._registered and state.synced:
-            await self._register(0 if mine is None else mine.revision)
+            await self._register(0 if own is None else own.revision)
 
-    def _check_mine(self, life: schema.ReplicaIncarnation) -> None:
-        if life != self._state.life:
+    def _check_own(self, incarnation: schema.ReplicaIncarnation) -> None:
+        if incarnation != self._state.incarnation:
             raise IdentityError(
-                f"another process is running as {life.node}", field="consensus.node"
+                f"another process is running as {incarnation.node}", field="consensus.node"
             )
 
     async def _register(self, seen: int) -> None:
         """Write the member key, replacing an earlier incarnation's but never a later one's."""
-        mine = self._state.members.get(self._state.life.node)
-        if self._was_registered and mine is not None:
-            self._check_mine(mine.life)
+        own = self._state.members.get(self._state.incarnation.node)
+        if self._was_registered and own is not None:
+            self._check_own(own.incarnation)
         response = await self._connection.txn(
             [mod_is(self._own, seen)],
-            [put(self._own, schema.pack(self._own, self._state.life), self._lease)],
+            [put(self._own, schema.pack(self._own, self._state.incarnation), self._lease)],
         )
         if response.succeeded:
             self._registered = response.header.revision
             self._was_registered = True
 
-    async def _stand(self) -> None:
+    async def _campaign(self) -> None:
         """Take the leader key if it is free or held by an earlier incarnation of this replica."""
         state, key = self._state, self._keys.leader
-        seat = state.seat
-        is_free = seat is None or (seat.life.node == state.life.node and seat.life != state.life)
+        leader_key = state.leader_key
+        is_free = leader_key is None or (
+            leader_key.incarnation.node == state.incarnation.node
+            and leader_key.incarnation != state.incarnation
+        )
         if state.synced and self._registered and is_free and not state.stopped:
             await self._connection.txn(
                 [mod_is(key, state.term), mod_is(self._own, self._registered)],
-                [put(key, schema.pack(key, state.life), self._lease)],
+                [put(key, schema.pack(key, state.incarnation), self._lease)],
             )
 
-    async def hand_over(self, to: str) -> None:
+    async def transfer(self, to: str) -> None:
         """Transfer the leader key to another replica. The caller sets the timeout.
 
         Raises:
@@ -147,30 +150,30 @@ class Election:
         state.transferring_to = to
         try:
             while state.term == term:
-                self._handing.clear()
-                if not state.leads:
+                self._transfer_changed.clear()
+                if not state.is_leader:
                     raise state.not_leader()
-                if self._proposing.is_empty:
-                    await self._hand(to, term, backoff)
+                if self._proposer.is_empty:
+                    await self._try_transfer(to, term, backoff)
                 if state.term == term:
-                    await self._handing.wait()
+                    await self._transfer_changed.wait()
         finally:
             state.transferring_to = None
         if state.leader != to:
             raise state.not_leader("another replica became the leader")
 
-    async def _hand(self, to: str, term: int, backoff: Backoff) -> None:
+    async def _try_transfer(self, to: str, term: int, backoff: Backoff) -> None:
         target, key = self._state.members.get(to), self._keys.leader
         if target is None:
             raise UnavailableError(f"transfer target {to} is not connected", field="to")
         try:
             await self._connection.txn(
                 [mod_is(key, term), mod_is(self._keys.member(to), target.revision)],
-                [put(key, schema.pack(key, target.life), target.lease)],
+                [put(key, schema.pack(key, target.incarnation), target.lease)],
             )
         except CallFailedError as error:
             await wait_to_retry(backoff, self._state.settings.group, error)
-            self._handing.set()
+            self._transfer_changed.set()
 
     async def resign(self) -> None:
         """Revoke the lease, so that the other replicas need not wait for it to expire."""

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _PAGE_ENTRIES_MAX: Final = 512
-_NUDGES: Final = 3
+_PROGRESS_REQUESTS: Final = 3
 """Progress requests per watch timeout."""
 _DELETED: Final = 1
 """etcd's DELETE event type."""
@@ -53,14 +53,14 @@ class LogFollower:
         state: ReplicaState,
         keys: Keys,
         connection: Connection,
-        applying: Applier,
-        restoring: SnapshotLoader,
+        applier: Applier,
+        loader: SnapshotLoader,
     ) -> None:
         self._state = state
         self._keys = keys
         self._connection = connection
-        self._applying = applying
-        self._restoring = restoring
+        self._applier = applier
+        self._loader = loader
         self._applied = 0
 
     async def run(self) -> None:
@@ -105,24 +105,24 @@ class LogFollower:
         state.first_index = (keys.index(firsts[0].key) or 0) if firsts else 0
         state.members = {}
         for each in members:
-            self._see_member(each, is_there=True)
+            self._on_member(each, exists=True)
         if newest:
-            self._see_newest(newest[0])
-        self._see_leader(leaders[0] if leaders else None)
+            self._on_snapshot(newest[0])
+        self._on_leader(leaders[0] if leaders else None)
         while state.applied_index < head:
             await self._read_page(head)
         return revision
 
     async def _check_identity(self, found: Sequence[rpc.KeyValue]) -> None:
         settings, key = self._state.settings, self._keys.identity
-        mine = schema.GroupIdentity(settings.cluster, settings.group)
+        expected = schema.GroupIdentity(settings.cluster, settings.group)
         if not found:
-            await self._connection.txn([mod_is(key, 0)], [put(key, schema.pack(key, mine))])
+            await self._connection.txn([mod_is(key, 0)], [put(key, schema.pack(key, expected))])
             raise CallFailedError(grpc.StatusCode.ABORTED, "the group was just created")
-        theirs = schema.unpack(key, found[0].value, schema.GroupIdentity)
-        if theirs != mine:
+        stored = schema.unpack(key, found[0].value, schema.GroupIdentity)
+        if stored != expected:
             raise IdentityError(
-                f"the etcd keys belong to {theirs}, expected {mine}", field="consensus.prefix"
+                f"the etcd keys belong to {stored}, expected {expected}", field="consensus.prefix"
             )
 
     async def _read_page(self, head: int) -> None:
@@ -137,23 +137,23 @@ class LogFollower:
             await self._restore(first)
             return
         for each in found:
-            await self._take(each)
+            await self._apply(each)
 
     async def _restore(self, first: int) -> None:
         """Restore the latest snapshot, because entry `first` is no longer in the log."""
         (found,), _ = await self._connection.read(get(self._keys.newest))
         if found:
-            self._see_newest(found[0])
+            self._on_snapshot(found[0])
         newest = self._state.newest
         if newest is None or newest.index < first:
             raise CorruptLogError(f"log entry {first} is neither in etcd nor in a snapshot")
-        await self._restoring.restore(newest)
+        await self._loader.restore(newest)
 
-    async def _take(self, found: rpc.KeyValue) -> None:
+    async def _apply(self, found: rpc.KeyValue) -> None:
         index = self._keys.index(found.key)
         if index is None:
             raise CorruptLogError(f"invalid log key {found.key!r}")
-        if not self._applying.take(index, found.key, found.value):
+        if not self._applier.apply(index, found.key, found.value):
             raise CallFailedError(
                 grpc.StatusCode.DATA_LOSS,
                 f"log gap: expected entry {self._state.applied_index + 1}, got {index}",
@@ -168,7 +168,9 @@ class LogFollower:
     async def _follow(self, revision: int, backoff: Backoff) -> None:
         silence_s = self._state.settings.silence_s
         watch = await self._connection.watch(*self._keys.watched, revision + 1)
-        nudging = asyncio.get_running_loop().create_task(self._nudge(watch, silence_s / _NUDGES))
+        progress = asyncio.get_running_loop().create_task(
+            self._request_progress(watch, silence_s / _PROGRESS_REQUESTS)
+        )
         try:
             while True:
                 response = await watch.next(silence_s)
@@ -177,66 +179,66 @@ class LogFollower:
                     self._state.synced = True
                     self._state.changed()
                 for event in response.events:
-                    await self._see(event)
+                    await self._on_event(event)
         except CallFailedError as error:
             if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                self._connection.go_on()
+                self._connection.fail_over()
             raise
         finally:
-            nudging.cancel()
+            progress.cancel()
             watch.cancel()
 
-    async def _nudge(self, watch: Watch, every_s: float) -> None:
+    async def _request_progress(self, watch: Watch, every_s: float) -> None:
         try:
             while True:
                 await asyncio.sleep(every_s)
-                await watch.nudge()
+                await watch.request_progress()
         except CallFailedError as error:
             log.info("watch progress request failed: %s", error)  # the reader gets the error too
 
-    async def _see(self, event: rpc.Event) -> None:
+    async def _on_event(self, event: rpc.Event) -> None:
         keys, state, found = self._keys, self._state, event.kv
-        is_there = event.type != _DELETED
+        exists = event.type != _DELETED
         index = keys.index(found.key)
         if index is not None:
-            if is_there:
-                await self._take(found)
+            if exists:
+                await self._apply(found)
             else:
                 state.first_index = max(state.first_index, index + 1)
             return
         if found.key == keys.leader:
-            self._see_leader(found if is_there else None)
-        elif found.key == keys.newest and is_there:
-            self._see_newest(found)
-        elif found.key == keys.head and is_there:
+            self._on_leader(found if exists else None)
+        elif found.key == keys.newest and exists:
+            self._on_snapshot(found)
+        elif found.key == keys.head and exists:
             head = schema.unpack(keys.head, found.value, schema.LogHead)
             state.head_index = max(state.head_index, head.index)
         else:
-            self._see_member(found, is_there=is_there)
+            self._on_member(found, exists=exists)
 
-    def _see_leader(self, found: rpc.KeyValue | None) -> None:
-        self._state.seat = None if found is None else _seat(self._keys.leader, found)
+    def _on_leader(self, found: rpc.KeyValue | None) -> None:
+        self._state.leader_key = None if found is None else _registration(self._keys.leader, found)
         self._state.changed()
 
-    def _see_newest(self, found: rpc.KeyValue) -> None:
+    def _on_snapshot(self, found: rpc.KeyValue) -> None:
         if found.mod_revision > self._state.newest_revision:
             self._state.newest = schema.unpack(
                 self._keys.newest, found.value, schema.LatestSnapshot
             )
             self._state.newest_revision = found.mod_revision
 
-    def _see_member(self, found: rpc.KeyValue, *, is_there: bool) -> None:
+    def _on_member(self, found: rpc.KeyValue, *, exists: bool) -> None:
         name = self._keys.member_name(found.key)
         if name is None:
             return
-        if is_there:
-            self._state.members[name] = _seat(found.key, found)
+        if exists:
+            self._state.members[name] = _registration(found.key, found)
         else:
             self._state.members.pop(name, None)
         self._state.changed()
 
 
-def _seat(key: bytes, found: rpc.KeyValue) -> Registration:
+def _registration(key: bytes, found: rpc.KeyValue) -> Registration:
     return Registration(
         schema.unpack(key, found.value, schema.ReplicaIncarnation), found.mod_revision, found.lease
     )

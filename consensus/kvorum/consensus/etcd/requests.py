@@ -59,49 +59,49 @@ class Proposer:
     """Queues proposals and appends them in batches, one transaction at a time."""
 
     def __init__(
-        self, state: ReplicaState, keys: Keys, connection: Connection, applying: Applier
+        self, state: ReplicaState, keys: Keys, connection: Connection, applier: Applier
     ) -> None:
         self._state = state
         self._keys = keys
         self._connection = connection
-        self._applying = applying
+        self._applier = applier
         self._queue: deque[PendingProposal] = deque()
         self._head: _Head | None = None
         self._batch_max = BATCH_COMMANDS_MAX
-        self._woken = state.woken()
+        self._changed = state.change_event()
         self.is_idle = True
 
     def enqueue(self, proposal: PendingProposal) -> None:
         """Queue a proposal."""
         self._queue.append(proposal)
-        self._woken.set()
+        self._changed.set()
 
     @property
     def is_empty(self) -> bool:
         """Whether no proposal is queued or in flight."""
         return self.is_idle and not self._queue
 
-    def abandon(self) -> None:
+    def fail_all(self) -> None:
         """Fail every pending proposal because the replica has stopped."""
-        refusal = self._state.stop_error()
-        for proposal in list(self._applying.sent.values()):
-            proposal.settle(outcome_unknown(str(refusal)))
-        self._applying.sent.clear()
-        self._refuse(self._queue, refusal)
+        rejection = self._state.stop_error()
+        for proposal in list(self._applier.sent.values()):
+            proposal.complete(outcome_unknown(str(rejection)))
+        self._applier.sent.clear()
+        self._fail(self._queue, rejection)
         self._queue.clear()
 
     async def run(self) -> None:
         """Process the queue until cancelled."""
         while True:
-            await self._woken.wait()
-            self._woken.clear()
+            await self._changed.wait()
+            self._changed.clear()
             await self._drain()
 
     async def _drain(self) -> None:
         backoff = new_backoff(self._state.settings)
         while self._queue:
-            if not self._state.leads:
-                self._refuse(self._queue, self._state.not_leader())
+            if not self._state.is_leader:
+                self._fail(self._queue, self._state.not_leader())
                 self._queue.clear()
             elif not self._state.synced:
                 return  # woken when the watch is back or leadership is lost
@@ -116,9 +116,9 @@ class Proposer:
         except CallFailedError as error:
             await wait_to_retry(backoff, self._state.settings.group, error)
             return
-        if self._state.term != term or not self._state.leads:
+        if self._state.term != term or not self._state.is_leader:
             return
-        batch = self._take()
+        batch = self._next_batch()
         try:
             if batch:
                 self.is_idle = False
@@ -134,7 +134,7 @@ class Proposer:
         head = schema.unpack(self._keys.head, found[0].value, schema.LogHead)
         return _Head(term, head.index, found[0].mod_revision)
 
-    def _take(self) -> list[PendingProposal]:
+    def _next_batch(self) -> list[PendingProposal]:
         batch: list[PendingProposal] = []
         size_bytes = 0
         while self._queue and len(batch) < self._batch_max:
@@ -152,23 +152,23 @@ class Proposer:
         first, last = head.index + 1, head.index + len(batch)
         for index, proposal in enumerate(batch, first):
             proposal.index = index
-            self._applying.sent[proposal.number] = proposal
+            self._applier.sent[proposal.number] = proposal
         compare = [mod_is(self._keys.leader, head.term), mod_is(self._keys.head, head.revision)]
         success = [
             *(self._put(proposal, head.term) for proposal in batch),
             put(self._keys.head, schema.pack(self._keys.head, schema.LogHead(last))),
         ]
-        looks = self._looks(first)
+        conflict_reads = self._conflict_reads(first)
         backoff = new_backoff(self._state.settings)
-        is_lost = False
+        in_doubt = False
         while True:
             try:
-                response = await self._connection.txn(compare, success, looks)
+                response = await self._connection.txn(compare, success, conflict_reads)
             except CallFailedError as error:
-                refusal = self._refusal(error, batch)
-                if refusal is None:
-                    is_lost = True
-                elif not is_lost and await self._is_refused(batch, head, refusal):
+                rejection = self._rejection(error, batch)
+                if rejection is None:
+                    in_doubt = True
+                elif not in_doubt and await self._settle_rejected(batch, head, rejection):
                     return
                 await wait_to_retry(backoff, self._state.settings.group, error)
                 continue
@@ -184,10 +184,12 @@ class Proposer:
         entry = schema.Entry(term, proposal.number, proposal.command)
         return put(key, schema.pack_entry(key, entry))
 
-    def _looks(self, first: int) -> list[rpc.RequestOp]:
+    def _conflict_reads(self, first: int) -> list[rpc.RequestOp]:
         return [get(self._keys.head), get(self._keys.leader), get(self._keys.entry(first))]
 
-    def _refusal(self, error: CallFailedError, batch: list[PendingProposal]) -> KvorumError | None:
+    def _rejection(
+        self, error: CallFailedError, batch: list[PendingProposal]
+    ) -> KvorumError | None:
         """Return the error to report if `error` may mean that nothing was written."""
         if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
             return OverloadedError(f"etcd is out of space: {error.detail}", field="command")
@@ -198,8 +200,8 @@ class Proposer:
             return TooLargeError(f"etcd: {error.detail}", field="command")
         return None
 
-    async def _is_refused(
-        self, batch: list[PendingProposal], head: _Head, refusal: KvorumError
+    async def _settle_rejected(
+        self, batch: list[PendingProposal], head: _Head, rejection: KvorumError
     ) -> bool:
         """Settle a batch after a definite rejection; return False if its outcome is unknown.
 
@@ -207,14 +209,14 @@ class Proposer:
         batch may have been written anyway.
         """
         try:
-            found, _ = await self._connection.read(*self._looks(head.index + 1))
+            found, _ = await self._connection.read(*self._conflict_reads(head.index + 1))
         except CallFailedError as error:
             log.warning("etcd call failed: %s", error)
             return False
         if found[0] and found[0][0].mod_revision != head.revision:
             self._conflict(batch, head, found)
         else:
-            self._drop(batch, refusal)
+            self._drop(batch, rejection)
         return True
 
     def _conflict(
@@ -233,7 +235,7 @@ class Proposer:
                 return  # an earlier attempt wrote it; it completes when applied
         if term == head.term:
             for proposal in reversed(batch):
-                self._applying.sent.pop(proposal.number, None)
+                self._applier.sent.pop(proposal.number, None)
                 proposal.index = 0
                 self._queue.appendleft(proposal)
         else:
@@ -244,15 +246,15 @@ class Proposer:
 
     def _drop(self, batch: list[PendingProposal], outcome: KvorumError) -> None:
         for proposal in batch:
-            self._applying.sent.pop(proposal.number, None)
-        self._refuse(batch, outcome)
+            self._applier.sent.pop(proposal.number, None)
+        self._fail(batch, outcome)
 
     @staticmethod
-    def _refuse(
-        batch: Sequence[PendingProposal] | deque[PendingProposal], refusal: KvorumError
+    def _fail(
+        batch: Sequence[PendingProposal] | deque[PendingProposal], rejection: KvorumError
     ) -> None:
         for proposal in list(batch):
-            proposal.settle(refusal)
+            proposal.complete(rejection)
 
 
 class ReadBarriers:
@@ -262,9 +264,9 @@ class ReadBarriers:
         self._state = state
         self._keys = keys
         self._connection = connection
-        self._asked: list[asyncio.Future[int]] = []
+        self._queued: list[asyncio.Future[int]] = []
         self._count = 0
-        self._woken = state.woken()
+        self._changed = state.change_event()
 
     async def barrier(self) -> int:
         """Return the read index once it is applied. The caller sets the timeout.
@@ -273,7 +275,7 @@ class ReadBarriers:
             NotLeaderError, OverloadedError, ReplicaStoppedError: see `Consensus.read_barrier`.
         """
         state = self._state
-        if not state.leads:
+        if not state.is_leader:
             raise state.not_leader()
         if self._count >= state.settings.reads_max:
             raise OverloadedError(
@@ -281,8 +283,8 @@ class ReadBarriers:
                 limit=f"{state.settings.reads_max} barriers",
             )
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._asked.append(future)
-        self._woken.set()
+        self._queued.append(future)
+        self._changed.set()
         self._count += 1
         try:
             index = await future
@@ -291,27 +293,27 @@ class ReadBarriers:
             self._count -= 1
         return index
 
-    def abandon(self) -> None:
+    def fail_all(self) -> None:
         """Fail every queued barrier because the replica has stopped."""
-        asked, self._asked = self._asked, []
-        _settle(asked, self._state.stop_error())
+        queued, self._queued = self._queued, []
+        _settle(queued, self._state.stop_error())
 
     async def run(self) -> None:
         """Serve barriers until cancelled."""
         backoff = new_backoff(self._state.settings)
         while True:
-            await self._woken.wait()
-            self._woken.clear()
-            while self._asked:
-                asked, self._asked = self._asked, []
-                asked = [future for future in asked if not future.done()]
+            await self._changed.wait()
+            self._changed.clear()
+            while self._queued:
+                queued, self._queued = self._queued, []
+                queued = [future for future in queued if not future.done()]
                 try:
-                    _settle(asked, await self._confirm() if asked else 0)
+                    _settle(queued, await self._confirm() if queued else 0)
                 except CallFailedError as error:
-                    self._asked[:0] = asked  # a later read serves them too
+                    self._queued[:0] = queued  # a later read serves them too
                     await wait_to_retry(backoff, self._state.settings.group, error)
                 except BaseException:
-                    self._asked[:0] = asked
+                    self._queued[:0] = queued
                     raise
                 else:
                     backoff.reset()
@@ -319,7 +321,7 @@ class ReadBarriers:
     async def _confirm(self) -> int | KvorumError:
         """Return the log's last index at a moment when this replica was the leader."""
         state, keys = self._state, self._keys
-        if not state.leads:
+        if not state.is_leader:
             return state.not_leader()
         term = state.term
         (heads, leaders), _ = await self._connection.read(get(keys.head), get(keys.leader))
@@ -328,8 +330,8 @@ class ReadBarriers:
         return schema.unpack(keys.head, heads[0].value, schema.LogHead).index if heads else 0
 
 
-def _settle(asked: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
-    for future in asked:
+def _settle(queued: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
+    for future in queued:
         if future.done():
             continue
         if isinstance(outcome, KvorumError):

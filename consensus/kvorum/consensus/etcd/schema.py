@@ -59,7 +59,7 @@ class Keys:
         self._members = base + b"members/"
         self._snapshots = base + b"snapshots/"
         self.watched = (self.head, self._snapshots)
-        self.members = (self._members, _behind(self._members))
+        self.members = (self._members, _prefix_end(self._members))
 
     def entry(self, index: int) -> bytes:
         """Return the key of log entry `index`."""
@@ -67,7 +67,7 @@ class Keys:
 
     def entries(self, first: int, last: int | None = None) -> tuple[bytes, bytes]:
         """Return the key range of the entries from `first` through `last`, or to the end."""
-        return self.entry(first), _behind(self._log) if last is None else self.entry(last + 1)
+        return self.entry(first), _prefix_end(self._log) if last is None else self.entry(last + 1)
 
     def index(self, key: bytes) -> int | None:
         """Return the index in a log entry's key, or None for another key."""
@@ -96,8 +96,8 @@ class Keys:
         for name in sorted(kept):
             own = self._snapshots + name.encode() + b"/"
             ranges.append((begin, own))
-            begin = _behind(own)
-        ranges.append((begin, _behind(self._snapshots)))
+            begin = _prefix_end(own)
+        ranges.append((begin, _prefix_end(self._snapshots)))
         return ranges
 
 
@@ -106,7 +106,7 @@ def snapshot_name(index: int, nonce: bytes) -> str:
     return f"{index:0{_INDEX_DIGITS}x}-{nonce.hex()}"
 
 
-def _behind(prefix: bytes) -> bytes:
+def _prefix_end(prefix: bytes) -> bytes:
     """Return the range end for all keys with `prefix`, which ends with a slash."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _READ_CHUNKS: Final = 32
-_AGAIN_S: Final = 10.0
+_RETRY_S: Final = 10.0
 """Delay before retrying a failed snapshot."""
 
 
@@ -61,35 +61,35 @@ class SnapshotWriter:
         self._keys = keys
         self._connection = connection
         self._machine = machine
-        self._woken = state.woken()
+        self._changed = state.change_event()
 
     async def run(self) -> None:
         """Write a snapshot whenever the log has grown enough, until cancelled."""
         while True:
-            await self._woken.wait()
-            self._woken.clear()
+            await self._changed.wait()
+            self._changed.clear()
             if not self._is_due():
                 continue
             try:
-                await self._make(self._state.term)
+                await self._create(self._state.term)
             except _AbortedError as error:
                 log.warning("snapshot aborted: group=%s: %s", self._state.settings.group, error)
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
 
     def _is_due(self) -> bool:
         state = self._state
         since = state.newest.index if state.newest is not None else 0
         return (
-            state.leads
+            state.is_leader
             and state.synced
             and state.applied_index - since >= state.settings.snapshot_entries
         )
 
-    async def _make(self, term: int) -> None:
+    async def _create(self, term: int) -> None:
         state = self._state
         before, seen = state.newest, state.newest_revision
         index, applied_term = state.applied_index, state.applied_term
-        name = snapshot_name(index, state.life.nonce)
+        name = snapshot_name(index, state.incarnation.nonce)
         chunks = self._machine.snapshot()
         try:
             count, size_bytes, crc = await self._write_chunks(term, name, chunks)
@@ -106,7 +106,7 @@ class SnapshotWriter:
         kept = {name} if before is None else {name, before.name}
         ranges = self._keys.snapshots_except(*kept)
         await self._write(term, [], [delete(*each) for each in ranges])
-        await self._forget(term, index - state.settings.keep_entries)
+        await self._compact(term, index - state.settings.keep_entries)
 
     async def _write_chunks(
         self, term: int, name: str, chunks: Iterator[bytes]
@@ -129,7 +129,7 @@ class SnapshotWriter:
                 )
         return count, size_bytes, crc
 
-    async def _forget(self, term: int, last: int) -> None:
+    async def _compact(self, term: int, last: int) -> None:
         """Delete the log entries through `last`, in bounded batches."""
         first = max(1, self._state.first_index)
         while first <= last:
@@ -158,10 +158,10 @@ class SnapshotWriter:
 class SnapshotLoader:
     """Restores the state machine from a snapshot, after verifying all of it."""
 
-    def __init__(self, keys: Keys, connection: Connection, applying: Applier) -> None:
+    def __init__(self, keys: Keys, connection: Connection, applier: Applier) -> None:
         self._keys = keys
         self._connection = connection
-        self._applying = applying
+        self._applier = applier
 
     async def restore(self, newest: schema.LatestSnapshot) -> None:
         """Replace the state with that of `newest`, which must be newer.
@@ -170,7 +170,7 @@ class SnapshotLoader:
             CallFailedError: etcd is unavailable, or the snapshot was superseded.
             CorruptSnapshotError: a chunk is corrupt or missing.
         """
-        restoration = self._applying.restoration()
+        restoration = self._applier.restoration()
         count = size_bytes = crc = 0
         while count < newest.chunks:
             chunks = await self._read(newest, count)
@@ -185,7 +185,7 @@ class SnapshotLoader:
                 f"CRC-32C {newest.crc:#x}, got {size_bytes} with {crc:#x}"
             )
         restoration.finish()
-        self._applying.skip_to(newest.index, newest.term)
+        self._applier.skip_to(newest.index, newest.term)
         log.info("snapshot restored: index=%d bytes=%d", newest.index, size_bytes)
 
     async def _read(self, newest: schema.LatestSnapshot, count: int) -> list[bytes]:
@@ -193,12 +193,12 @@ class SnapshotLoader:
         keys = self._keys
         last = min(count + _READ_CHUNKS, newest.chunks)
         chunks = get(keys.chunk(newest.name, count), keys.chunk(newest.name, last))
-        (found, counts), _ = await self._connection.read(chunks, get(keys.newest))
+        (found, current), _ = await self._connection.read(chunks, get(keys.newest))
         wanted = [keys.chunk(newest.name, number) for number in range(count, last)]
         if [each.key for each in found] != wanted:
             if (
-                counts
-                and schema.unpack(keys.newest, counts[0].value, schema.LatestSnapshot) == newest
+                current
+                and schema.unpack(keys.newest, current[0].value, schema.LatestSnapshot) == newest
             ):
                 raise CorruptSnapshotError(f"chunks of snapshot {newest.name} are missing")
             raise CallFailedError(grpc.StatusCode.ABORTED, "the snapshot was superseded")

@@ -41,7 +41,7 @@ class Registration:
         lease: the lease that it is attached to.
     """
 
-    life: ReplicaIncarnation
+    incarnation: ReplicaIncarnation
     revision: int
     lease: int
 
@@ -64,27 +64,27 @@ class ReplicaState:
         closed: whether `close` was called.
     """
 
-    def __init__(self, settings: EtcdSettings, life: ReplicaIncarnation) -> None:
+    def __init__(self, settings: EtcdSettings, incarnation: ReplicaIncarnation) -> None:
         self.settings = settings
-        self.life = life
+        self.incarnation = incarnation
         self.applied_index = 0
         self.applied_term = 0
         self.head_index = 0
         self.first_index = 0
-        self.seat: Registration | None = None
+        self.leader_key: Registration | None = None
         self.members: dict[str, Registration] = {}
         self.newest: LatestSnapshot | None = None
         self.newest_revision = 0
         self.synced = False
-        self.heard_s = float("-inf")
+        self.renewed_s = float("-inf")
         self.transferring_to: str | None = None
         self.halted = ""
         self.closed = False
         self._known: tuple[str | None, int] = (None, 0)
-        self._wakes: list[asyncio.Event] = []
+        self._change_events: list[asyncio.Event] = []
         self._subscribers: dict[int, Subscriber] = {}
         self._numbers = itertools.count(1)
-        self._reaching: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._loop = asyncio.get_running_loop()
 
     # Leadership.
@@ -92,25 +92,29 @@ class ReplicaState:
     @property
     def term(self) -> int:
         """The leader key's mod revision; 0 if there is no leader."""
-        return self.seat.revision if self.seat is not None else 0
+        return self.leader_key.revision if self.leader_key is not None else 0
 
     @property
-    def is_heard(self) -> bool:
+    def has_lease(self) -> bool:
         """Whether this replica's lease was renewed within its TTL."""
-        return self._loop.time() - self.heard_s < self.settings.lease_s
+        return self._loop.time() - self.renewed_s < self.settings.lease_s
 
     @property
     def leader(self) -> str | None:
         """The leader's name; None if there is none or this replica's lease has lapsed."""
-        return self.seat.life.node if self.seat is not None and self.is_heard else None
+        return (
+            self.leader_key.incarnation.node
+            if self.leader_key is not None and self.has_lease
+            else None
+        )
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this incarnation believes that it is the leader."""
         return (
-            self.seat is not None
-            and self.seat.life == self.life
-            and self.is_heard
+            self.leader_key is not None
+            and self.leader_key.incarnation == self.incarnation
+            and self.has_lease
             and not self.stopped
         )
 
@@ -119,37 +123,37 @@ class ReplicaState:
         """Whether the replica is closed or halted."""
         return self.closed or bool(self.halted)
 
-    def not_leader(self, why: str = "this replica is not the leader") -> NotLeaderError:
+    def not_leader(self, reason: str = "this replica is not the leader") -> NotLeaderError:
         """Return an error that names the current leader, if known."""
         leader = self.leader
-        return NotLeaderError(why, leader=leader if leader != self.life.node else None)
+        return NotLeaderError(reason, leader=leader if leader != self.incarnation.node else None)
 
     def stop_error(self) -> ReplicaStoppedError:
         """Return an error that says why the replica stopped."""
-        why = f"halted: {self.halted}" if self.halted else "was closed"
-        return ReplicaStoppedError(f"the replica {why}")
+        reason = f"halted: {self.halted}" if self.halted else "was closed"
+        return ReplicaStoppedError(f"the replica {reason}")
 
     # Notification.
 
-    def woken(self) -> asyncio.Event:
+    def change_event(self) -> asyncio.Event:
         """Return a new event that is set whenever this state may have changed."""
         event = asyncio.Event()
-        self._wakes.append(event)
+        self._change_events.append(event)
         return event
 
     def changed(self) -> None:
         """Wake all tasks, and notify subscribers if the leader changed."""
-        for event in self._wakes:
+        for event in self._change_events:
             event.set()
         known = (None, self.term) if self.stopped else (self.leader, self.term)
         if known == self._known:
             return
-        had, self._known = self._known, known
-        if known[0] is not None or had[0] is not None:
+        previous, self._known = self._known, known
+        if known[0] is not None or previous[0] is not None:
             log.info("leader changed: group=%s leader=%s term=%d", self.settings.group, *known)
             self.publish(LeaderChanged(*known))
 
-    def review(self) -> None:
+    def check_leader(self) -> None:
         """Call `changed` if the known leader changed, which can happen by lease expiry alone."""
         if (self.leader, self.term) != self._known:
             self.changed()
@@ -174,7 +178,10 @@ class ReplicaState:
         if self.stopped:
             return
         log.critical(
-            "replica halted: group=%s node=%s: %s", self.settings.group, self.life.node, reason
+            "replica halted: group=%s node=%s: %s",
+            self.settings.group,
+            self.incarnation.node,
+            reason,
         )
         self.halted = reason
         self.stop()
@@ -182,22 +189,22 @@ class ReplicaState:
 
     def stop(self) -> None:
         """Fail every task that waits for an index."""
-        for _, _, future in self._reaching:
+        for _, _, future in self._waiters:
             if not future.done():
                 future.set_exception(self.stop_error())
-        self._reaching.clear()
+        self._waiters.clear()
         self.changed()
 
     # Applied index.
 
-    def reached(self, index: int, term: int, *, restored: bool = False) -> None:
+    def mark_applied(self, index: int, term: int, *, restored: bool = False) -> None:
         """Record that everything up to `index` is applied."""
         self.applied_index, self.applied_term = index, term
         self.head_index = max(self.head_index, index)
         self.publish(AppliedThrough(index, restored))
-        reaching = self._reaching
-        while reaching and reaching[0][0] <= index:
-            future = heapq.heappop(reaching)[2]
+        waiters = self._waiters
+        while waiters and waiters[0][0] <= index:
+            future = heapq.heappop(waiters)[2]
             if not future.done():
                 future.set_result(None)
 
@@ -212,7 +219,7 @@ class ReplicaState:
         if self.applied_index >= index:
             return
         future: asyncio.Future[None] = self._loop.create_future()
-        heapq.heappush(self._reaching, (index, next(self._numbers), future))
+        heapq.heappush(self._waiters, (index, next(self._numbers), future))
         await future
 
 
@@ -232,7 +239,7 @@ class PendingProposal:
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
 
-    def settle(self, outcome: Applied | KvorumError) -> None:
+    def complete(self, outcome: Applied | KvorumError) -> None:
         """Report the outcome, unless the future is already done."""
         if self.future.done():
             return
@@ -250,7 +257,7 @@ class Applier:
         self._machine = machine
         self.sent: dict[bytes, PendingProposal] = {}
 
-    def take(self, index: int, key: bytes, value: bytes) -> bool:
+    def apply(self, index: int, key: bytes, value: bytes) -> bool:
         """Apply entry `index` unless it already is; return False if an earlier one is missing.
 
         Raises:
@@ -266,8 +273,8 @@ class Applier:
         outcome = self._apply(index, entry)
         proposal = self.sent.pop(entry.proposal, None)
         if proposal is not None:
-            proposal.settle(outcome)
-        state.reached(index, entry.term)
+            proposal.complete(outcome)
+        state.mark_applied(index, entry.term)
         return True
 
     def _apply(self, index: int, entry: schema.Entry) -> Applied | KvorumError:
@@ -289,5 +296,5 @@ class Applier:
         """Skip to a restored snapshot. Proposals that it covers have unknown outcomes."""
         for proposal in [each for each in self.sent.values() if each.index <= index]:
             del self.sent[proposal.number]
-            proposal.settle(outcome_unknown("a snapshot replaced the entry"))
-        self._state.reached(index, term, restored=True)
+            proposal.complete(outcome_unknown("a snapshot replaced the entry"))
+        self._state.mark_applied(index, term, restored=True)

@@ -33,7 +33,7 @@ from kvorum.consensus.machines.snapshot import (
 from kvorum.core.errors import InternalError
 
 _LATE: Final = int(Outcome.LATE)
-_OF_SESSIONS: Final = frozenset({int(Kind.OPEN_SESSION), int(Kind.CLOSE_SESSION)})
+_SESSION_KINDS: Final = frozenset({int(Kind.OPEN_SESSION), int(Kind.CLOSE_SESSION)})
 _CORE: Final = 1
 _SESSIONS: Final = 2
 SECTION_FIRST: Final = 16
@@ -90,7 +90,7 @@ class Machine(ABC):
 
     def _run_in_session(self, header: Header, command: bytes) -> bytes:
         client, sequence = header.client, header.sequence
-        if header.kind in _OF_SESSIONS:
+        if header.kind in _SESSION_KINDS:
             return self._run(header, command)
         if sequence < 1 or header.lowest > sequence:
             return Result(Outcome.MALFORMED).encode()
@@ -105,9 +105,9 @@ class Machine(ABC):
         return result
 
     def _run(self, header: Header, command: bytes) -> bytes:
-        refusal = self._check_deadline(header)
-        if refusal is not None:
-            return Result(refusal).encode()
+        rejection = self._check_deadline(header)
+        if rejection is not None:
+            return Result(rejection).encode()
         handler = self._handlers.get(header.kind)
         if handler is None:
             return Result(Outcome.MALFORMED).encode()
@@ -176,7 +176,7 @@ class Machine(ABC):
     def restore(self) -> SnapshotRestoration:
         """Start loading a snapshot."""
         fresh = type(self)()
-        return SnapshotRestoration(self.name, fresh, lambda: self._become(fresh))
+        return SnapshotRestoration(self.name, fresh, lambda: self._install(fresh))
 
     def digest(self) -> bytes:
         """Return a 32-byte digest of the whole state. It scans everything without yielding."""
@@ -188,17 +188,17 @@ class Machine(ABC):
             reader = Reader(data)
             self.applied, self.clock_ms, self.revision = reader.u64(), reader.u64(), reader.u64()
             reader.end()
-            self.feed.begin(self.revision)
+            self.feed.reset(self.revision)
         elif section == _SESSIONS:
-            self.sessions.take(data)
+            self.sessions.load(data)
         else:
             self.take_own(section, data)
 
     def taken(self) -> None:
         """Finish loading a snapshot, or raise `MalformedError` if it is incomplete."""
-        self.sessions.taken()
+        self.sessions.finish_loading()
 
-    def _become(self, fresh: Self) -> None:
+    def _install(self, fresh: Self) -> None:
         garbage = [*self._garbage, *self.discarded()]
         vars(self).update(vars(fresh))
         self._handlers = self._all_handlers()

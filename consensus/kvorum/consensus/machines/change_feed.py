@@ -46,7 +46,7 @@ class ChangeFeed:
         """The feed contains every change after this revision."""
         return self._after
 
-    def begin(self, revision: int) -> None:
+    def reset(self, revision: int) -> None:
         """Empty the feed and start it after `revision`."""
         self._changes.clear()
         self._bytes = 0

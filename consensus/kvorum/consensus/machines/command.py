@@ -148,7 +148,7 @@ class Proposal:
         return _HEADER.pack(VERSION, kind, 0, self.client, *numbers, len(body)) + body
 
 
-NOBODY: Final = Proposal()
+NO_SESSION: Final = Proposal()
 """A proposal without a session, timestamp or deadline."""
 
 

@@ -21,11 +21,11 @@ class PartitionedMap(Generic[V]):
     `partition_of` maps a key to its partition. It is part of the snapshot format and cannot change.
     """
 
-    __slots__ = ("_copied", "_count", "_parts", "_place", "_unread", "_view")
+    __slots__ = ("_copied", "_count", "_partition_of", "_parts", "_unread", "_view")
 
-    def __init__(self, count: int, place: Callable[[bytes], int]) -> None:
+    def __init__(self, count: int, partition_of: Callable[[bytes], int]) -> None:
         self._parts: list[dict[bytes, V]] = [{} for _ in range(count)]
-        self._place = place
+        self._partition_of = partition_of
         self._count = 0
         self._view: FrozenView[V] | None = None
         self._unread = bytearray(count)
@@ -41,26 +41,26 @@ class PartitionedMap(Generic[V]):
 
     def get(self, key: bytes) -> V | None:
         """Return a value, or None."""
-        return self._parts[self._place(key)].get(key)
+        return self._parts[self._partition_of(key)].get(key)
 
     def put(self, key: bytes, value: V) -> None:
         """Set a value."""
-        number = self._place(key)
+        number = self._partition_of(key)
         part = self._parts[number]
         if self._unread[number]:
-            self._keep(number, part)
+            self._copy(number, part)
         if key not in part:
             self._count += 1
         part[key] = value
 
     def remove(self, key: bytes) -> None:
         """Remove a value if it exists."""
-        number = self._place(key)
+        number = self._partition_of(key)
         part = self._parts[number]
         if key not in part:
             return
         if self._unread[number]:
-            self._keep(number, part)
+            self._copy(number, part)
         del part[key]
         self._count -= 1
 
@@ -115,7 +115,7 @@ class PartitionedMap(Generic[V]):
             self._copied = {}
             self._unread = bytearray(len(self._parts))
 
-    def _keep(self, number: int, part: dict[bytes, V]) -> None:
+    def _copy(self, number: int, part: dict[bytes, V]) -> None:
         self._copied[number] = part.copy()
         self._unread[number] = 0
 

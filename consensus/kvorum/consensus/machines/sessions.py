@@ -45,7 +45,7 @@ class _Session(NamedTuple):
 _NOTHING: Final = _Session(0, 1, 1, 0, {})
 
 
-def _place(client: bytes) -> int:
+def _partition_of(client: bytes) -> int:
     return client[0] % _PARTS
 
 
@@ -53,10 +53,10 @@ class Sessions:
     """The server side: a group's sessions and the results that clients may still retry for."""
 
     def __init__(self) -> None:
-        self._sessions: PartitionedMap[_Session] = PartitionedMap(_PARTS, _place)
+        self._sessions: PartitionedMap[_Session] = PartitionedMap(_PARTS, _partition_of)
         self._by_use: OrderedDict[bytes, int] = OrderedDict()
         self._result_bytes = 0
-        self._taking = b""
+        self._loading = b""
         self._begun = (_NOTHING, _NOTHING)
 
     def __len__(self) -> int:
@@ -136,7 +136,7 @@ class Sessions:
         """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._sessions.freeze() if frozen else self._sessions.live()
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         at = 0
         try:
@@ -144,23 +144,23 @@ class Sessions:
                 if data[at] == 0:
                     _, client, used_ms, lowest, trimmed = _SESSION.unpack_from(data, at)
                     self._set(client, _Session(used_ms, lowest, trimmed, 0, {}), None)
-                    self._taking = client
+                    self._loading = client
                     at += _SESSION.size
                 else:
                     _, sequence, size = _RESULT.unpack_from(data, at)
                     at += _RESULT.size + size
-                    self._take_result(sequence, data[at - size : at], size)
+                    self._load_result(sequence, data[at - size : at], size)
         except struct.error as error:
             raise MalformedError("truncated session") from error
 
-    def _take_result(self, sequence: int, result: bytes, size: int) -> None:
-        session = self._sessions.get(self._taking)
+    def _load_result(self, sequence: int, result: bytes, size: int) -> None:
+        session = self._sessions.get(self._loading)
         if len(result) != size or session is None:
             raise MalformedError("session result is truncated or has no session")
         self._begun = session, session
-        self.record(self._taking, sequence, result)
+        self.record(self._loading, sequence, result)
 
-    def taken(self) -> None:
+    def finish_loading(self) -> None:
         """Sort the sessions by last use, once all chunks are loaded."""
         self._by_use = OrderedDict(sorted(self._by_use.items(), key=lambda item: item[1]))
 

@@ -133,7 +133,7 @@ class SnapshotRestoration:
             raise CorruptSnapshotError(f"unexpected snapshot chunk of {len(chunk)} bytes")
         section = chunk[0]
         if self._digest.chunks == 0:
-            self._check_head(chunk)
+            self._check_header(chunk)
         elif section == TRAILER:
             if chunk != self._digest.trailer():
                 raise CorruptSnapshotError("snapshot digest mismatch")
@@ -163,7 +163,7 @@ class SnapshotRestoration:
         except MalformedError as error:
             raise CorruptSnapshotError(f"snapshot section {section}: {error}") from error
 
-    def _check_head(self, chunk: bytes) -> None:
+    def _check_header(self, chunk: bytes) -> None:
         if len(chunk) != 1 + _HEAD.size or chunk[0] != HEAD:
             raise CorruptSnapshotError("invalid snapshot header")
         magic, version, name = _HEAD.unpack_from(chunk, 1)

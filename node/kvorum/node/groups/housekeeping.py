@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvorum.consensus.machines import Kind, Outcome, ShardMachine
-from kvorum.consensus.machines.command import NOBODY
+from kvorum.consensus.machines.command import NO_SESSION
 from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     create_namespace,
@@ -185,7 +185,7 @@ class Housekeeper:
         if shard.machine.ownership.epoch < cluster_map.epoch:
             ownership = ownership_of(cluster_map, self._own.member.shard)
             # During a switch, this commit would delay the transitions that blocked writes wait for.
-            if not shard.machine.territory.is_switching_to(ownership):
+            if not shard.machine.slot_ownership.is_switching_to(ownership):
                 await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
         await self._set_namespaces(shard)
         await self._announce_leader(shard)
@@ -247,7 +247,7 @@ class Housekeeper:
             return
         for group in self._groups.all():
             if group.is_leader:
-                await group.propose(NOBODY.command(Kind.TICK), _CALL_S)
+                await group.propose(NO_SESSION.command(Kind.TICK), _CALL_S)
 
 
 def ownership_of(cluster_map: ClusterMap, shard: int) -> Ownership:

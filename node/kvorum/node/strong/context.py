@@ -46,23 +46,23 @@ class StrongContext:
         return 1 << self.own
 
     @property
-    def territory(self) -> SlotOwnership:
+    def slot_ownership(self) -> SlotOwnership:
         """The slots that the shard's group owns or is migrating.
 
         Raises:
             UnavailableError: the group is new and has no slots assigned yet.
         """
-        territory = self.group.machine.territory
-        if not territory.ownership.epoch:
+        slot_ownership = self.group.machine.slot_ownership
+        if not slot_ownership.ownership.epoch:
             raise UnavailableError(
                 "the shard's slot ownership is not initialized yet", retry_after_s=0.5
             )
-        return territory
+        return slot_ownership
 
     @property
     def ownership(self) -> Ownership:
         """The shard's slot assignment. Raises like `slot_ownership`."""
-        return self.territory.ownership
+        return self.slot_ownership.ownership
 
     @property
     def zones_min(self) -> int:
@@ -74,21 +74,21 @@ class StrongContext:
 
         `is_mapped` is the cluster map's answer, used until the group has slots assigned.
         """
-        territory = self.group.machine.territory
-        return territory.answers(slot) if territory.ownership.epoch else is_mapped
+        slot_ownership = self.group.machine.slot_ownership
+        return slot_ownership.serves_reads(slot) if slot_ownership.ownership.epoch else is_mapped
 
     def accepts_writes(self, slot: int, *, is_mapped: bool) -> bool:
         """Whether this shard accepts writes to a slot, now or once a migration completes."""
-        awaited = self.group.machine.territory.is_awaited(slot)
+        awaited = self.group.machine.slot_ownership.blocks_writes(slot)
         return self.serves_reads(slot, is_mapped=is_mapped) or (is_mapped and awaited)
 
     def source_peers(self, slot: int) -> Sequence[PeerClient]:
         """Return the members of the shard that a slot migrated from, if any."""
-        passage = self.group.machine.territory.passages.find(slot)
+        migration = self.group.machine.slot_ownership.migrations.find(slot)
         return (
             ()
-            if passage is None or passage.origin == NOWHERE
-            else self.remote_peers(passage.origin)
+            if migration is None or migration.origin == NOWHERE
+            else self.remote_peers(migration.origin)
         )
 
     def zones_of(self, bits: int) -> list[str]:

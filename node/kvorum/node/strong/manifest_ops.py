@@ -90,7 +90,7 @@ def find(machine: ShardMachine, entry: NamespaceEntry, key: bytes) -> Manifest |
     manifest = machine.block(entry.number, key)
     if manifest is not None and manifest.generation >= entry.generation:
         return Miss.EXPIRED if is_expired(entry, manifest, machine.clock_ms) else manifest
-    if machine.manifests.remains(manifest_key(entry.number, key)) is not None:
+    if machine.manifests.stored(manifest_key(entry.number, key)) is not None:
         return Miss.INVALIDATED
     return Miss.NEVER_STORED
 
@@ -147,19 +147,19 @@ async def read_barrier(context: StrongContext, slots: Collection[int], end: floa
     Raises:
         UnavailableError: no leader with a quorum is reachable.
     """
-    passages = context.group.machine.territory.passages
+    migrations = context.group.machine.slot_ownership.migrations
     while True:
         await context.group.barrier(max(end - time.monotonic(), 0.001))
-        is_coming = any(passages.stage(slot) is MigrationStage.IMPORTING for slot in slots)
-        if not is_coming or time.monotonic() >= end:
+        is_importing = any(migrations.stage(slot) is MigrationStage.IMPORTING for slot in slots)
+        if not is_importing or time.monotonic() >= end:
             return
         await asyncio.sleep(POLL_S)
 
 
 async def wait_writable(context: StrongContext, slots: Collection[int], end: float) -> bool:
     """Wait while writes to `slots` are blocked; return False if `end` passes first."""
-    is_awaited = context.group.machine.territory.is_awaited
-    while any(is_awaited(slot) for slot in slots):
+    blocks_writes = context.group.machine.slot_ownership.blocks_writes
+    while any(blocks_writes(slot) for slot in slots):
         await asyncio.sleep(POLL_S)
         if time.monotonic() >= end:
             return False

@@ -231,7 +231,7 @@ class NamedValueStore:
             UnavailableError: the shard's slot ownership is not initialized.
         """
         machine = self._context.group.machine
-        if not self._context.territory.answers(name.slot):
+        if not self._context.slot_ownership.serves_reads(name.slot):
             raise NotOwnerError("the name's slot belongs to another shard", field="ref.name")
         key = named_key(name.entry.number, name.name)
         return machine.named.find(key, machine.clock_ms)
@@ -254,7 +254,7 @@ class NamedValueStore:
             named_key(entry.number, after) if after else b"",
             count,
             machine.clock_ms,
-            machine.territory.answers,
+            machine.slot_ownership.serves_reads,
         )
         return [(key[4:].decode(), value) for key, value in found], machine.revision
 

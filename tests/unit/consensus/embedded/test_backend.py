@@ -62,7 +62,7 @@ async def test_a_value_is_returned_and_an_error_is_raised(
         ("propose", b"x", 1.0),
         ("read_barrier", 2.0),
         ("transfer", "n1", 3.0),
-        ("readmission", "n1", 5, 4.0),
+        ("propose_readmission", "n1", 5, 4.0),
     ]
 
 

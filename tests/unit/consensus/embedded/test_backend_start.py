@@ -218,7 +218,7 @@ async def test_without_the_token_nobody_is_let_in(tmp_path: Path) -> None:
 async def test_without_tls_nothing_leaves_this_machine(tmp_path: Path, address: str) -> None:
     peers = PeerConfig({"n1": address, "n2": "127.0.0.1:7000"}, None, ())
     settings = EmbeddedSettings("c", "g", "n0", NAMES)
-    with pytest.raises(KvorumError, match="no TLS") as caught:
+    with pytest.raises(KvorumError, match="TLS is off") as caught:
         await start(settings, Kv(), tmp_path / "n0", peers, RaftService(TOKEN))
     assert caught.value.field == "consensus.peers"
     assert not (tmp_path / "n0").exists()

@@ -72,7 +72,7 @@ def test_a_subscriber_that_raises_stops_the_replica() -> None:
     world.propose(leader, "a=1")
     with pytest.raises(ValueError, match="subscriber"):
         world.run(1.0)
-    assert "a defect" in world.replicas[leader].halted
+    assert "internal error" in world.replicas[leader].halted
 
 
 def test_a_subscription_ends_when_told_to() -> None:

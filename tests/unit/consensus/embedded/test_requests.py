@@ -244,7 +244,7 @@ def test_a_readmitted_voter_knows_the_disks_that_it_never_met(*, by_snapshot: bo
     world.isolate(first)
     world.boot(first, rejoin=True, **SLOW)
     fresh = world.replicas[first].identity.incarnation
-    world.replicas[sound].readmission(first, fresh, 2.0, lambda _: None)
+    world.replicas[sound].propose_readmission(first, fresh, 2.0, lambda _: None)
     world.write(sound, *[f"k{number}=v" for number in range(60)])
     world.severed.remove(frozenset((first, sound)))
     world.connect_all()

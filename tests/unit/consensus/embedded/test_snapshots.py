@@ -180,7 +180,7 @@ def snapshot_of(
     head = snapshot_format.SnapshotHeader(version, 77, "c", "g", index, term, {})
     writer = snapshot_format.SnapshotWriter(head)
     chunk = msgspec.msgpack.encode(list(values.items()))
-    return writer.head() + writer.chunk(chunk) + writer.tail()
+    return writer.header() + writer.chunk(chunk) + writer.trailer()
 
 
 def test_a_crash_amid_a_snapshot_leaves_the_one_before() -> None:

@@ -72,9 +72,9 @@ def test_a_log_that_begins_right_behind_the_snapshot_gets_its_beginning() -> Non
 
 
 def test_a_gap_between_snapshot_and_log_is_refused() -> None:
-    with pytest.raises(CorruptLogError, match="begins with entry 7"):
+    with pytest.raises(CorruptLogError, match="starts at entry 7"):
         align_log(entries((7, 2)), SNAPSHOT)
-    with pytest.raises(CorruptLogError, match="is gone"):
+    with pytest.raises(CorruptLogError, match="no snapshot"):
         align_log(entries((2, 1)), Snapshot())
 
 

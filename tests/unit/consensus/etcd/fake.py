@@ -102,17 +102,17 @@ class Bench:
         self.keys = Keys("kvorum", "g")
         self.machine = Kv()
         self.state = ReplicaState(SETTINGS, ME)
-        self.applying = Applier(self.state, self.machine)
+        self.applier = Applier(self.state, self.machine)
         connection = cast("Connection", self.etcd)
-        self.proposing = Proposer(self.state, self.keys, connection, self.applying)
-        self.state.heard_s = asyncio.get_running_loop().time() + 1e6
+        self.proposer = Proposer(self.state, self.keys, connection, self.applier)
+        self.state.renewed_s = asyncio.get_running_loop().time() + 1e6
         self.state.synced = True
         self._numbers = 0
         self.lead(ME)
 
-    def lead(self, life: ReplicaIncarnation) -> None:
-        revision = self.etcd.put(self.keys.leader, schema.pack(self.keys.leader, life))
-        self.state.seat = Registration(life, revision, 1)
+    def lead(self, incarnation: ReplicaIncarnation) -> None:
+        revision = self.etcd.put(self.keys.leader, schema.pack(self.keys.leader, incarnation))
+        self.state.leader_key = Registration(incarnation, revision, 1)
 
     def depose(self) -> None:
         """Let another one lead, which this replica hasn't heard of yet."""
@@ -121,16 +121,16 @@ class Bench:
     def propose(self, command: bytes) -> PendingProposal:
         self._numbers += 1
         proposal = PendingProposal(self._numbers.to_bytes(16), command)
-        self.proposing.enqueue(proposal)
+        self.proposer.enqueue(proposal)
         return proposal
 
     def follow(self) -> None:
         while (key := self.keys.entry(self.state.applied_index + 1)) in self.etcd.keys:
-            self.applying.take(self.state.applied_index + 1, key, self.etcd.keys[key].value)
+            self.applier.apply(self.state.applied_index + 1, key, self.etcd.keys[key].value)
 
     async def settle(self, *proposals: PendingProposal) -> list[object]:
         """Run until these are settled; return what became of them."""
-        running = asyncio.create_task(self.proposing.run())
+        running = asyncio.create_task(self.proposer.run())
         outcomes = asyncio.gather(*(each.future for each in proposals), return_exceptions=True)
         try:
             async with asyncio.timeout(5):

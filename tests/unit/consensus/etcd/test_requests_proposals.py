@@ -162,15 +162,15 @@ async def test_the_end_of_a_replica_is_a_refusal_only_for_what_was_not_sent() ->
     bench.follow = lambda: None  # type: ignore[method-assign]
     with pytest.raises(TimeoutError):
         await settle_briefly(bench, sent)
-    bench.proposing.enqueue(waiting)
+    bench.proposer.enqueue(waiting)
     bench.state.halt("for a reason")
-    bench.proposing.abandon()
+    bench.proposer.fail_all()
     assert isinstance(sent.future.exception(), OutcomeUnknownError)
     assert isinstance(waiting.future.exception(), ReplicaStoppedError)
 
 
 async def settle_briefly(bench: Bench, proposal: PendingProposal) -> None:
-    running = asyncio.create_task(bench.proposing.run())
+    running = asyncio.create_task(bench.proposer.run())
     try:
         async with asyncio.timeout(0.1):
             await asyncio.shield(proposal.future)

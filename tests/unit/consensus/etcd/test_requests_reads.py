@@ -35,7 +35,7 @@ async def test_who_was_deposed_unawares_answers_no_barrier() -> None:
     bench = Bench()
     reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
     bench.depose()
-    assert bench.state.leads
+    assert bench.state.is_leader
     running = asyncio.create_task(reading.run())
     with pytest.raises(NotLeaderError):
         await asyncio.wait_for(reading.barrier(), 5)

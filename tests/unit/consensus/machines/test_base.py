@@ -79,7 +79,7 @@ def test_a_command_of_a_later_version_or_kind_halts_the_replica(
     with pytest.raises(UnknownCommandError):
         log.apply(bytes(command))
     assert log.machine.digest() == before
-    with pytest.raises(InvalidArgumentError, match="no command"):
+    with pytest.raises(InvalidArgumentError, match="invalid command"):
         check_command(bytes(command))
 
 
@@ -89,7 +89,7 @@ def test_one_byte_of_a_later_version_halts_rather_than_passes_for_malformed(log:
 
 
 def test_an_index_that_was_applied_before_is_a_defect(log: Log) -> None:
-    with pytest.raises(InternalError, match="comes after"):
+    with pytest.raises(InternalError, match="out of order"):
         log.machine.apply(log.machine.applied, Proposal().command(Kind.TICK))
     log.apply(Proposal().command(Kind.TICK), gap=10)  # the engine has entries of its own
 

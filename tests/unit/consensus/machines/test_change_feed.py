@@ -48,6 +48,6 @@ def test_bytes_are_bounded_too() -> None:
 def test_a_restored_feed_begins_at_its_revision() -> None:
     feed = ChangeFeed()
     feed.add(change(1))
-    feed.begin(7)
+    feed.reset(7)
     assert feed.since(6, 9) is None
     assert feed.since(7, 9) == []

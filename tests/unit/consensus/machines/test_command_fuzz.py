@@ -102,7 +102,7 @@ def test_a_manifest_costs_less_than_400_bytes(count: int) -> None:
         for first in range(1_000, count + 1_000, 1_000):
             log.commit(*(block(number) for number in range(first, first + 1_000)))
             log.commands.clear()
-            log.machine.feed.begin(log.machine.revision)  # bounded on its own
+            log.machine.feed.reset(log.machine.revision)  # bounded on its own
         after = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()

@@ -249,7 +249,7 @@ def _restore(target: Machine, chunks: list[bytes]) -> None:
 
 
 def test_a_snapshot_of_another_machine_is_refused() -> None:
-    with pytest.raises(CorruptSnapshotError, match="another machine than shard"):
+    with pytest.raises(CorruptSnapshotError, match="not of the shard machine"):
         _restore(ShardMachine(), state(ControlMachine()))
 
 
@@ -268,7 +268,7 @@ def test_a_later_snapshot_ends_an_earlier_one() -> None:
     next(first)
     second = log.machine.snapshot()
     log.commit(*(block(number) for number in range(50, 99)))
-    with pytest.raises(InternalError, match="ended"):
+    with pytest.raises(InternalError, match="invalidated"):
         list(first)
     assert restored(log.machine, second).applied == log.machine.applied - 1
 

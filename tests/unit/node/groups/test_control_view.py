@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.consensus.interface import AppliedThrough, Event
 from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
-from kvorum.consensus.machines.command import NOBODY
+from kvorum.consensus.machines.command import NO_SESSION
 from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     bump_generation,
@@ -50,7 +50,7 @@ class Control:
 
     def tell(self, kind: Kind, body: bytes) -> None:
         index = self.machine.applied + 1
-        result = Result.decode(self.machine.apply(index, NOBODY.command(kind, body)))
+        result = Result.decode(self.machine.apply(index, NO_SESSION.command(kind, body)))
         assert result.outcome is Outcome.OK
         for callback in self.callbacks:
             callback(AppliedThrough(index))
@@ -181,7 +181,7 @@ async def test_whoever_is_too_far_behind_is_told_of_the_whole_state() -> None:
         control.create("new")
         key = control.machine.namespaces.live()[0].key
         control.machine.namespaces.table.remove(key)
-        control.machine.feed.begin(control.machine.revision)
+        control.machine.feed.reset(control.machine.revision)
         follower.cut = False
         await follower.obeys(control)
     assert follower.names() == {"new"}
@@ -250,7 +250,7 @@ async def test_quotas_are_obeyed_and_end_with_whoever_had_them() -> None:
         follower.cut = True
         control.create("new")
         control.machine.values.quotas.remove(b"gone")
-        control.machine.feed.begin(control.machine.revision)
+        control.machine.feed.reset(control.machine.revision)
         follower.cut = False
         await follower.obeys(control)
     assert told[-1] == ("gone", 0)
@@ -274,7 +274,7 @@ async def test_a_node_hears_of_every_batch_and_when_it_is_forgotten() -> None:
         control.create("new")
         control.machine.moves.table.remove(first.name)
         control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (4,)),)).encode())
-        control.machine.feed.begin(control.machine.revision)
+        control.machine.feed.reset(control.machine.revision)
         follower.cut = False
         await follower.obeys(control)
     (second,) = control.machine.moves.table.records()

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from kvorum.consensus.interface import AppliedThrough, Event
 from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
-from kvorum.consensus.machines.command import NOBODY
+from kvorum.consensus.machines.command import NO_SESSION
 from kvorum.consensus.machines.control.commands import create_namespace
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate
 from kvorum.node.groups.group import KEEPALIVE_S
@@ -35,7 +35,7 @@ class Control:
     def create(self, name: str) -> Outcome:
         index = self.machine.applied + 1
         body = create_namespace("t", name, OPAQUE.canonical(), NamespacePolicy(2))
-        result = self.machine.apply(index, NOBODY.command(Kind.CREATE_NAMESPACE, body))
+        result = self.machine.apply(index, NO_SESSION.command(Kind.CREATE_NAMESPACE, body))
         for callback in self.callbacks:
             callback(AppliedThrough(index))
         return Result.decode(result).outcome

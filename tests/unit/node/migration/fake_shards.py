@@ -71,7 +71,7 @@ class Register:
         assert len(takers) <= 1, "two owners"
         self._waits = 0 if takers else self._waits + 1
         self.waited = max(self.waited, self._waits)
-        readers = [one for one in shards if one.machine.territory.answers(self.slot)]
+        readers = [one for one in shards if one.machine.slot_ownership.serves_reads(self.slot)]
         assert readers, "nobody answers reads"
         for shard in readers:
             self.check(shard.machine)
@@ -193,7 +193,7 @@ class World:
         for register in self.registers:
             register.check(self.shards[owner].machine)
         other = self.shards[1 - owner].machine
-        assert not any(other.territory.answers(slot) for slot in SLOTS)
+        assert not any(other.slot_ownership.serves_reads(slot) for slot in SLOTS)
         assert (len(other.manifests), len(other.named)) == (0, 0)
 
     def _take_over(self) -> None:

@@ -51,7 +51,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decoder: Final = msgspec.msgpack.Decoder(Identity)
 
 
-def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> Identity:
+def load_or_create(settings: EmbeddedSettings, disk: Disk, rng: RandomSource) -> Identity:
     """Load the replica's identity, or create one on an empty disk.
 
     Raises:
@@ -62,8 +62,8 @@ def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> I
     if NAME in names:
         return _load(settings, disk)
     first = wal.segment_name(1)
-    strange = set(names) - {_SCRATCH, wal.SCRATCH, first}
-    if strange or (first in names and not wal.is_unused(disk.read(first, 0, disk.size(first)))):
+    unexpected = set(names) - {_SCRATCH, wal.SCRATCH, first}
+    if unexpected or (first in names and not wal.is_unused(disk.read(first, 0, disk.size(first)))):
         raise IdentityError(
             f"the directory has no {NAME} file but is not empty: {names[:10]}",
             field=NAME,
@@ -77,12 +77,12 @@ def establish(settings: EmbeddedSettings, disk: Disk, chance: RandomSource) -> I
         settings.group,
         settings.node,
         tuple(sorted(settings.voters)),
-        chance.getrandbits(_INCARNATION_BITS) + 1,
+        rng.getrandbits(_INCARNATION_BITS) + 1,
     )
-    standing = VoterState.JOINING if settings.rejoin else VoterState.NEWBORN
+    voter_state = VoterState.JOINING if settings.rejoin else VoterState.BOOTSTRAPPING
     if len(settings.voters) == 1:
-        standing = VoterState.MEMBER  # no peer has to accept it
-    wal.create(disk, identity.owner, standing, chance.getrandbits(_INCARNATION_BITS))
+        voter_state = VoterState.MEMBER  # no peer has to accept it
+    wal.create(disk, identity.owner, voter_state, rng.getrandbits(_INCARNATION_BITS))
     disk.run(
         [
             Append(_SCRATCH, block(0, 0, _encode(identity))),
@@ -103,16 +103,16 @@ def _load(settings: EmbeddedSettings, disk: Disk) -> Identity:
         found = _decoder.decode(body)
     except msgspec.MsgspecError as error:
         raise IdentityError(f"cannot decode the {NAME} file: {error}", field=NAME) from error
-    for what, here, wanted in (
+    for what, on_disk, wanted in (
         ("format", found.version, FORMAT_VERSION),
         ("cluster", found.cluster, settings.cluster),
         ("group", found.group, settings.group),
         ("node", found.node, settings.node),
         ("voters", found.voters, tuple(sorted(settings.voters))),
     ):
-        if here != wanted:
+        if on_disk != wanted:
             raise IdentityError(
-                f"{what} mismatch: the disk has {here!r}, the settings have {wanted!r}",
+                f"{what} mismatch: the disk has {on_disk!r}, the settings have {wanted!r}",
                 field=f"consensus.{what}",
                 hint=f"{what} cannot change while this disk is in use",
             )

@@ -46,7 +46,7 @@ class LocalDisk:
         self._loop = loop
         self._closed = False
         self._released = threading.Event()
-        self._broken: dict[Lane, DiskError] = {}
+        self._failures: dict[Lane, DiskError] = {}
         self._files: dict[str, int] = {}
         with _translated(path):
             if not path.is_dir():
@@ -100,12 +100,12 @@ class LocalDisk:
                 os.ftruncate(self._open(name), size_bytes)
                 os.fsync(self._open(name))
             case Rename(source, target):
-                self._forget(target)
+                self._close_file(target)
                 (self._path / source).rename(self._path / target)
                 if source in self._files:
                     self._files[target] = self._files.pop(source)
             case Unlink(name):
-                self._forget(name)
+                self._close_file(name)
                 (self._path / name).unlink(missing_ok=True)
             case SyncDirectory():
                 os.fsync(self._folder)
@@ -117,7 +117,7 @@ class LocalDisk:
             file = self._files[name] = os.open(self._path / name, flags, _MODE)
         return file
 
-    def _forget(self, name: str) -> None:
+    def _close_file(self, name: str) -> None:
         file = self._files.pop(name, None)
         if file is not None:
             os.close(file)
@@ -125,38 +125,38 @@ class LocalDisk:
     def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
         """See `Disk`."""
 
-        def act() -> DiskError | None:
-            if lane in self._broken:
-                return self._broken[lane]
+        def work() -> DiskError | None:
+            if lane in self._failures:
+                return self._failures[lane]
             try:
                 self.run(operations)
             except (DiskFullError, DiskFailedError) as error:
                 if lane is Lane.LOG or isinstance(error, DiskFailedError):
-                    self._broken[lane] = error
+                    self._failures[lane] = error
                 return error
             return None
 
-        self._submit(lane, act, done)
+        self._submit(lane, work, done)
 
     def submit_read(
         self, lane: Lane, name: str, offset: int, size_bytes: int, done: ReadDone
     ) -> None:
         """See `Disk`."""
 
-        def act() -> bytes | DiskError:
+        def work() -> bytes | DiskError:
             try:
                 return self.read(name, offset, size_bytes)
             except DiskFailedError as error:
                 return error
 
-        self._submit(lane, act, done)
+        self._submit(lane, work, done)
 
-    def _submit(self, lane: Lane, act: Callable[[], _T], done: Callable[[_T], None]) -> None:
+    def _submit(self, lane: Lane, work: Callable[[], _T], done: Callable[[_T], None]) -> None:
         if self._closed:
             return
 
         def call() -> None:
-            outcome = act()
+            outcome = work()
             if not self._closed:
                 self._loop.call_soon_threadsafe(self._deliver, done, outcome)
 

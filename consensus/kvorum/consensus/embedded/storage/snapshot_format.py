@@ -18,7 +18,7 @@ from kvorum.core.errors import InternalError
 
 _PREFIX: Final = "snapshot-"
 _SUFFIX: Final = ".snap"
-MADE: Final = "snapshot.tmp"
+BUILDING: Final = "snapshot.tmp"
 RECEIVED: Final = "received.tmp"
 """File names of incomplete snapshots: one being built and one being received."""
 
@@ -49,14 +49,14 @@ class SnapshotHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     readmitted: dict[str, wal_format.Admission]
 
 
-class _Tail(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+class _Trailer(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     chunks: int
     size_bytes: int
 
 
 _encode: Final = msgspec.msgpack.Encoder(order="deterministic").encode
 _head: Final = msgspec.msgpack.Decoder(SnapshotHeader)
-_tail: Final = msgspec.msgpack.Decoder(_Tail)
+_tail: Final = msgspec.msgpack.Decoder(_Trailer)
 
 
 def file_name(index: int, term: int) -> str:
@@ -85,7 +85,7 @@ class SnapshotWriter:
         self._number = 0
         self._size_bytes = 0
 
-    def head(self) -> bytes:
+    def header(self) -> bytes:
         """Return the header block."""
         return wal_format.block(0, 0, _HEAD + _encode(self._head))
 
@@ -105,9 +105,9 @@ class SnapshotWriter:
         self._size_bytes += len(data)
         return wal_format.block(self._number, self._head.salt, _CHUNK + data)
 
-    def tail(self) -> bytes:
+    def trailer(self) -> bytes:
         """Return the trailer block."""
-        tail = _Tail(self._number, self._size_bytes)
+        tail = _Trailer(self._number, self._size_bytes)
         return wal_format.block(self._number + 1, self._head.salt, _TAIL + _encode(tail))
 
 
@@ -121,7 +121,7 @@ class SnapshotReader:
         self._chunks = 0
         self._size_bytes = 0
         self._done = False
-        self.head: SnapshotHeader | None = None
+        self.header: SnapshotHeader | None = None
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume the next bytes and return the chunks that they complete.
@@ -140,35 +140,35 @@ class SnapshotReader:
                 break
             body = self._body(bytes(self._buffer[:size]))
             del self._buffer[:size]
-            chunk = self._take(body[:1], body[1:])
+            chunk = self._decode(body[:1], body[1:])
             if chunk is not None:
                 chunks.append(chunk)
         return chunks
 
     def finish(self) -> SnapshotHeader:
         """Return the header, or raise `CorruptSnapshotError` if the snapshot is incomplete."""
-        if not self._done or self._buffer or self.head is None:
+        if not self._done or self._buffer or self.header is None:
             raise CorruptSnapshotError(f"the snapshot is truncated at block {self._number}")
-        return self.head
+        return self.header
 
     def _body(self, data: bytes) -> bytes:
-        salt = self.head.salt if self.head is not None else 0
+        salt = self.header.salt if self.header is not None else 0
         body = wal_format.body_at(memoryview(data), 0, self._number, salt)
         if body is None or not len(body) or self._done:
             raise CorruptSnapshotError(f"block {self._number} is corrupt")
         self._number += 1
         return bytes(body)
 
-    def _take(self, kind: bytes, payload: bytes) -> bytes | None:
+    def _decode(self, kind: bytes, payload: bytes) -> bytes | None:
         try:
-            if kind == _HEAD and self.head is None:
+            if kind == _HEAD and self.header is None:
                 self._begin(_head.decode(payload))
                 return None
-            if kind == _CHUNK and self.head is not None:
+            if kind == _CHUNK and self.header is not None:
                 self._chunks += 1
                 self._size_bytes += len(payload)
                 return payload
-            if kind == _TAIL and _tail.decode(payload) == _Tail(self._chunks, self._size_bytes):
+            if kind == _TAIL and _tail.decode(payload) == _Trailer(self._chunks, self._size_bytes):
                 self._done = True
                 return None
         except msgspec.MsgspecError as error:
@@ -184,4 +184,4 @@ class SnapshotReader:
             )
         if (head.cluster, head.group, head.index, head.term) != self._expected:
             raise CorruptSnapshotError(f"snapshot mismatch: expected {self._expected}, got {head}")
-        self.head = head
+        self.header = head

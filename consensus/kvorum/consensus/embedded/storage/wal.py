@@ -106,8 +106,8 @@ class Wal:
         tail: tuple[int, int],
         segment_bytes: int,
         new_salt: Callable[[], int],
-        advanced: Callable[[], None],
-        failed: Callable[[DiskError], None],
+        on_durable: Callable[[], None],
+        on_failure: Callable[[DiskError], None],
     ) -> None:
         self._disk = disk
         self._owner = owner
@@ -115,17 +115,17 @@ class Wal:
         self._block, self._salt = tail
         self._segment_bytes = segment_bytes
         self._new_salt = new_salt
-        self._advanced = advanced
-        self._failed = failed
+        self._on_durable = on_durable
+        self._on_failure = on_failure
         self._pending: list[bytes] = []
         self._pending_bytes = 0
         self._pending_last = 0
-        self._flying: _Write | None = None
+        self._in_flight: _Write | None = None
         self._removing = False
-        self._dead = False
+        self._stopped = False
         self.term, self.vote, self.commit = state.term, state.vote, state.commit
-        self.admissions, self.standing = state.admissions, state.standing
-        self._said = self._state()
+        self.admissions, self.voter_state = state.admissions, state.voter_state
+        self._flushed_state = self._state()
         self.appended = self.durable = self.ballot_mark = 0
         self.last_index = state.entries[-1][1] if state.entries else 0
         self.durable_index = self.last_index
@@ -137,14 +137,16 @@ class Wal:
 
     def _state(self) -> ReplayState:
         """Return the state, without entries, after all records added so far."""
-        return ReplayState(self.term, self.vote, self.commit, dict(self.admissions), self.standing)
+        return ReplayState(
+            self.term, self.vote, self.commit, dict(self.admissions), self.voter_state
+        )
 
     def _put(self, record: bytes) -> None:
         self._pending.append(record)
         self._pending_bytes += len(record)
         self.appended += 1
 
-    def entry(self, index: int, term: int, command: bytes) -> None:
+    def append_entry(self, index: int, term: int, command: bytes) -> None:
         """Append a log entry."""
         self._put(wal_format.entry_record(index, term, command))
         self.last_index = index
@@ -165,26 +167,26 @@ class Wal:
     def _cut(self, last: int) -> None:
         self.last_index = min(self.last_index, last)
         self.durable_index = min(self.durable_index, last)
-        if self._flying is not None:
-            self._flying.last_index = min(self._flying.last_index, last)
+        if self._in_flight is not None:
+            self._in_flight.last_index = min(self._in_flight.last_index, last)
 
-    def ballot(self, term: int, vote: str) -> None:
+    def record_ballot(self, term: int, vote: str) -> None:
         """Record the current term and vote."""
         self.term, self.vote = term, vote
         self._put(wal_format.ballot_record(term, vote))
         self.ballot_mark = self.appended
 
-    def admit(self, name: str, admission: Admission) -> None:
+    def record_admission(self, name: str, admission: Admission) -> None:
         """Record the incarnation under which a voter is accepted."""
         self.admissions[name] = admission
         self._put(wal_format.admission_record(name, admission))
 
-    def stand(self, standing: VoterState) -> None:
+    def record_voter_state(self, voter_state: VoterState) -> None:
         """Record this replica's voter state."""
-        self.standing = standing
-        self._put(wal_format.standing_record(standing))
+        self.voter_state = voter_state
+        self._put(wal_format.voter_state_record(voter_state))
 
-    def committed(self, index: int) -> None:
+    def record_commit(self, index: int) -> None:
         """Record the commit index. It is only a hint, so it does not trigger a write."""
         if index > self.commit:
             self.commit = index
@@ -194,7 +196,7 @@ class Wal:
 
     def flush(self) -> None:
         """Start writing the buffered records, unless a write is in flight and will do so."""
-        if self._flying is not None or self._dead or self.appended == self.durable:
+        if self._in_flight is not None or self._stopped or self.appended == self.durable:
             return
         body = b"".join(self._pending)
         self._pending.clear()
@@ -202,9 +204,9 @@ class Wal:
         last = self._files[-1]
         operations: list[Operation] = []
         if last.size_bytes + len(body) > self._segment_bytes and last.last_index:
-            operations += self._begin(last.number + 1)
+            operations += self._start_segment(last.number + 1)
             last = self._files[-1]
-        self._said = self._state()
+        self._flushed_state = self._state()
         self._block += 1
         data = wal_format.block(self._block, self._salt, body)
         last.size_bytes += len(data)
@@ -212,35 +214,35 @@ class Wal:
         self._pending_last = 0
         name = segment_name(last.number)
         operations += [Append(name, data), Sync(name)]
-        self._flying = _Write(self.appended, self.last_index)
+        self._in_flight = _Write(self.appended, self.last_index)
         self._disk.submit(Lane.LOG, operations, self._written)
 
-    def _begin(self, number: int) -> list[Operation]:
+    def _start_segment(self, number: int) -> list[Operation]:
         """Switch to a new segment and return the operations that create it."""
         self._salt = self._new_salt()
         self._block += 1
         # The header repeats only what earlier segments recorded. This write may be torn, and its
         # commit index or vote must not survive without the entries that they refer to.
-        data = _head_block(self._owner, self._block, number, self._salt, self._said)
+        data = _header_block(self._owner, self._block, number, self._salt, self._flushed_state)
         self._files.append(_Segment(number, len(data), 0))
-        return _beginning(number, data)
+        return _create_segment(number, data)
 
     def _written(self, error: DiskError | None) -> None:
-        flying, self._flying = self._flying, None
-        if self._dead or flying is None:
+        in_flight, self._in_flight = self._in_flight, None
+        if self._stopped or in_flight is None:
             return
         if error is not None:
-            self._dead = True
-            self._failed(error)
+            self._stopped = True
+            self._on_failure(error)
             return
-        self.durable = flying.mark
-        self.durable_index = max(self.durable_index, flying.last_index)
+        self.durable = in_flight.mark
+        self.durable_index = max(self.durable_index, in_flight.last_index)
         self.flush()
-        self._advanced()
+        self._on_durable()
 
-    def forget(self, index: int) -> None:
+    def compact(self, index: int) -> None:
         """Delete the oldest segments whose entries all precede `index`."""
-        if self._removing or self._dead:
+        if self._removing or self._stopped:
             return
         old: list[_Segment] = []
         while len(self._files) - len(old) > 1 and self._files[len(old)].last_index < index:
@@ -256,16 +258,18 @@ class Wal:
 
     def _removed(self, error: DiskError | None) -> None:
         self._removing = False
-        if error is not None and not self._dead:
-            self._dead = True
-            self._failed(error)
+        if error is not None and not self._stopped:
+            self._stopped = True
+            self._on_failure(error)
 
     def stop(self) -> None:
         """Stop writing."""
-        self._dead = True
+        self._stopped = True
 
 
-def _head_block(owner: WalOwner, block: int, segment: int, salt: int, state: ReplayState) -> bytes:
+def _header_block(
+    owner: WalOwner, block: int, segment: int, salt: int, state: ReplayState
+) -> bytes:
     """Return a segment's header block."""
     head = SegmentHeader(
         version=FORMAT_VERSION,
@@ -279,12 +283,12 @@ def _head_block(owner: WalOwner, block: int, segment: int, salt: int, state: Rep
         vote=state.vote,
         commit=state.commit,
         admissions=state.admissions,
-        standing=int(state.standing),
+        voter_state=int(state.voter_state),
     )
-    return wal_format.block(block, 0, wal_format.head_record(head))
+    return wal_format.block(block, 0, wal_format.header_record(head))
 
 
-def _beginning(number: int, head: bytes) -> list[Operation]:
+def _create_segment(number: int, head: bytes) -> list[Operation]:
     """Return the operations that atomically create a segment with its header.
 
     An invalid header therefore always means corruption, never a crash.
@@ -323,7 +327,7 @@ def recover(disk: Disk, owner: WalOwner) -> tuple[ReplayState, list[_Segment], t
     for number in numbers:
         name = segment_name(number)
         data = memoryview(disk.read(name, 0, disk.size(name)))
-        head = _head(data, name, number, owner)
+        head = _check_header(data, name, number, owner)
         if files and head[1] != tail[0] + 1:
             raise CorruptLogError(
                 f"{name} starts at block {head[1]}, but the previous segment ends at {tail[0]}",
@@ -350,11 +354,11 @@ def recover(disk: Disk, owner: WalOwner) -> tuple[ReplayState, list[_Segment], t
     return state, files, tail
 
 
-def _head(
+def _check_header(
     data: memoryview, name: str, number: int, owner: WalOwner
 ) -> tuple[SegmentHeader, int, int]:
     try:
-        found = wal_format.head_of(data)
+        found = wal_format.read_header(data)
     except (ValueError, msgspec.MsgspecError) as error:
         raise CorruptLogError(f"cannot decode the header of {name}: {error}", field=name) from error
     if found is None:
@@ -366,10 +370,10 @@ def _head(
             field=name,
             limit=f"format {FORMAT_VERSION}",
         )
-    theirs = WalOwner(head.cluster, head.group, head.node, head.incarnation)
-    if theirs != owner or head.segment != number:
+    found_owner = WalOwner(head.cluster, head.group, head.node, head.incarnation)
+    if found_owner != owner or head.segment != number:
         raise IdentityError(
-            f"{name} is segment {head.segment} of {theirs}",
+            f"{name} is segment {head.segment} of {found_owner}",
             field=name,
             limit=f"segment {number} of {owner}",
         )
@@ -378,13 +382,15 @@ def _head(
 
 def is_unused(segment: bytes) -> bool:
     """Return whether a segment contains only a valid header, and so nothing acknowledged."""
-    found = wal_format.head_of(memoryview(segment))
+    found = wal_format.read_header(memoryview(segment))
     return found is not None and found[2] == len(segment)
 
 
-def create(disk: Disk, owner: WalOwner, standing: VoterState, salt: int) -> None:
+def create(disk: Disk, owner: WalOwner, voter_state: VoterState, salt: int) -> None:
     """Write the first segment of a new WAL."""
-    disk.run(_beginning(1, _head_block(owner, 1, 1, salt, ReplayState(standing=standing))))
+    disk.run(
+        _create_segment(1, _header_block(owner, 1, 1, salt, ReplayState(voter_state=voter_state)))
+    )
 
 
 class WalJournal(Journal):
@@ -422,7 +428,7 @@ class WalJournal(Journal):
         at = index - self._entries[0][1]
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
-    def tail(self, last: int, size_bytes: int) -> int:
+    def tail_start(self, last: int, size_bytes: int) -> int:
         """Return the lowest index from which the entries before `last` fit in `size_bytes`."""
         at = min(last - self.first_index, len(self._entries))
         while at > 0 and len(self._entries[at - 1][0]) <= size_bytes:
@@ -433,7 +439,7 @@ class WalJournal(Journal):
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry."""
         self._entries.append((command, idx, term))
-        self._wal.entry(idx, term, command)
+        self._wal.append_entry(idx, term, command)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N803 - the core's name
         """Remove the entries from a position on."""
@@ -443,7 +449,7 @@ class WalJournal(Journal):
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N803 - the core's name
         """Discard the entries before a position, which a durable snapshot covers."""
         del self._entries[:entryTo]
-        self._wal.forget(self.first_index)
+        self._wal.compact(self.first_index)
 
     def clear(self) -> None:
         """Unsupported; use `reset`."""
@@ -453,11 +459,11 @@ class WalJournal(Journal):
         """Restart the log after entry `index` of `term`, which a durable snapshot covers."""
         self._entries[:] = [(b"", index, term)]
         self._wal.reset(index, term)
-        self._wal.forget(index)
+        self._wal.compact(index)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N803 - the core's name
         """Record the commit index."""
-        self._wal.committed(raftCommitIndex)
+        self._wal.record_commit(raftCommitIndex)
 
     def getRaftCommitIndex(self) -> int:
         """Return a committed index that is within the log."""
@@ -465,7 +471,7 @@ class WalJournal(Journal):
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N803
         """Record the current term and vote."""
-        self._wal.ballot(term, votedForNodeId or "")
+        self._wal.record_ballot(term, votedForNodeId or "")
 
     def getCurrentTerm(self) -> int:
         """Return the highest term seen."""

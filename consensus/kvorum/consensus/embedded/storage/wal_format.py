@@ -45,7 +45,7 @@ class RecordKind(enum.IntEnum):
     BALLOT = 5
     COMMIT = 6
     ADMISSION = 7
-    STANDING = 8
+    VOTER_STATE = 8
 
 
 class VoterState(enum.IntEnum):
@@ -57,7 +57,7 @@ class VoterState(enum.IntEnum):
         MEMBER: it is a full voter.
     """
 
-    NEWBORN = 1
+    BOOTSTRAPPING = 1
     JOINING = 2
     MEMBER = 3
 
@@ -103,7 +103,7 @@ class SegmentHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
     vote: str
     commit: int
     admissions: dict[str, Admission]
-    standing: int
+    voter_state: int
 
 
 class Ballot(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -151,12 +151,12 @@ def admission_record(name: str, admission: Admission) -> bytes:
     return _record(RecordKind.ADMISSION, _encode(_Admitted(name, admission)))
 
 
-def standing_record(standing: VoterState) -> bytes:
+def voter_state_record(voter_state: VoterState) -> bytes:
     """Encode a `VOTER_STATE` record."""
-    return _record(RecordKind.STANDING, bytes([standing]))
+    return _record(RecordKind.VOTER_STATE, bytes([voter_state]))
 
 
-def head_record(head: SegmentHeader) -> bytes:
+def header_record(head: SegmentHeader) -> bytes:
     """Encode a `HEAD` record."""
     return _record(RecordKind.HEAD, _encode(head))
 
@@ -205,11 +205,11 @@ class ReplayState:
     vote: str = ""
     commit: int = 0
     admissions: dict[str, Admission] = field(default_factory=dict)
-    standing: VoterState = VoterState.NEWBORN
+    voter_state: VoterState = VoterState.BOOTSTRAPPING
     entries: list[tuple[bytes, int, int]] = field(default_factory=list)
     last_index: int = 0
 
-    def take(self, kind: int, payload: memoryview) -> None:
+    def apply(self, kind: int, payload: memoryview) -> None:
         """Apply one record.
 
         Raises:
@@ -234,8 +234,8 @@ class ReplayState:
             case RecordKind.ADMISSION:
                 admitted = _admitted.decode(payload)
                 self.admissions[admitted.name] = admitted.admission
-            case RecordKind.STANDING:
-                self.standing = VoterState(payload[0])
+            case RecordKind.VOTER_STATE:
+                self.voter_state = VoterState(payload[0])
             case _:
                 raise ValueError(f"unknown record kind {kind}")
 
@@ -250,16 +250,16 @@ class ReplayState:
         if self.entries:
             del self.entries[max(0, index - self.entries[0][1]) :]
 
-    def begin(self, head: SegmentHeader) -> None:
+    def apply_header(self, head: SegmentHeader) -> None:
         """Apply a segment header, which restates the state of all earlier segments."""
         self.term, self.vote = head.term, head.vote
         self.commit = max(self.commit, head.commit)
         self.admissions = dict(head.admissions)
-        self.standing = VoterState(head.standing)
+        self.voter_state = VoterState(head.voter_state)
         self.last_index = 0
 
 
-def head_of(data: memoryview) -> tuple[SegmentHeader, int, int] | None:
+def read_header(data: memoryview) -> tuple[SegmentHeader, int, int] | None:
     """Return a segment's header, its block number and the next offset; None if it is invalid."""
     body = body_at(data, 0, None, 0)
     if body is None:
@@ -294,15 +294,15 @@ def replay(
         CorruptLogError: a valid block follows a corrupt one, or cannot be decoded.
     """
     header, number, offset = head
-    into.begin(header)
+    into.apply_header(header)
     while offset < len(data):
         body = body_at(data, offset, number + 1, header.salt)
         if body is None:
-            _check_nothing_sound_follows(data, offset, header.salt, name)
+            _check_torn_tail(data, offset, header.salt, name)
             break
         try:
             for kind, payload in _records(body):
-                into.take(kind, payload)
+                into.apply(kind, payload)
         except (ValueError, struct.error, msgspec.MsgspecError) as error:
             raise CorruptLogError(f"cannot decode {name} at byte {offset}: {error}") from error
         number += 1
@@ -310,7 +310,7 @@ def replay(
     return offset, number
 
 
-def _check_nothing_sound_follows(data: memoryview, offset: int, salt: int, name: str) -> None:
+def _check_torn_tail(data: memoryview, offset: int, salt: int, name: str) -> None:
     """Distinguish a torn last block, which is harmless, from corruption of acknowledged ones."""
     rest = bytes(data[offset + 1 :])
     at = rest.find(MAGIC)

@@ -45,7 +45,7 @@ _BATCH_BYTES_MAX: Final = 2 << 20
 _MESSAGE_BYTES_MAX: Final = _BATCH_BYTES_MAX + FRAME_BYTES_MAX + (64 << 10)
 _CONNECT_S: Final = 2.0
 _RETRY_S: Final = (0.05, 0.5)
-BROKEN: Final = (grpc.RpcError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError)
+STREAM_ERRORS: Final = (grpc.RpcError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError)
 """Exceptions raised by a broken stream."""
 
 OPTIONS: Final = (
@@ -145,11 +145,11 @@ class PeerConfig:
 class StreamLinks:
     """Implements `Links` for one replica."""
 
-    def __init__(self, group: str, node: str, peers: PeerConfig, chance: RandomSource) -> None:
+    def __init__(self, group: str, node: str, peers: PeerConfig, rng: RandomSource) -> None:
         self.group = group
         self._node = node
         self._peers = peers
-        self._chance = chance
+        self._rng = rng
         self._handler: LinkHandler | None = None
         self._connections: dict[str, Connection] = {}
         self._dialers: set[asyncio.Task[None]] = set()
@@ -163,9 +163,9 @@ class StreamLinks:
             if self._node < peer:
                 task = asyncio.get_running_loop().create_task(self._dial(peer))
                 self._dialers.add(task)
-                task.add_done_callback(self._dialled)
+                task.add_done_callback(self._on_dial_done)
 
-    def _dialled(self, task: asyncio.Task[None]) -> None:
+    def _on_dial_done(self, task: asyncio.Task[None]) -> None:
         self._dialers.discard(task)
         if not task.cancelled() and task.exception() is not None:
             log.critical("dial task failed: group=%s", self.group, exc_info=task.exception())
@@ -206,14 +206,14 @@ class StreamLinks:
         handler.connected(peer, connection.epoch)
         return connection
 
-    def take(self, peer: str, connection: Connection, frames: list[bytes]) -> None:
+    def deliver(self, peer: str, connection: Connection, frames: list[bytes]) -> None:
         """Pass received frames to the handler."""
         for frame in frames:
             if connection.ended or self._handler is None:
                 return
             self._handler.received(peer, connection.epoch, frame)
 
-    def over(self, peer: str, connection: Connection) -> None:
+    def release(self, peer: str, connection: Connection) -> None:
         """Unregister a stream that has ended."""
         connection.end()
         if self._connections.get(peer) is connection:
@@ -227,11 +227,11 @@ class StreamLinks:
         while not self._closed:
             try:
                 async with self._channel(peer) as channel:
-                    await self._converse(peer, raft_pb2_grpc.RaftServiceStub(channel))
-            except BROKEN as error:
+                    await self._run_stream(peer, raft_pb2_grpc.RaftServiceStub(channel))
+            except STREAM_ERRORS as error:
                 log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, error)
             low, high = _RETRY_S
-            await asyncio.sleep(low + (high - low) * self._chance.random())
+            await asyncio.sleep(low + (high - low) * self._rng.random())
 
     def _channel(self, peer: str) -> grpc.aio.Channel:
         address = self._peers.addresses[peer]
@@ -240,7 +240,7 @@ class StreamLinks:
         options = (*OPTIONS, ("grpc.ssl_target_name_override", peer))
         return grpc.aio.secure_channel(address, self._peers.credentials, options=options)
 
-    async def _converse(self, peer: str, stub: raft_pb2_grpc.RaftServiceAsyncStub) -> None:
+    async def _run_stream(self, peer: str, stub: raft_pb2_grpc.RaftServiceAsyncStub) -> None:
         metadata = (
             ("kvorum-group", self.group),
             ("kvorum-node", self._node),
@@ -251,8 +251,8 @@ class StreamLinks:
             async with asyncio.timeout(_CONNECT_S):
                 await call.initial_metadata()
                 if call.done():
-                    why = f"{await call.code()}: {await call.details()}"
-                    log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, why)
+                    reason = f"{await call.code()}: {await call.details()}"
+                    log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, reason)
                     return
             connection = self.open(peer)
             if connection is None:
@@ -262,9 +262,9 @@ class StreamLinks:
                 await call.write(raft_pb2.ConnectRequest(frames=frames))
 
             try:
-                await pump(connection, call, write, lambda f: self.take(peer, connection, f))
+                await pump(connection, call, write, lambda f: self.deliver(peer, connection, f))
             finally:
-                self.over(peer, connection)
+                self.release(peer, connection)
         finally:
             call.cancel()
 
@@ -273,7 +273,7 @@ async def pump(
     connection: Connection,
     incoming: AsyncIterable[Frames],
     write: Callable[[list[bytes]], Awaitable[object]],
-    take: Callable[[list[bytes]], None],
+    deliver: Callable[[list[bytes]], None],
 ) -> None:
     """Send and receive frames until the stream ends or the connection is closed.
 
@@ -283,7 +283,7 @@ async def pump(
 
     async def read() -> None:
         async for message in incoming:
-            take(list(message.frames))
+            deliver(list(message.frames))
 
     async def send() -> None:
         async for frames in connection.batches():
@@ -315,7 +315,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             raise InvalidArgumentError("the peer token is empty", field="peer_token")
         self._peer_token = peer_token
         self._groups: dict[str, StreamLinks] = {}
-        self._refused_last = ""
+        self._last_rejection = ""
 
     def add(self, links: StreamLinks) -> None:
         """Accept streams for a group.
@@ -348,9 +348,9 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
                     f"the replica of {links.group} does not accept streams from {peer}"
                 )
         except KvorumError as error:
-            if str(error) != self._refused_last:  # rejected callers retry constantly
+            if str(error) != self._last_rejection:  # rejected callers retry constantly
                 log.warning("raft stream rejected: peer=%s: %s", context.peer(), error)
-            self._refused_last = str(error)
+            self._last_rejection = str(error)
             await abort(context, error)
 
         async def write(frames: list[bytes]) -> None:
@@ -358,21 +358,21 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
 
         try:
             await pump(
-                connection, request_iterator, write, lambda f: links.take(peer, connection, f)
+                connection, request_iterator, write, lambda f: links.deliver(peer, connection, f)
             )
-        except BROKEN as error:
+        except STREAM_ERRORS as error:
             log.debug("raft stream failed: group=%s peer=%s: %s", links.group, peer, error)
         finally:
-            links.over(peer, connection)
+            links.release(peer, connection)
 
     def _caller(self, context: grpc.aio.ServicerContext[Any, Any]) -> tuple[StreamLinks, str]:
         metadata = context.invocation_metadata() or ()
-        shown = {key: value for key, value in metadata if isinstance(value, str)}
-        group, peer = shown.get("kvorum-group", ""), shown.get("kvorum-node", "")
+        presented = {key: value for key, value in metadata if isinstance(value, str)}
+        group, peer = presented.get("kvorum-group", ""), presented.get("kvorum-node", "")
         if self._peer_token is None:
             self._check_certificate(context.auth_context(), peer)
         else:
-            self._check_token(shown.get("authorization", ""), context.peer())
+            self._check_token(presented.get("authorization", ""), context.peer())
         links = self._groups.get(group)
         if links is None:
             raise UnavailableError(
@@ -381,8 +381,8 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         return links, peer
 
     @staticmethod
-    def _check_certificate(shown: Mapping[str, Iterable[bytes]], peer: str) -> None:
-        names = names_of(shown)
+    def _check_certificate(presented: Mapping[str, Iterable[bytes]], peer: str) -> None:
+        names = certificate_names(presented)
         if not peer or peer not in names:
             raise PermissionDeniedError(
                 f"the caller claims to be {peer!r}, but its certificate is for {sorted(names)}",
@@ -404,10 +404,10 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             )
 
 
-def names_of(shown: Mapping[str, Iterable[bytes]]) -> set[str]:
+def certificate_names(presented: Mapping[str, Iterable[bytes]]) -> set[str]:
     """Return a verified certificate's subject alternative names, or else its common name."""
-    found = {name.decode() for name in shown.get("x509_subject_alternative_name", ())}
-    return found or {name.decode() for name in shown.get("x509_common_name", ())}
+    found = {name.decode() for name in presented.get("x509_subject_alternative_name", ())}
+    return found or {name.decode() for name in presented.get("x509_common_name", ())}
 
 
 def is_local(address: str) -> bool:

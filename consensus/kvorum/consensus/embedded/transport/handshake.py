@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 class HandshakeHost(Protocol):
     """The operations that `Handshakes` needs from its replica."""
 
-    def speak(self, peer: str, message: Message, mark: int) -> None:
+    def post_handshake(self, peer: str, message: Message, mark: int) -> None:
         """Send a handshake message once the WAL is durable up to `mark`."""
         ...
 
@@ -74,20 +74,20 @@ class _Session:
 class Handshakes:
     """Runs the handshake on each of a replica's connections."""
 
-    def __init__(self, identity: Identity, wal: Wal, doorman: HandshakeHost) -> None:
+    def __init__(self, identity: Identity, wal: Wal, host: HandshakeHost) -> None:
         self._identity = identity
         self._wal = wal
-        self._doorman = doorman
+        self._host = host
         self._peers = tuple(name for name in identity.voters if name != identity.node)
         self._sessions: dict[str, _Session] = {}
         self._welcomed_by: set[str] = set()
         self._lost_disk: set[str] = set()
-        self._refused_here: dict[str, str] = dict.fromkeys(self._peers, "")
-        self._refused_there: dict[str, str] = dict.fromkeys(self._peers, "")
+        self._rejected_peer: dict[str, str] = dict.fromkeys(self._peers, "")
+        self._rejected_by_peer: dict[str, str] = dict.fromkeys(self._peers, "")
 
     @property
-    def _takes_part(self) -> bool:
-        return self._wal.standing is not VoterState.NEWBORN
+    def _is_active(self) -> bool:
+        return self._wal.voter_state is not VoterState.BOOTSTRAPPING
 
     @property
     def _readmitted(self) -> int:
@@ -103,7 +103,7 @@ class Handshakes:
 
     def refused(self, peer: str) -> str:
         """Return why either side rejected the last handshake with `peer`, or ""."""
-        return self._refused_here[peer] or self._refused_there[peer]
+        return self._rejected_peer[peer] or self._rejected_by_peer[peer]
 
     def is_up(self, peer: str) -> bool:
         """Whether the handshake is complete and both sides participate."""
@@ -113,25 +113,25 @@ class Handshakes:
     def connected(self, peer: str) -> None:
         """Start a handshake by sending `Hello`."""
         self._sessions[peer] = _Session()
-        mine = self._identity
+        own = self._identity
         hello = Hello(
             FORMAT_VERSION,
-            mine.cluster,
-            mine.group,
-            mine.node,
-            mine.voters,
-            mine.incarnation,
+            own.cluster,
+            own.group,
+            own.node,
+            own.voters,
+            own.incarnation,
             self._readmitted,
         )
-        self._doorman.speak(peer, hello, self._wal.appended)
+        self._host.post_handshake(peer, hello, self._wal.appended)
 
     def disconnected(self, peer: str) -> None:
         """Discard a closed connection's state."""
         session = self._sessions.pop(peer, None)
         if session is not None and session.up:
-            self._doorman.peer_down(peer)
+            self._host.peer_down(peer)
 
-    def take(self, peer: str, message: Message) -> RaftMessage | None:
+    def receive(self, peer: str, message: Message) -> RaftMessage | None:
         """Handle a handshake message, or return a Raft message if the handshake is complete."""
         session = self._sessions.get(peer)
         match message:
@@ -142,49 +142,49 @@ class Handshakes:
             case Welcome():
                 self._on_welcome(peer, session, message)
             case Reject():
-                self._on_refuse(peer, message)
+                self._on_reject(peer, message)
             case _:
                 return message if session.up else None
         return None
 
     def _on_hello(self, peer: str, session: _Session, hello: Hello) -> None:
-        found = self._refusal(peer, hello)
+        found = self._check_hello(peer, hello)
         if found is not None:
             reason, text = found
-            if self._refused_here[peer] != text:  # the peer retries constantly
+            if self._rejected_peer[peer] != text:  # the peer retries constantly
                 log.warning("peer rejected: group=%s peer=%s: %s", self._identity.group, peer, text)
-            self._refused_here[peer] = text
-            self._doorman.speak(peer, Reject(reason, text), self._wal.ballot_mark)
+            self._rejected_peer[peer] = text
+            self._host.post_handshake(peer, Reject(reason, text), self._wal.ballot_mark)
             return
-        self._refused_here[peer] = ""
+        self._rejected_peer[peer] = ""
         self._admit(peer, Admission(hello.incarnation, hello.readmitted))
         session.incarnation = hello.incarnation
         # The peer relies on its incarnation being durable here before it is welcomed.
-        self._doorman.speak(peer, Welcome(self._takes_part), self._wal.appended)
+        self._host.post_handshake(peer, Welcome(self._is_active), self._wal.appended)
         session.welcomed = True
-        self._consider(peer, session)
+        self._update(peer, session)
 
     def _admit(self, peer: str, admission: Admission) -> bool:
         """Record a peer's admission unless a later one is known; return whether it was."""
         known = self._wal.admissions.get(peer)
         if known is not None and admission.index <= known.index:
             return False
-        self._wal.admit(peer, admission)
+        self._wal.record_admission(peer, admission)
         if known is not None and admission.incarnation != known.incarnation:
-            self._doorman.peer_replaced(peer)
+            self._host.peer_replaced(peer)
         return True
 
-    def _refusal(self, peer: str, hello: Hello) -> tuple[RejectReason, str] | None:
-        mine = self._identity
+    def _check_hello(self, peer: str, hello: Hello) -> tuple[RejectReason, str] | None:
+        own = self._identity
         for reason, what, theirs, wanted in (
             (RejectReason.VERSION, "format", hello.version, FORMAT_VERSION),
-            (RejectReason.CLUSTER, "cluster", hello.cluster, mine.cluster),
-            (RejectReason.GROUP, "group", hello.group, mine.group),
+            (RejectReason.CLUSTER, "cluster", hello.cluster, own.cluster),
+            (RejectReason.GROUP, "group", hello.group, own.group),
             (RejectReason.NAME, "name", hello.node, peer),
-            (RejectReason.VOTERS, "voters", hello.voters, mine.voters),
+            (RejectReason.VOTERS, "voters", hello.voters, own.voters),
         ):
             if theirs != wanted:
-                return reason, f"{peer} has {what} {theirs!r}; {mine.node} expects {wanted!r}"
+                return reason, f"{peer} has {what} {theirs!r}; {own.node} expects {wanted!r}"
         known = self._wal.admissions.get(peer)
         if (
             known is not None
@@ -192,64 +192,64 @@ class Handshakes:
             and known.index >= hello.readmitted
         ):
             return RejectReason.INCARNATION, (
-                f"{peer} connected as incarnation {hello.incarnation}, but {mine.node} knows it "
+                f"{peer} connected as incarnation {hello.incarnation}, but {own.node} knows it "
                 f"as {known.incarnation}: it lost its disk or was replaced; see "
                 "docs/design/consensus.md"
             )
         return None
 
     def _on_welcome(self, peer: str, session: _Session, message: Welcome) -> None:
-        self._refused_there[peer] = ""
+        self._rejected_by_peer[peer] = ""
         self._lost_disk.discard(peer)
         session.ready = message.ready
         self._welcomed_by.add(peer)
-        if not self._takes_part and self._welcomed_by.issuperset(self._peers):
-            self.stand(VoterState.MEMBER)
-        self._consider(peer, session)
+        if not self._is_active and self._welcomed_by.issuperset(self._peers):
+            self.set_voter_state(VoterState.MEMBER)
+        self._update(peer, session)
 
-    def stand(self, standing: VoterState) -> None:
+    def set_voter_state(self, voter_state: VoterState) -> None:
         """Record a new voter state, and notify the peers if this replica now participates."""
-        took_part = self._takes_part
-        self._wal.stand(standing)
-        if not took_part:
+        was_active = self._is_active
+        self._wal.record_voter_state(voter_state)
+        if not was_active:
             for peer, session in list(self._sessions.items()):
                 if session.welcomed:
-                    self._doorman.speak(peer, Welcome(ready=True), self._wal.appended)
-                    self._consider(peer, session)
+                    self._host.post_handshake(peer, Welcome(ready=True), self._wal.appended)
+                    self._update(peer, session)
 
-    def _consider(self, peer: str, session: _Session) -> None:
-        if session.welcomed and session.ready and self._takes_part and not session.up:
+    def _update(self, peer: str, session: _Session) -> None:
+        if session.welcomed and session.ready and self._is_active and not session.up:
             session.up = True
-            self._doorman.peer_up(peer)
+            self._host.peer_up(peer)
 
-    def _on_refuse(self, peer: str, message: Reject) -> None:
-        mine = self._identity
-        if self._refused_there[peer] != message.text:
-            log.warning("rejected by peer: group=%s by=%s: %s", mine.group, peer, message.text)
-        self._refused_there[peer] = message.text
-        self._doorman.disconnect(peer)
+    def _on_reject(self, peer: str, message: Reject) -> None:
+        own = self._identity
+        if self._rejected_by_peer[peer] != message.text:
+            log.warning("rejected by peer: group=%s by=%s: %s", own.group, peer, message.text)
+        self._rejected_by_peer[peer] = message.text
+        self._host.disconnect(peer)
         if (
             message.reason is not RejectReason.INCARNATION
-            or self._wal.standing is VoterState.JOINING
+            or self._wal.voter_state is VoterState.JOINING
         ):
             return
         self._lost_disk.add(peer)
-        is_newborn = self._wal.standing is VoterState.NEWBORN
-        if is_newborn or len(self._lost_disk) > len(self._identity.voters) // 2:
-            self._doorman.halt(f"peers rejected this incarnation: {message.text}")
+        is_bootstrapping = self._wal.voter_state is VoterState.BOOTSTRAPPING
+        if is_bootstrapping or len(self._lost_disk) > len(self._identity.voters) // 2:
+            self._host.halt(f"peers rejected this incarnation: {message.text}")
 
     def readmit(self, node: str, admission: Admission) -> None:
         """Apply an admission from the log, unless a later one is known."""
         if node == self._identity.node:
             if admission.incarnation == self._identity.incarnation and (
-                self._wal.standing is VoterState.JOINING and admission.index > FOUNDED
+                self._wal.voter_state is VoterState.JOINING and admission.index > FOUNDED
             ):
-                self._wal.admit(node, admission)
-                self.stand(VoterState.MEMBER)
+                self._wal.record_admission(node, admission)
+                self.set_voter_state(VoterState.MEMBER)
             return
         if not self._admit(node, admission):
             return
         session = self._sessions.get(node)
         if session is not None and session.incarnation not in {0, admission.incarnation}:
             self.disconnected(node)  # ignore further messages from the old incarnation
-            self._doorman.disconnect(node)
+            self._host.disconnect(node)

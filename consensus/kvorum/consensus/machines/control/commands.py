@@ -18,7 +18,7 @@ from kvorum.placement import Member, Move, SlotMap, SlotRun
 
 POLICY_BYTES_MAX: Final = 64 << 10
 ANY_REVISION: Final = 2**64 - 1
-"""As an expected revision, matches any. An expected revision of 0 means that the entry is absent."""
+"""As an expected revision, matches any. A revision of 0 requires the entry to be absent."""
 
 
 class LeaseGuard(NamedTuple):

@@ -118,9 +118,9 @@ def _set(
     entries_max: int,
 ) -> tuple[Outcome, int]:
     known = table.get(name.encode())
-    there = known.revision if known is not None else 0
-    if if_revision not in (ANY_REVISION, there):
-        return Outcome.CONDITION, there
+    current = known.revision if known is not None else 0
+    if if_revision not in (ANY_REVISION, current):
+        return Outcome.CONDITION, current
     if not value:
         if known is None:
             return Outcome.NOT_FOUND, 0
@@ -220,9 +220,9 @@ class ControlMachine(Machine):
         (tenant, name), if_revision = read_name(reader), reader.u64()
         reader.end()
         result = self._namespace(self.namespaces.delete(tenant, name, if_revision))
-        surplus = self.namespaces.surplus()
+        surplus = self.namespaces.excess_tombstone()
         if surplus is not None:
-            self.namespaces.forget(surplus)
+            self.namespaces.purge(surplus)
         return result
 
     def _bump_generation(self, _header: Header, body: bytes) -> Result:
@@ -236,7 +236,7 @@ class ControlMachine(Machine):
         if entry is None:
             return Result(outcome)
         if outcome is Outcome.OK:
-            self._tell(self.namespaces.table.change, entry.key)
+            self._publish(self.namespaces.table.change, entry.key)
         writer = Writer().u32(entry.number).u64(entry.revision).u64(entry.created)
         return Result(outcome, writer.u32(entry.generation).finish())
 
@@ -245,52 +245,52 @@ class ControlMachine(Machine):
     def _set_policy(self, _header: Header, body: bytes) -> Result:
         name, if_revision, value = self.values.read_policy(body)
         done = self.values.set_policy(name, value, if_revision, self.revision + 1)
-        return self._told(done, self.values.policies.change, name.encode())
+        return self._publish_result(done, self.values.policies.change, name.encode())
 
     def _set_quota(self, _header: Header, body: bytes) -> Result:
         tenant, if_revision, quota_bytes = self.values.read_quota(body)
         done = self.values.set_quota(tenant, quota_bytes, if_revision, self.revision + 1)
-        return self._told(done, self.values.quotas.change, tenant.encode())
+        return self._publish_result(done, self.values.quotas.change, tenant.encode())
 
     # Cluster map
 
     def _bootstrap(self, _header: Header, body: bytes) -> Result:
-        born = Bootstrap.decode(body)
+        bootstrap = Bootstrap.decode(body)
         if self.slots is not None:
-            same = self.cluster == born.cluster
+            same = self.cluster == bootstrap.cluster
             return self._epoch_result(Outcome.ALREADY_STORED if same else Outcome.CONFLICT)
         try:
-            ClusterMap(born.cluster, born.epoch, born.members, born.slots)
+            ClusterMap(bootstrap.cluster, bootstrap.epoch, bootstrap.members, bootstrap.slots)
         except InvalidArgumentError as error:
             raise MalformedError(str(error)) from error
-        self.cluster, self.epoch, self.slots = born.cluster, born.epoch, born.slots
-        for member in born.members:
-            self.registry.expect(member, self.clock_ms)
-            self._tell(self.registry.nodes.change, member.name.encode())
-        self._tell_slots()
+        self.cluster, self.epoch, self.slots = bootstrap.cluster, bootstrap.epoch, bootstrap.slots
+        for member in bootstrap.members:
+            self.registry.add_member(member, self.clock_ms)
+            self._publish(self.registry.nodes.change, member.name.encode())
+        self._publish_slots()
         return self._epoch_result(Outcome.OK)
 
     def _set_slots(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
         guard, if_epoch, slots = read_guard(reader), reader.u64(), read_slots(reader)
         reader.end()
-        refusal = self._map_refusal(guard.lease, guard.token, if_epoch)
-        return self._adopt(slots) if refusal is None else refusal
+        rejection = self._check_map_change(guard.lease, guard.token, if_epoch)
+        return self._adopt(slots) if rejection is None else rejection
 
     def _move_slots(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
         guard, if_epoch, moves = read_guard(reader), reader.u64(), read_moves(reader)
         reader.end()
-        refusal = self._map_refusal(guard.lease, guard.token, if_epoch)
-        if refusal is not None or self.slots is None:
-            return refusal or Result(Outcome.NOT_FOUND)
+        rejection = self._check_map_change(guard.lease, guard.token, if_epoch)
+        if rejection is not None or self.slots is None:
+            return rejection or Result(Outcome.NOT_FOUND)
         try:
             moved = apply(self.slots, moves)
         except InvalidArgumentError:
             return self._epoch_result(Outcome.CONDITION)
         return self._adopt(moved)
 
-    def _map_refusal(self, lease: str, token: int, if_epoch: int) -> Result | None:
+    def _check_map_change(self, lease: str, token: int, if_epoch: int) -> Result | None:
         if self.slots is None:
             return Result(Outcome.NOT_FOUND)
         if not self.leases.allows(lease, token, self.clock_ms):
@@ -298,7 +298,7 @@ class ControlMachine(Machine):
         return None if if_epoch == self.epoch else self._epoch_result(Outcome.STALE_EPOCH)
 
     def _adopt(self, slots: SlotMap) -> Result:
-        if self.moves.contradict(slots) or any(
+        if self.moves.conflicts_with(slots) or any(
             not self.registry.has_shard(shard) for shard in slots.counts()
         ):
             return self._epoch_result(Outcome.FORBIDDEN)
@@ -308,9 +308,9 @@ class ControlMachine(Machine):
 
     def _next_epoch(self) -> None:
         self.epoch += 1
-        self._tell_slots()
+        self._publish_slots()
 
-    def _tell_slots(self) -> None:
+    def _publish_slots(self) -> None:
         self.next_revision()
         self.feed.add(self._slots_change())
 
@@ -324,21 +324,21 @@ class ControlMachine(Machine):
     # Migrations
 
     def _plan_moves(self, _header: Header, body: bytes) -> Result:
-        asked = PlanMoves.decode(body)
-        refusal = self._map_refusal(*asked.guard, asked.if_epoch)
+        request = PlanMoves.decode(body)
+        rejection = self._check_map_change(*request.guard, request.if_epoch)
         known = self.cluster_map()
-        if refusal is not None or known is None:
-            return refusal or Result(Outcome.NOT_FOUND)
-        outcome, names = self.moves.plan(asked.batches, known, self.revision, self.clock_ms)
+        if rejection is not None or known is None:
+            return rejection or Result(Outcome.NOT_FOUND)
+        outcome, names = self.moves.plan(request.batches, known, self.revision, self.clock_ms)
         for name in names:
-            self._tell(self.moves.table.change, name)
+            self._publish(self.moves.table.change, name)
         return self._epoch_result(outcome)
 
     def _step_move(self, _header: Header, body: bytes) -> Result:
-        asked = StepMove.decode(body)
-        if not self.leases.allows(*asked.guard, self.clock_ms):
+        request = StepMove.decode(body)
+        if not self.leases.allows(*request.guard, self.clock_ms):
             return Result(Outcome.STALE_TOKEN)
-        outcome, entry = self.moves.stepped(asked, self.clock_ms)
+        outcome, entry = self.moves.next_entry(request, self.clock_ms)
         if entry is None or self.slots is None:
             return self._epoch_result(outcome)
         if entry.step is MoveStep.SWITCH:
@@ -354,7 +354,7 @@ class ControlMachine(Machine):
     def _cancel_moves(self, _header: Header, body: bytes) -> Result:
         names = self.moves.cancel(read_cancelled(body), self.clock_ms)
         for name in names:
-            self._tell(self.moves.table.change, name)
+            self._publish(self.moves.table.change, name)
         return Result(Outcome.OK, Writer().u32(len(names)).finish())
 
     # Nodes
@@ -365,9 +365,9 @@ class ControlMachine(Machine):
         reader.end()
         if self.slots is None:
             return Result(Outcome.NOT_FOUND)
-        outcome, known, news = self.registry.join(member, incarnation, self.clock_ms)
-        if news:
-            self._tell(self.registry.nodes.change, member.name.encode())
+        outcome, known, changed = self.registry.join(member, incarnation, self.clock_ms)
+        if changed:
+            self._publish(self.registry.nodes.change, member.name.encode())
         if outcome is Outcome.OK and known != member:
             self._next_epoch()  # the map contains its address
         return self._incarnation_result(outcome, member.name)
@@ -377,9 +377,9 @@ class ControlMachine(Machine):
         name, incarnation = reader.text(_NAME_MAX), reader.u64()
         state = node_state(reader.u8())
         reader.end()
-        outcome, news = self.registry.mark(name, incarnation, state, self.clock_ms)
-        if news:
-            self._tell(self.registry.nodes.change, name.encode())
+        outcome, changed = self.registry.mark(name, incarnation, state, self.clock_ms)
+        if changed:
+            self._publish(self.registry.nodes.change, name.encode())
         return self._incarnation_result(outcome, name)
 
     def _remove_node(self, _header: Header, body: bytes) -> Result:
@@ -388,9 +388,9 @@ class ControlMachine(Machine):
         reader.end()
         if not self.leases.allows(guard.lease, guard.token, self.clock_ms):
             return Result(Outcome.STALE_TOKEN)
-        outcome = self.registry.remove(name, incarnation, self.moves.duties(self.slots))
+        outcome = self.registry.remove(name, incarnation, self.moves.shards_in_use(self.slots))
         if outcome is Outcome.OK:
-            self._tell(self.registry.nodes.change, name.encode())
+            self._publish(self.registry.nodes.change, name.encode())
             self._next_epoch()
         return self._incarnation_result(outcome, name)
 
@@ -402,34 +402,36 @@ class ControlMachine(Machine):
         shard, node, term = reader.u32(), reader.text(_NAME_MAX), reader.u64()
         reader.end()
         done = self.registry.set_leader(shard, node, term)
-        return self._told(done, self.registry.leaders.change, self.registry.leader_name(shard))
+        return self._publish_result(
+            done, self.registry.leaders.change, self.registry.leader_key(shard)
+        )
 
     # Leases
 
     def _lease(self, header: Header, body: bytes) -> Result:
-        outcome, lease = self.leases.run(header.kind, body, self.revision + 1, self.clock_ms)
+        outcome, lease = self.leases.apply(header.kind, body, self.revision + 1, self.clock_ms)
         if outcome is Outcome.OK:
-            self._tell(self.leases.table.change, lease.encode())
+            self._publish(self.leases.table.change, lease.encode())
         held = self.leases.table.get(lease.encode())
         token, expires_ms = (held.token, held.expires_ms) if held is not None else (0, 0)
         return Result(outcome, Writer().u64(token).u64(expires_ms).finish())
 
     # Change feed
 
-    def _tell(self, change: Callable[[bytes, int], Change], name: bytes) -> None:
+    def _publish(self, change: Callable[[bytes, int], Change], name: bytes) -> None:
         self.feed.add(change(name, self.next_revision()))
 
-    def _told(
+    def _publish_result(
         self, done: tuple[Outcome, int], change: Callable[[bytes, int], Change], name: bytes
     ) -> Result:
         outcome, number = done
         if outcome is Outcome.OK:
-            self._tell(change, name)
+            self._publish(change, name)
         return Result(outcome, Writer().u64(number).finish())
 
     # Snapshots
 
-    def _tables(self) -> list[Any]:
+    def _tables(self) -> list[Table[Any]]:
         return [
             self.namespaces.table,
             self.values.policies,
@@ -443,9 +445,9 @@ class ControlMachine(Machine):
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
         """Return the counter, map and table sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
-        born = [] if self.slots is None else [self._encoded_map(self.slots)]
+        bootstrap = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
-        return [(_COUNTERS, [counters]), (_MAP, born), *tables]
+        return [(_COUNTERS, [counters]), (_MAP, bootstrap), *tables]
 
     def _encoded_map(self, slots: SlotMap) -> bytes:
         return Writer().text(self.cluster).raw(encode_slots(self.epoch, slots)).finish()
@@ -463,7 +465,7 @@ class ControlMachine(Machine):
         else:
             for table in self._tables():
                 if section == _TABLES + table.kind:
-                    table.take(data)
+                    table.load(data)
                     return
             raise MalformedError(f"unknown section {section}")
 

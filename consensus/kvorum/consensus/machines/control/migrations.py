@@ -71,7 +71,7 @@ class Moves:
         """Yield the unfinished batches."""
         return (entry for entry in self.table.records() if not entry.is_over)
 
-    def contradict(self, slots: SlotMap) -> bool:
+    def conflicts_with(self, slots: SlotMap) -> bool:
         """Whether `slots` gives a migrating slot an owner that conflicts with its batch."""
         return any(
             slots.owners[slot] != (batch.target if entry.step in SWITCHED else batch.source)
@@ -80,7 +80,7 @@ class Moves:
             for slot in batch.slots
         )
 
-    def duties(self, slots: SlotMap | None) -> Mapping[int, int]:
+    def shards_in_use(self, slots: SlotMap | None) -> Mapping[int, int]:
         """Count each shard's slots and active batches. A shard with any keeps its last node."""
         counts = Counter(slots.counts() if slots is not None else {})
         for entry in self.active():
@@ -104,41 +104,41 @@ class Moves:
                 return Outcome.CONDITION, []
             if not _zones(known, batch.source) <= _zones(known, batch.target):
                 return Outcome.FORBIDDEN, []  # fewer zones would silently mean fewer replicas
-        news = [name for name, _ in self.table.items()]
-        for name in news:
+        changed = [name for name, _ in self.table.items()]
+        for name in changed:
             self.table.remove(name)
         for batch in planned:
-            entry = MoveEntry(revision + len(news) + 1, batch, MoveStep.PLANNED, clock_ms)
+            entry = MoveEntry(revision + len(changed) + 1, batch, MoveStep.PLANNED, clock_ms)
             self.table.put(entry.name, entry)
-            news.append(entry.name)
-        return Outcome.OK, news
+            changed.append(entry.name)
+        return Outcome.OK, changed
 
-    def stepped(self, asked: StepMove, clock_ms: int) -> tuple[Outcome, MoveEntry | None]:
+    def next_entry(self, request: StepMove, clock_ms: int) -> tuple[Outcome, MoveEntry | None]:
         """Validate a step and return the resulting entry without storing it.
 
         A step that was already taken is ALREADY_STORED, so that a retry can continue.
         """
-        entry = self.table.get(name_of(asked.number))
+        entry = self.table.get(name_of(request.number))
         if entry is None:
             return Outcome.NOT_FOUND, None
-        if entry.step is asked.after:
+        if entry.step is request.after:
             return Outcome.ALREADY_STORED, None
-        if entry.step is not asked.before:
+        if entry.step is not request.before:
             return Outcome.CONDITION, None
-        if asked.after not in NEXT[asked.before]:
+        if request.after not in NEXT[request.before]:
             return Outcome.FORBIDDEN, None
-        return Outcome.OK, entry._replace(step=asked.after, changed_ms=clock_ms)
+        return Outcome.OK, entry._replace(step=request.after, changed_ms=clock_ms)
 
     def cancel(self, numbers: Sequence[int], clock_ms: int) -> list[bytes]:
         """Cancel the given batches, or all if none is given; return the keys of those changed."""
         chosen = set(numbers)
-        news = []
+        changed = []
         for entry in self.active():
             to = cancelled(entry.step)
             if to is not None and (not chosen or entry.number in chosen):
                 self.table.put(entry.name, entry._replace(step=to, changed_ms=clock_ms))
-                news.append(entry.name)
-        return news
+                changed.append(entry.name)
+        return changed
 
 
 def name_of(number: int) -> bytes:

@@ -58,10 +58,10 @@ class NamespacePolicy(NamedTuple):
         policy = cls._make(_POLICY.unpack(reader.raw(_POLICY.size)))
         adaptive = policy.adaptive_ttl <= (0 < policy.idle_ttl_ms <= policy.ttl_ms)
         in_range = 1 <= policy.replicas <= limits.REPLICAS_MAX and 1 <= policy.tier <= _TIERS_MAX
-        is_kept = policy.at_writer <= (policy.replicas == policy.tier == 1)
+        locality_valid = policy.at_writer <= (policy.replicas == policy.tier == 1)
         if not in_range or not policy.codec or not adaptive or policy.adaptive_ttl > 1:
             raise MalformedError(f"invalid policy {policy}")
-        if not is_kept or policy.at_writer > 1:
+        if not locality_valid or policy.at_writer > 1:
             raise MalformedError(f"invalid policy {policy}")
         return policy
 
@@ -147,10 +147,10 @@ class Namespaces:
         self, tenant: str, name: str, fingerprint: bytes, policy: NamespacePolicy
     ) -> tuple[Outcome, NamespaceEntry | None]:
         """Create a namespace. Creating an identical one again changes nothing."""
-        there = self.find(tenant, name)
-        if there is not None:
-            equal = there.fingerprint == fingerprint and there.policy == policy
-            return (Outcome.ALREADY_STORED if equal else Outcome.CONFLICT), there
+        current = self.find(tenant, name)
+        if current is not None:
+            equal = current.fingerprint == fingerprint and current.policy == policy
+            return (Outcome.ALREADY_STORED if equal else Outcome.CONFLICT), current
         if len(self.live()) >= limits.NAMESPACES_MAX or self.numbers >= NUMBERS_MAX:
             return Outcome.CAPACITY, None
         tombstone = self.table.get(name_of(tenant, name))
@@ -166,43 +166,43 @@ class Namespaces:
         self, tenant: str, name: str, if_revision: int, policy: NamespacePolicy
     ) -> tuple[Outcome, NamespaceEntry | None]:
         """Replace a namespace's policy."""
-        outcome, there = self._at(tenant, name, if_revision)
-        if there is None or outcome is not Outcome.OK:
-            return outcome, there
-        return outcome, self._set(there._replace(policy=policy, revision=there.revision + 1))
+        outcome, current = self._at(tenant, name, if_revision)
+        if current is None or outcome is not Outcome.OK:
+            return outcome, current
+        return outcome, self._set(current._replace(policy=policy, revision=current.revision + 1))
 
     def bump(
         self, tenant: str, name: str, if_generation: int
     ) -> tuple[Outcome, NamespaceEntry | None]:
         """Start a namespace's next generation. An `if_generation` of 0 matches any."""
-        there = self.find(tenant, name)
-        if there is None:
+        current = self.find(tenant, name)
+        if current is None:
             return Outcome.NOT_FOUND, None
-        if if_generation and there.generation != if_generation:
-            return Outcome.CONDITION, there
-        if there.generation >= GENERATIONS_MAX:
-            return Outcome.CAPACITY, there
+        if if_generation and current.generation != if_generation:
+            return Outcome.CONDITION, current
+        if current.generation >= GENERATIONS_MAX:
+            return Outcome.CAPACITY, current
         return Outcome.OK, self._set(
-            there._replace(generation=there.generation + 1, revision=there.revision + 1)
+            current._replace(generation=current.generation + 1, revision=current.revision + 1)
         )
 
     def delete(
         self, tenant: str, name: str, if_revision: int
     ) -> tuple[Outcome, NamespaceEntry | None]:
         """Replace a namespace with its tombstone."""
-        outcome, there = self._at(tenant, name, if_revision)
-        if there is None or outcome is not Outcome.OK:
-            return outcome, there
-        return outcome, self._set(there._replace(deleted=1, revision=there.revision + 1))
+        outcome, current = self._at(tenant, name, if_revision)
+        if current is None or outcome is not Outcome.OK:
+            return outcome, current
+        return outcome, self._set(current._replace(deleted=1, revision=current.revision + 1))
 
-    def surplus(self) -> bytes | None:
+    def excess_tombstone(self) -> bytes | None:
         """Return the key of the oldest tombstone if there are too many."""
         tombstones = [entry for entry in self.table.records() if entry.deleted]
         if len(tombstones) <= TOMBSTONES_MAX:
             return None
         return min(tombstones, key=lambda entry: entry.number).key
 
-    def forget(self, key: bytes) -> None:
+    def purge(self, key: bytes) -> None:
         """Purge a tombstone."""
         entry = self.table.get(key)
         if entry is not None:
@@ -212,11 +212,11 @@ class Namespaces:
     def _at(
         self, tenant: str, name: str, if_revision: int
     ) -> tuple[Outcome, NamespaceEntry | None]:
-        there = self.find(tenant, name)
-        if there is None:
+        current = self.find(tenant, name)
+        if current is None:
             return Outcome.NOT_FOUND, None
-        met = not if_revision or there.revision == if_revision
-        return (Outcome.OK if met else Outcome.CONDITION), there
+        met = not if_revision or current.revision == if_revision
+        return (Outcome.OK if met else Outcome.CONDITION), current
 
     def _set(self, entry: NamespaceEntry) -> NamespaceEntry:
         self.table.put(entry.key, entry)

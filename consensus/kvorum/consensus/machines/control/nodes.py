@@ -178,7 +178,7 @@ class NodeRegistry:
         """Whether a shard has a member."""
         return any(entry.member.shard == shard for entry in self.nodes.records())
 
-    def expect(self, member: Member, clock_ms: int) -> None:
+    def add_member(self, member: Member, clock_ms: int) -> None:
         """Add a member that has not joined yet."""
         entry = NodeEntry(member, 0, NodeState.UNKNOWN, clock_ms)
         self.nodes.put(member.name.encode(), entry)
@@ -193,7 +193,7 @@ class NodeRegistry:
         """
         known = self.nodes.get(member.name.encode())
         before = known.member if known is not None else None
-        outcome = self._join_refusal(member, incarnation, known)
+        outcome = self._check_join(member, incarnation, known)
         if outcome is not Outcome.OK:
             return outcome, before, False
         if known is not None and known.incarnation == incarnation:
@@ -202,7 +202,7 @@ class NodeRegistry:
         self.nodes.put(member.name.encode(), entry)
         return Outcome.OK, before, True
 
-    def _join_refusal(self, member: Member, incarnation: int, known: NodeEntry | None) -> Outcome:
+    def _check_join(self, member: Member, incarnation: int, known: NodeEntry | None) -> Outcome:
         if incarnation < 1 or (known is not None and incarnation < known.incarnation):
             return Outcome.STALE_INCARNATION
         if known is None:
@@ -212,15 +212,15 @@ class NodeRegistry:
             return Outcome.CONFLICT
         elif known.incarnation == incarnation and known.member != member:
             return Outcome.CONFLICT  # an incarnation has one address
-        return Outcome.CONFLICT if self._is_taken(member) else Outcome.OK
+        return Outcome.CONFLICT if self._conflicts(member) else Outcome.OK
 
-    def _is_taken(self, member: Member) -> bool:
+    def _conflicts(self, member: Member) -> bool:
         zones = {member.zone}
         for entry in self.nodes.records():
             other = entry.member
             zones.add(other.zone)
-            same_seat = (other.zone, other.shard) == (member.zone, member.shard)
-            if other.name != member.name and (same_seat or other.address == member.address):
+            same_position = (other.zone, other.shard) == (member.zone, member.shard)
+            if other.name != member.name and (same_position or other.address == member.address):
                 return True
         return len(zones) > limits.ZONES_MAX
 
@@ -242,7 +242,7 @@ class NodeRegistry:
         self.nodes.put(name.encode(), known._replace(state=state, changed_ms=clock_ms))
         return Outcome.OK, True
 
-    def remove(self, name: str, incarnation: int, duties: Mapping[int, int]) -> Outcome:
+    def remove(self, name: str, incarnation: int, in_use: Mapping[int, int]) -> Outcome:
         """Remove an out-of-service node, unless it is the last of a shard that is in use."""
         known = self.nodes.get(name.encode())
         if known is None:
@@ -250,25 +250,25 @@ class NodeRegistry:
         if incarnation != known.incarnation:
             return Outcome.STALE_INCARNATION
         shard = known.member.shard
-        seats = sum(entry.member.shard == shard for entry in self.nodes.records())
-        if known.state not in REMOVABLE or (seats == 1 and duties.get(shard, 0)):
+        shard_size = sum(entry.member.shard == shard for entry in self.nodes.records())
+        if known.state not in REMOVABLE or (shard_size == 1 and in_use.get(shard, 0)):
             return Outcome.FORBIDDEN
         self.nodes.remove(name.encode())
         return Outcome.OK
 
-    def leader_name(self, shard: int) -> bytes:
+    def leader_key(self, shard: int) -> bytes:
         """Return the key of a shard's leader entry."""
         return shard.to_bytes(4, "big")
 
     def set_leader(self, shard: int, node: str, term: int) -> tuple[Outcome, int]:
         """Record a shard's leader for a term; return the outcome and the resulting term."""
-        known = self.leaders.get(self.leader_name(shard))
+        known = self.leaders.get(self.leader_key(shard))
         if not self.has_shard(shard):
             return Outcome.NOT_FOUND, 0
         if known is not None and term <= known.term:
             same = term == known.term and node == known.node
             return (Outcome.ALREADY_STORED if same else Outcome.CONDITION), known.term
-        self.leaders.put(self.leader_name(shard), LeaderEntry(node, term))
+        self.leaders.put(self.leader_key(shard), LeaderEntry(node, term))
         return Outcome.OK, term
 
 
@@ -282,7 +282,7 @@ class Leases:
         """Whether a command guarded by this lease may apply now. An unguarded one always may."""
         return not lease or self._held(lease, token, clock_ms) is not None
 
-    def run(self, kind: int, body: bytes, token: int, clock_ms: int) -> tuple[Outcome, str]:
+    def apply(self, kind: int, body: bytes, token: int, clock_ms: int) -> tuple[Outcome, str]:
         """Apply a lease command and return its outcome and the lease's name."""
         reader = Reader(body)
         lease = reader.text(limits.NAME_CHARS_MAX)

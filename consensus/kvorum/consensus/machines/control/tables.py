@@ -67,7 +67,7 @@ class Table(Generic[R]):
         rows = (Writer().data(name).data(one.encode()).finish() for name, one in self.items())
         return pack_chunks(rows, chunk_bytes)
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         reader = Reader(data)
         while reader.left:

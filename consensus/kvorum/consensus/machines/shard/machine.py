@@ -79,29 +79,29 @@ _OWNERSHIP: Final = SECTION_FIRST
 _FLOORS: Final = SECTION_FIRST + 1
 _MANIFESTS: Final = SECTION_FIRST + 2
 _NAMED: Final = SECTION_FIRST + 3
-_GAINS: Final = SECTION_FIRST + 4
-_PASSAGES: Final = SECTION_FIRST + 5
+_EPOCHS: Final = SECTION_FIRST + 4
+_MIGRATIONS: Final = SECTION_FIRST + 5
 _FLOOR: Final = struct.Struct("<IIQ")
 _PARTS_BY_TABLE: Final = {BLOCKS_TABLE: manifests.PARTS, NAMED_TABLE: named_values.NAMED_PARTS}
 
 
 def _transition_slots(machine: ShardMachine, body: bytes) -> Result:
     """Apply a `TURN_SLOTS`. The result always contains the machine's revision and log time."""
-    asked = TransitionSlots.decode(body)
-    outcome = machine.territory.turn(asked)
+    request = TransitionSlots.decode(body)
+    outcome = machine.slot_ownership.transition(request)
     if outcome is Outcome.OK:
         machine.next_revision()
-        if asked.turn is Transition.SERVE_READS:
-            _catch_up(machine, asked)
+        if request.transition is Transition.SERVE_READS:
+            _catch_up(machine, request)
     return Result(outcome, Writer().u64(machine.revision).u64(machine.clock_ms).finish())
 
 
-def _catch_up(machine: ShardMachine, asked: TransitionSlots) -> None:
+def _catch_up(machine: ShardMachine, request: TransitionSlots) -> None:
     """Catch up with the source shard, so that no version repeats and nothing expired returns."""
-    machine.revision = max(machine.revision, asked.revision)
-    passage = machine.territory.passages.find(asked.slots[0])
-    shift_ms = passage.shift_ms if passage is not None else 0
-    machine.clock_ms = advance_clock(machine.clock_ms, asked.clock_ms + shift_ms)
+    machine.revision = max(machine.revision, request.revision)
+    migration = machine.slot_ownership.migrations.find(request.slots[0])
+    shift_ms = migration.shift_ms if migration is not None else 0
+    machine.clock_ms = advance_clock(machine.clock_ms, request.clock_ms + shift_ms)
 
 
 def _import_entries(machine: ShardMachine, body: bytes) -> Result:
@@ -115,22 +115,22 @@ def _import_entries(machine: ShardMachine, body: bytes) -> Result:
     values = [decode_named_row(*row) for row in rows] if kind == NAMED else []
     if not {one.slot for _, one in (*blocks, *values) if one is not None} <= set(slots):
         raise MalformedError("an imported entry is outside the batch's slots")
-    passages = machine.territory.passages
-    if passages.is_overtaken(fence, slots):
+    migrations = machine.slot_ownership.migrations
+    if migrations.is_fenced(fence, slots):
         return Result(Outcome.STALE_TOKEN)
-    passage = passages.find(slots[0])
-    if passage is None or not passages.are_at(slots, MigrationStage.IMPORTING):
+    migration = migrations.find(slots[0])
+    if migration is None or not migrations.are_at(slots, MigrationStage.IMPORTING):
         return Result(Outcome.FORBIDDEN)
-    passages.advance(slots, fence)
+    migrations.advance(slots, fence)
     machine.next_revision()
     has_room = True
     for key, manifest in blocks:
-        has_room &= _put_block(machine, key, manifest, passage.shift_ms)
+        has_room &= _put_block(machine, key, manifest, migration.shift_ms)
     for key, value in values:
         if value is None:
             _remove_value(machine, key, slots)
         else:
-            has_room &= _put_value(machine, key, value, passage.shift_ms)
+            has_room &= _put_value(machine, key, value, migration.shift_ms)
     return Result(Outcome.OK if has_room else Outcome.CAPACITY)
 
 
@@ -138,15 +138,15 @@ def _put_block(machine: ShardMachine, key: bytes, found: Manifest, shift_ms: int
     """Import a manifest, with only local zones; return False if the table is full."""
     if not machine.manifests.has_room_for(key):
         return False
-    old = machine.manifests.remains(key)
+    old = machine.manifests.stored(key)
     zones = old.zones if old is not None and old.version == found.version else 0
-    here = found._replace(zones=zones, changed_ms=_moment(found.changed_ms + shift_ms))
-    machine.feed.add(Change(machine.revision, BLOCK, key, machine.manifests.put(key, here)))
+    local = found._replace(zones=zones, changed_ms=_clamp_time(found.changed_ms + shift_ms))
+    machine.feed.add(Change(machine.revision, BLOCK, key, machine.manifests.put(key, local)))
     return True
 
 
 def _remove_value(machine: ShardMachine, key: bytes, slots: Collection[int]) -> None:
-    old = machine.named.remains(key)
+    old = machine.named.stored(key)
     if old is not None and old.slot in slots:
         machine.named.remove(key)
 
@@ -154,19 +154,19 @@ def _remove_value(machine: ShardMachine, key: bytes, slots: Collection[int]) -> 
 def _put_value(machine: ShardMachine, key: bytes, found: NamedValue, shift_ms: int) -> bool:
     """Import a named value; return False if the table is full."""
     reference = found.reference
-    here = found._replace(
+    local = found._replace(
         data=found.data if reference is None else reference._replace(zones=0).encode(),
-        expires_ms=max(_moment(found.expires_ms + shift_ms), 1) if found.expires_ms else 0,
-        changed_ms=max(_moment(found.changed_ms + shift_ms), 0),
+        expires_ms=max(_clamp_time(found.expires_ms + shift_ms), 1) if found.expires_ms else 0,
+        changed_ms=max(_clamp_time(found.changed_ms + shift_ms), 0),
     )
-    if not machine.named.has_room_for(key, here):
+    if not machine.named.has_room_for(key, local):
         return False
-    machine.named.put(key, here)
-    machine.feed.add(Change(machine.revision, IMPORTED, key, here.encode()))
+    machine.named.put(key, local)
+    machine.feed.add(Change(machine.revision, IMPORTED, key, local.encode()))
     return True
 
 
-def _moment(time_ms: int) -> int:
+def _clamp_time(time_ms: int) -> int:
     """Clamp a time to the range that a record can store."""
     return max(-NUMBER_MAX, min(time_ms, NUMBER_MAX))
 
@@ -178,22 +178,22 @@ def _discard_entries(machine: ShardMachine, body: bytes) -> Result:
     reader.end()
     if number >= SECTIONS:
         raise MalformedError(f"invalid section {number}")
-    passages = machine.territory.passages
-    if passages.is_overtaken(fence, slots):
+    migrations = machine.slot_ownership.migrations
+    if migrations.is_fenced(fence, slots):
         return Result(Outcome.STALE_TOKEN)
-    if not passages.are_at(slots, MigrationStage.RELEASED):
+    if not migrations.are_at(slots, MigrationStage.RELEASED):
         return Result(Outcome.FORBIDDEN)
-    passages.advance(slots, fence)
-    bits, looked = encode_slot_set(slots), 0
-    while number < SECTIONS and looked < DISCARD_ENTRIES:
+    migrations.advance(slots, fence)
+    bits, scanned = encode_slot_set(slots), 0
+    while number < SECTIONS and scanned < DISCARD_ENTRIES:
         table, part = part_of(machine, number)
         number += 1
         if size := table.part_size(part):
-            looked += size
+            scanned += size
             for key, _ in table.of_slots(part, bits):
                 table.remove(key)
     if number == SECTIONS:
-        passages.advance(slots, fence, MigrationStage.STABLE)
+        migrations.advance(slots, fence, MigrationStage.STABLE)
         number = 0
     return Result(Outcome.OK, Writer().u16(number).u64(machine.clock_ms).finish())
 
@@ -212,7 +212,7 @@ class ShardMachine(Machine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.territory = SlotOwnership()
+        self.slot_ownership = SlotOwnership()
         self.quotas: dict[int, int] = {}
         self.manifests = Manifests()
         self.named = NamedValues(self.manifests.floors)
@@ -238,7 +238,7 @@ class ShardMachine(Machine):
     @property
     def ownership(self) -> Ownership:
         """The slots that the shard owns, and their epoch."""
-        return self.territory.ownership
+        return self.slot_ownership.ownership
 
     def block(self, namespace: int, key: bytes) -> Manifest | None:
         """Return a block's readable manifest, or None."""
@@ -280,18 +280,18 @@ class ShardMachine(Machine):
         return Result(Outcome.OK, encode_item_results(results))
 
     def _commit_one(self, item: CommitItem, epoch: int) -> ItemResult:
-        refusal = self._refusal(item.namespace, item.generation, item.slot, epoch)
-        if refusal is not Outcome.OK:
-            return ItemResult(refusal)
+        rejection = self._check_write(item.namespace, item.generation, item.slot, epoch)
+        if rejection is not Outcome.OK:
+            return ItemResult(rejection)
         key = manifest_key(item.namespace, item.key)
-        refused = self._refused(item, key)
-        if refused is not None:
-            return refused
+        failed = self._check_commit(item, key)
+        if failed is not None:
+            return failed
         written = Manifest(self.next_revision(), *item[4:], changed_ms=self.clock_ms)
         self._put(key, written)
         return ItemResult(Outcome.OK, written.version, written.zones)
 
-    def _refused(self, item: CommitItem, key: bytes) -> ItemResult | None:
+    def _check_commit(self, item: CommitItem, key: bytes) -> ItemResult | None:
         present = self.manifests.find(key)
         version = present.version if present is not None else 0
         if item.zones.bit_count() < self.ownership.zones_min:
@@ -317,9 +317,9 @@ class ShardMachine(Machine):
         return Result(Outcome.OK, encode_item_results(results))
 
     def _delete_one(self, item: DeleteItem, epoch: int) -> ItemResult:
-        refusal = self.territory.refusal(item.slot, epoch)
-        if refusal is not Outcome.OK:
-            return ItemResult(refusal)
+        rejection = self.slot_ownership.check_write(item.slot, epoch)
+        if rejection is not Outcome.OK:
+            return ItemResult(rejection)
         key = manifest_key(item.namespace, item.key)
         present = self.manifests.find(key)
         if present is None:
@@ -363,9 +363,9 @@ class ShardMachine(Machine):
             raise MalformedError(
                 "a commit needs a deadline, or its payload could already be collected"
             )
-        refusal = self._refusal(put.namespace, put.generation, put.slot, put.epoch)
-        if refusal is not Outcome.OK:
-            return Result(refusal)
+        rejection = self._check_write(put.namespace, put.generation, put.slot, put.epoch)
+        if rejection is not Outcome.OK:
+            return Result(rejection)
         if (
             isinstance(put.data, Reference)
             and put.data.zones.bit_count() < self.ownership.zones_min
@@ -394,9 +394,9 @@ class ShardMachine(Machine):
 
     def _delete_named(self, _header: Header, body: bytes) -> Result:
         delete = NamedDelete.decode(body)
-        refusal = self.territory.refusal(delete.slot, delete.epoch)
-        if refusal is not Outcome.OK:
-            return Result(refusal)
+        rejection = self.slot_ownership.check_write(delete.slot, delete.epoch)
+        if rejection is not Outcome.OK:
+            return Result(rejection)
         key = named_key(delete.namespace, delete.name)
         present = self.named.find(key, self.clock_ms)
         if present is None:
@@ -431,13 +431,13 @@ class ShardMachine(Machine):
         return Result(Outcome.OK)
 
     def _own(self, _header: Header, body: bytes) -> Result:
-        told, before = Ownership.decode(body), self.ownership
-        outcome = self.territory.own(told)
+        assigned, before = Ownership.decode(body), self.ownership
+        outcome = self.slot_ownership.own(assigned)
         if outcome is Outcome.STALE_EPOCH:
             return Result(outcome, Writer().u64(before.epoch).finish())
         if self.ownership != before:
             self.next_revision()
-            self.manifests.zones_target = told.zones_target
+            self.manifests.zones_target = assigned.zones_target
         return Result(outcome)
 
     def _sweep(self, _header: Header, body: bytes) -> Result:
@@ -449,16 +449,16 @@ class ShardMachine(Machine):
         if table == BLOCKS_TABLE:
             count = self.manifests.sweep(part, self.clock_ms)
         else:
-            gone = self.named.sweep(part, self.clock_ms)
-            for key, value in gone:
+            removed = self.named.sweep(part, self.clock_ms)
+            for key, value in removed:
                 self.next_revision()
                 if self.ownership.owns(value.slot):  # otherwise the owner may have a newer value
                     self.feed.add(Change(self.revision, NAMED, key, b""))
-            count = len(gone)
+            count = len(removed)
         return Result(Outcome.OK, Writer().u32(count).finish())
 
-    def _refusal(self, namespace: int, generation: int, slot: int, epoch: int) -> Outcome:
-        misplaced = self.territory.refusal(slot, epoch)
+    def _check_write(self, namespace: int, generation: int, slot: int, epoch: int) -> Outcome:
+        misplaced = self.slot_ownership.check_write(slot, epoch)
         if misplaced is not Outcome.OK:
             return misplaced
         floor = self.manifests.floors.get(namespace, 0)
@@ -478,8 +478,8 @@ class ShardMachine(Machine):
             (_FLOORS, self._encoded_floors()),
             (_MANIFESTS, manifests.encoded(blocks, PIECE_BYTES)),
             (_NAMED, named_values.encoded(values, PIECE_BYTES)),
-            (_GAINS, self.territory.gains.encoded()),
-            (_PASSAGES, self.territory.passages.encoded()),
+            (_EPOCHS, self.slot_ownership.epochs.encoded()),
+            (_MIGRATIONS, self.slot_ownership.migrations.encoded()),
         ]
 
     def _encoded_floors(self) -> list[bytes]:
@@ -492,22 +492,22 @@ class ShardMachine(Machine):
     def take_own(self, section: int, data: bytes) -> None:
         """See `Machine.take_own`."""
         if section == _MANIFESTS:
-            self.manifests.take(data)
+            self.manifests.load(data)
         elif section == _NAMED:
-            self.named.take(data)
-        elif section == _GAINS:
-            self.territory.gains.take(data)
-        elif section == _PASSAGES:
-            self.territory.passages.take(data)
+            self.named.load(data)
+        elif section == _EPOCHS:
+            self.slot_ownership.epochs.load(data)
+        elif section == _MIGRATIONS:
+            self.slot_ownership.migrations.load(data)
         elif section == _FLOORS:
-            self._take_floors(data)
+            self._load_floors(data)
         elif section == _OWNERSHIP:
-            self.territory.ownership = Ownership.decode(data)
+            self.slot_ownership.ownership = Ownership.decode(data)
             self.manifests.zones_target = self.ownership.zones_target
         else:
             raise MalformedError(f"unknown section {section}")
 
-    def _take_floors(self, data: bytes) -> None:
+    def _load_floors(self, data: bytes) -> None:
         if len(data) % _FLOOR.size:
             raise MalformedError("truncated generation floor")
         for namespace, generation, quota_bytes in _FLOOR.iter_unpack(data):

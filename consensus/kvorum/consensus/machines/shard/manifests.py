@@ -79,7 +79,7 @@ def split_key(key: bytes) -> tuple[int, bytes]:
     return _NAMESPACE.unpack_from(key)[0], key[_NAMESPACE.size :]
 
 
-def _place(key: bytes) -> int:
+def _partition_of(key: bytes) -> int:
     return (key[4] << 8 | key[5]) % PARTS  # block keys are digests
 
 
@@ -108,7 +108,7 @@ class Manifests:
     def __init__(self) -> None:
         self.zones_target = 0
         self.floors: dict[int, int] = {}
-        self._records: PartitionedMap[bytes] = PartitionedMap(PARTS, _place)
+        self._records: PartitionedMap[bytes] = PartitionedMap(PARTS, _partition_of)
         self._usage: dict[int, dict[int, Usage]] = {}  # by namespace, then by generation
 
     def __len__(self) -> int:
@@ -125,7 +125,9 @@ class Manifests:
     def under_replicated(self) -> int:
         """Number of readable blocks held by fewer than `zones_target` zones."""
         return sum(
-            usage.under_replicated for ages in self._usage.values() for usage in ages.values()
+            usage.under_replicated
+            for generations in self._usage.values()
+            for usage in generations.values()
         )
 
     def find(self, key: bytes) -> Manifest | None:
@@ -136,7 +138,7 @@ class Manifests:
         found = manifest_of(record)
         return found if self._is_readable(key, found) else None
 
-    def remains(self, key: bytes) -> Manifest | None:
+    def stored(self, key: bytes) -> Manifest | None:
         """Return the stored manifest, even if it is a tombstone or invalidated."""
         record = self._records.get(key)
         return None if record is None else manifest_of(record)
@@ -158,10 +160,10 @@ class Manifests:
     def raise_floor(self, namespace: int, generation: int) -> None:
         """Atomically make a namespace's blocks of earlier generations unreadable."""
         self.floors[namespace] = generation
-        ages = self._usage.pop(namespace, {})
-        young = {age: usage for age, usage in ages.items() if age >= generation}
-        if young:
-            self._usage[namespace] = young
+        generations = self._usage.pop(namespace, {})
+        kept = {number: usage for number, usage in generations.items() if number >= generation}
+        if kept:
+            self._usage[namespace] = kept
 
     def has_dead(self, part: int, clock_ms: int) -> bool:
         """Whether `sweep` would remove anything from a partition."""
@@ -209,7 +211,7 @@ class Manifests:
         """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._records.freeze() if frozen else self._records.live()
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk from `encoded`, or raise `MalformedError`. Load the floors first."""
         if len(data) % _ITEM_BYTES:
             raise MalformedError("truncated manifest")
@@ -237,15 +239,15 @@ class Manifests:
     def _count(self, key: bytes, manifest: Manifest, sign: int) -> None:
         if not self._is_readable(key, manifest):
             return
-        ages = self._usage.setdefault(_NAMESPACE.unpack_from(key)[0], {})
-        blocks, size_bytes, under = ages.get(manifest.generation, (0, 0, 0))
+        generations = self._usage.setdefault(_NAMESPACE.unpack_from(key)[0], {})
+        blocks, size_bytes, under = generations.get(manifest.generation, (0, 0, 0))
         blocks += sign
         under += sign * (manifest.zones.bit_count() < self.zones_target)
         if blocks:
             size_bytes += sign * manifest.size_bytes
-            ages[manifest.generation] = Usage(blocks, size_bytes, under)
+            generations[manifest.generation] = Usage(blocks, size_bytes, under)
         else:
-            ages.pop(manifest.generation, None)
+            generations.pop(manifest.generation, None)
 
 
 def encoded(view: MapView[bytes], chunk_bytes: int) -> Iterator[bytes]:

@@ -96,7 +96,7 @@ def named_key(namespace: int, name: str) -> bytes:
     return manifest_key(namespace, name.encode())
 
 
-def _place(key: bytes) -> int:
+def _partition_of(key: bytes) -> int:
     return crc32c(key) % NAMED_PARTS
 
 
@@ -105,7 +105,7 @@ class NamedValues:
 
     def __init__(self, floors: dict[int, int]) -> None:
         self.floors = floors
-        self._records: PartitionedMap[bytes] = PartitionedMap(NAMED_PARTS, _place)
+        self._records: PartitionedMap[bytes] = PartitionedMap(NAMED_PARTS, _partition_of)
         self._order: list[bytes] = []
         self._bytes = 0
 
@@ -125,7 +125,7 @@ class NamedValues:
         found = named_of(record)
         return found if self._is_readable(key, found, clock_ms) else None
 
-    def remains(self, key: bytes) -> NamedValue | None:
+    def stored(self, key: bytes) -> NamedValue | None:
         """Return the stored value, even if it is expired or invalidated."""
         record = self._records.get(key)
         return None if record is None else named_of(record)
@@ -163,7 +163,7 @@ class NamedValues:
         after: bytes,
         count: int,
         clock_ms: int,
-        answers: Callable[[int], bool] = lambda _: True,
+        serves_reads: Callable[[int], bool] = lambda _: True,
     ) -> Iterator[tuple[bytes, NamedValue]]:
         """Yield readable entries in key order.
 
@@ -177,7 +177,7 @@ class NamedValues:
         at = max(bisect_left(self._order, prefix), bisect_right(self._order, after))
         while count and at < len(self._order) and self._order[at].startswith(prefix):
             found = self.find(self._order[at], clock_ms)
-            if found is not None and answers(found.slot):
+            if found is not None and serves_reads(found.slot):
                 yield self._order[at], found
                 count -= 1
             at += 1
@@ -202,7 +202,7 @@ class NamedValues:
         """Return a view for `encoded`, copy-on-write if `frozen`."""
         return self._records.freeze() if frozen else self._records.live()
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         at = 0
         while at < len(data):

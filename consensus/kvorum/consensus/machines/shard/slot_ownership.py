@@ -103,7 +103,7 @@ class TransitionSlots(NamedTuple):
 
     fence: Fence
     slots: Sequence[int]
-    turn: Transition
+    transition: Transition
     epoch: int = 0
     origin: int = 0
     shift_ms: int = 0
@@ -112,7 +112,7 @@ class TransitionSlots(NamedTuple):
 
     def encode(self) -> bytes:
         """Encode the body."""
-        writer = write_fenced(Writer(), self.fence, self.slots).u8(self.turn).u64(self.epoch)
+        writer = write_fenced(Writer(), self.fence, self.slots).u8(self.transition).u64(self.epoch)
         writer.u32(self.origin).raw(_SIGNED.pack(self.shift_ms))
         return writer.u64(self.revision).u64(self.clock_ms).finish()
 
@@ -121,75 +121,75 @@ class TransitionSlots(NamedTuple):
         """Decode the body, or raise `MalformedError`."""
         reader = Reader(body)
         fence, slots = read_fenced(reader)
-        turn, epoch, origin = _turn(reader.u8()), reader.u64(), reader.u32()
+        transition, epoch, origin = _transition(reader.u8()), reader.u64(), reader.u32()
         (shift_ms,) = _SIGNED.unpack(reader.raw(_SIGNED.size))
         revision, clock_ms = reader.u64(), reader.u64()
         reader.end()
         if max(epoch, revision, clock_ms, abs(shift_ms)) > NUMBER_MAX:
             raise MalformedError("an epoch, revision or time is out of range")
-        return cls(fence, slots, turn, epoch, origin, shift_ms, revision, clock_ms)
+        return cls(fence, slots, transition, epoch, origin, shift_ms, revision, clock_ms)
 
 
 class SlotMigrations:
     """Migration state of every slot that has ever migrated from or to this shard."""
 
     def __init__(self) -> None:
-        self._passages: dict[int, SlotMigration] = {}
+        self._migrations: dict[int, SlotMigration] = {}
 
     def stage(self, slot: int) -> MigrationStage:
         """Return a slot's migration stage."""
-        passage = self._passages.get(slot)
-        return MigrationStage.STABLE if passage is None else passage.stage
+        migration = self._migrations.get(slot)
+        return MigrationStage.STABLE if migration is None else migration.stage
 
     def find(self, slot: int) -> SlotMigration | None:
         """Return a slot's migration state, or None if it never migrated."""
-        return self._passages.get(slot)
+        return self._migrations.get(slot)
 
-    def under_way(self) -> Iterator[int]:
+    def active_slots(self) -> Iterator[int]:
         """Yield the slots that are migrating."""
-        calm = MigrationStage.STABLE  # hoisted: the enum lookup would dominate the loop
-        return (slot for slot, one in self._passages.items() if one.stage is not calm)
+        stable = MigrationStage.STABLE  # hoisted: the enum lookup would dominate the loop
+        return (slot for slot, one in self._migrations.items() if one.stage is not stable)
 
-    def is_overtaken(self, fence: Fence, slots: Iterable[int]) -> bool:
+    def is_fenced(self, fence: Fence, slots: Iterable[int]) -> bool:
         """Whether any of the slots has seen a greater fence."""
-        known = set(map(self._passages.get, slots))
-        return any(passage is not None and passage.fence > fence for passage in known)
+        known = set(map(self._migrations.get, slots))
+        return any(migration is not None and migration.fence > fence for migration in known)
 
     def are_at(self, slots: Iterable[int], *stages: MigrationStage) -> bool:
         """Whether every slot is in one of `stages`."""
-        known = set(map(self._passages.get, slots))
+        known = set(map(self._migrations.get, slots))
         return all((MigrationStage.STABLE if one is None else one.stage) in stages for one in known)
 
-    def begin(self, slots: Iterable[int], passage: SlotMigration) -> None:
+    def begin(self, slots: Iterable[int], migration: SlotMigration) -> None:
         """Set the same migration state for all `slots`."""
-        self._passages.update(dict.fromkeys(slots, passage))
+        self._migrations.update(dict.fromkeys(slots, migration))
 
     def advance(
         self, slots: Iterable[int], fence: Fence, stage: MigrationStage | None = None
     ) -> None:
         """Record a fence and, if given, a new stage."""
-        calm = SlotMigration(MigrationStage.STABLE, fence)
-        for old, alike in groupby(slots, lambda slot: self._passages.get(slot, calm)):
+        stable = SlotMigration(MigrationStage.STABLE, fence)
+        for old, group in groupby(slots, lambda slot: self._migrations.get(slot, stable)):
             self.begin(
-                alike, old._replace(fence=fence, stage=old.stage if stage is None else stage)
+                group, old._replace(fence=fence, stage=old.stage if stage is None else stage)
             )
 
     def encoded(self) -> list[bytes]:
         """Return the state as snapshot chunks."""
         rows = [
             _ROW.pack(slot, one.stage, *one.fence, one.origin, one.shift_ms)
-            for slot, one in sorted(self._passages.items())
+            for slot, one in sorted(self._migrations.items())
         ]
         return list(pack_chunks(rows, PIECE_BYTES))
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         if len(data) % _ROW.size:
             raise MalformedError("truncated slot migration")
         for slot, stage, token, serial, origin, shift_ms in _ROW.iter_unpack(data):
             if slot >= limits.SLOTS or stage > max(MigrationStage):
                 raise MalformedError(f"invalid slot {slot} or stage {stage}")
-            self._passages[slot] = SlotMigration(
+            self._migrations[slot] = SlotMigration(
                 MigrationStage(stage), Fence(token, serial), origin, shift_ms
             )
 
@@ -211,7 +211,7 @@ def read_fenced(reader: Reader) -> tuple[Fence, tuple[int, ...]]:
     return fence, slots
 
 
-def _turn(number: int) -> Transition:
+def _transition(number: int) -> Transition:
     try:
         return Transition(number)
     except ValueError as error:
@@ -224,7 +224,7 @@ class OwnershipEpochs:
     def __init__(self) -> None:
         self._since: dict[int, int] = {}
 
-    def note(self, before: Ownership, after: Ownership) -> None:
+    def record(self, before: Ownership, after: Ownership) -> None:
         """Record a change of ownership."""
         if not before.epoch:
             return
@@ -237,7 +237,7 @@ class OwnershipEpochs:
             else:
                 self._since.pop(slot, None)
 
-    def came_after(self, slot: int, epoch: int) -> bool:
+    def gained_after(self, slot: int, epoch: int) -> bool:
         """Whether the shard gained an owned slot after `epoch`."""
         return self._since.get(slot, 0) > epoch
 
@@ -246,7 +246,7 @@ class OwnershipEpochs:
         rows = [_EPOCH_ROW.pack(slot, epoch) for slot, epoch in sorted(self._since.items())]
         return list(pack_chunks(rows, PIECE_BYTES))
 
-    def take(self, data: bytes) -> None:
+    def load(self, data: bytes) -> None:
         """Load a chunk that `encoded` produced, or raise `MalformedError`."""
         if len(data) % _EPOCH_ROW.size:
             raise MalformedError("truncated slot epoch")
@@ -266,120 +266,127 @@ class SlotOwnership:
 
     def __init__(self) -> None:
         self.ownership = _NOTHING_OWNED
-        self.gains = OwnershipEpochs()
-        self.passages = SlotMigrations()
+        self.epochs = OwnershipEpochs()
+        self.migrations = SlotMigrations()
 
-    def answers(self, slot: int) -> bool:
+    def serves_reads(self, slot: int) -> bool:
         """Whether the shard serves reads of a slot."""
-        return self.ownership.owns(slot) or self.passages.stage(slot) is MigrationStage.READABLE
+        return self.ownership.owns(slot) or self.migrations.stage(slot) is MigrationStage.READABLE
 
-    def is_awaited(self, slot: int) -> bool:
+    def blocks_writes(self, slot: int) -> bool:
         """Whether writes to a slot must wait for its migration."""
-        return self.passages.stage(slot) in WAITING
+        return self.migrations.stage(slot) in WAITING
 
-    def refusal(self, slot: int, epoch: int) -> Outcome:
+    def check_write(self, slot: int, epoch: int) -> Outcome:
         """Return OK if a write that started at `epoch` may be applied, else the reason."""
-        if self.is_awaited(slot):
+        if self.blocks_writes(slot):
             return Outcome.HELD
         if not self.ownership.owns(slot):
             return Outcome.NOT_OWNER
-        return Outcome.STALE_EPOCH if self.gains.came_after(slot, epoch) else Outcome.OK
+        return Outcome.STALE_EPOCH if self.epochs.gained_after(slot, epoch) else Outcome.OK
 
-    def own(self, told: Ownership) -> Outcome:
+    def own(self, assigned: Ownership) -> Outcome:
         """Adopt the ownership from a cluster map, except for migrating slots."""
-        if told == self.ownership:
+        if assigned == self.ownership:
             return Outcome.OK
-        if told.epoch <= self.ownership.epoch:
+        if assigned.epoch <= self.ownership.epoch:
             return Outcome.STALE_EPOCH
-        if self.ownership.epoch and told.zones_target != self.ownership.zones_target:
+        if self.ownership.epoch and assigned.zones_target != self.ownership.zones_target:
             return Outcome.FORBIDDEN  # a group's members never change
-        slots = int.from_bytes(told.slots, "little") ^ (self._unlike(told) & self._under_way())
-        self._adopt(told._replace(slots=slots.to_bytes(len(told.slots), "little")))
+        slots = int.from_bytes(assigned.slots, "little") ^ (
+            self._differing(assigned) & self._migrating()
+        )
+        self._adopt(assigned._replace(slots=slots.to_bytes(len(assigned.slots), "little")))
         return Outcome.OK
 
-    def is_switching_to(self, told: Ownership) -> bool:
+    def is_switching_to(self, assigned: Ownership) -> bool:
         """Whether `assigned` differs from the current ownership, and only in migrating slots."""
-        unlike = self._unlike(told)
-        return bool(unlike) and not unlike & ~self._under_way()
+        differing = self._differing(assigned)
+        return bool(differing) and not differing & ~self._migrating()
 
-    def _unlike(self, told: Ownership) -> int:
-        return int.from_bytes(told.slots, "little") ^ int.from_bytes(self.ownership.slots, "little")
+    def _differing(self, assigned: Ownership) -> int:
+        return int.from_bytes(assigned.slots, "little") ^ int.from_bytes(
+            self.ownership.slots, "little"
+        )
 
-    def _under_way(self) -> int:
-        return int.from_bytes(slot_bits(set(self.passages.under_way())), "little")
+    def _migrating(self) -> int:
+        return int.from_bytes(slot_bits(set(self.migrations.active_slots())), "little")
 
-    def turn(self, asked: TransitionSlots) -> Outcome:
+    def transition(self, request: TransitionSlots) -> Outcome:
         """Apply a transition to all of its slots or to none. Repeating one changes nothing."""
-        fence, slots, turn = asked[:3]
-        if self.passages.is_overtaken(fence, slots):
+        fence, slots, transition = request[:3]
+        if self.migrations.is_fenced(fence, slots):
             return Outcome.STALE_TOKEN
         owned = sum(map(self.ownership.owns, slots))
         if owned not in (0, len(slots)) or not self.ownership.epoch:
             return Outcome.FORBIDDEN
-        outcome, stage = self._owned(asked) if owned else self._foreign(asked)
+        outcome, stage = self._owned(request) if owned else self._foreign(request)
         if outcome is not Outcome.OK:
             return outcome
-        if turn is Transition.IMPORT:
-            self.passages.begin(
-                slots, SlotMigration(MigrationStage.IMPORTING, fence, asked.origin, asked.shift_ms)
+        if transition is Transition.IMPORT:
+            self.migrations.begin(
+                slots,
+                SlotMigration(MigrationStage.IMPORTING, fence, request.origin, request.shift_ms),
             )
         else:
-            self.passages.advance(slots, fence, stage)
+            self.migrations.advance(slots, fence, stage)
         return outcome
 
-    def _owned(self, asked: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
+    def _owned(self, request: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
         """Return the outcome and next stage of a transition on owned slots."""
-        match asked.turn:
+        match request.transition:
             case Transition.FREEZE:
                 return Outcome.OK, MigrationStage.FROZEN
             case Transition.UNFREEZE:
                 return Outcome.OK, MigrationStage.STABLE
-            case Transition.RELEASE if asked.epoch:
-                self._change(asked, owns=False)
+            case Transition.RELEASE if request.epoch:
+                self._change(request, owns=False)
                 return Outcome.OK, MigrationStage.RELEASED
             case Transition.SERVE_READS | Transition.ACTIVATE:
                 return Outcome.OK, None
             case _:
                 return Outcome.FORBIDDEN, None
 
-    def _foreign(self, asked: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
+    def _foreign(self, request: TransitionSlots) -> tuple[Outcome, MigrationStage | None]:
         """Return the outcome and next stage of a transition on slots that are not owned."""
-        at = self.passages.are_at
-        match asked.turn:
+        at = self.migrations.are_at
+        match request.transition:
             case Transition.FREEZE | Transition.UNFREEZE:
                 return Outcome.NOT_OWNER, None
             case Transition.RELEASE if at(
-                asked.slots,
+                request.slots,
                 MigrationStage.STABLE,
                 MigrationStage.IMPORTING,
                 MigrationStage.RELEASED,
             ):
                 return Outcome.OK, MigrationStage.RELEASED
-            case Transition.IMPORT if at(asked.slots, MigrationStage.STABLE):
+            case Transition.IMPORT if at(request.slots, MigrationStage.STABLE):
                 return Outcome.OK, MigrationStage.IMPORTING
             case Transition.SERVE_READS if at(
-                asked.slots, MigrationStage.IMPORTING, MigrationStage.READABLE
+                request.slots, MigrationStage.IMPORTING, MigrationStage.READABLE
             ):
                 return Outcome.OK, MigrationStage.READABLE
-            case Transition.ACTIVATE if asked.epoch and at(asked.slots, MigrationStage.READABLE):
-                self._change(asked, owns=True)
+            case Transition.ACTIVATE if request.epoch and at(
+                request.slots, MigrationStage.READABLE
+            ):
+                self._change(request, owns=True)
                 return Outcome.OK, MigrationStage.STABLE
             case _:
                 return Outcome.FORBIDDEN, None
 
-    def _change(self, asked: TransitionSlots, *, owns: bool) -> None:
+    def _change(self, request: TransitionSlots, *, owns: bool) -> None:
         """Gain or release slots, overriding any map before the command's epoch."""
-        before, changed = self.ownership, int.from_bytes(slot_bits(set(asked.slots)), "little")
+        before, changed = self.ownership, int.from_bytes(slot_bits(set(request.slots)), "little")
         slots = int.from_bytes(before.slots, "little")
         slots = slots | changed if owns else slots & ~changed
         self.ownership = before._replace(
             # One less, so that the map of that epoch, which may have other changes, still applies.
-            epoch=max(before.epoch, asked.epoch - 1),
+            epoch=max(before.epoch, request.epoch - 1),
             slots=slots.to_bytes(len(before.slots), "little"),
         )
         if not owns:
-            self.gains.note(before, self.ownership)
+            self.epochs.record(before, self.ownership)
 
     def _adopt(self, ownership: Ownership) -> None:
-        self.gains.note(self.ownership, ownership)
+        self.epochs.record(self.ownership, ownership)
         self.ownership = ownership

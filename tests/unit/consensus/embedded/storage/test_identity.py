@@ -18,16 +18,16 @@ SETTINGS = EmbeddedSettings("c", "g", "n0", ("n0", "n1", "n2"))
 
 
 def establish(disk: MemoryDisk, settings: EmbeddedSettings = SETTINGS) -> identity.Identity:
-    return identity.establish(settings, disk, random.Random(3))
+    return identity.load_or_create(settings, disk, random.Random(3))
 
 
 def test_a_replica_is_born_once() -> None:
     disk = MemoryDisk(Clock())
     born = establish(disk)
     assert born.incarnation > 0
-    assert identity.establish(SETTINGS, disk, random.Random(4)) == born
+    assert identity.load_or_create(SETTINGS, disk, random.Random(4)) == born
     state, _, _ = wal.recover(disk, born.owner)
-    assert state.standing is VoterState.NEWBORN
+    assert state.voter_state is VoterState.BOOTSTRAPPING
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_a_crash_at_any_step_of_a_birth_leaves_a_disk_that_can_be_born_on() -> N
             disk._do = act  # type: ignore[method-assign]
             disk.crash(keep_unsynced=steps % 2 == 0)
             born = establish(disk)
-            assert wal.recover(disk, born.owner)[0].standing is VoterState.NEWBORN
+            assert wal.recover(disk, born.owner)[0].voter_state is VoterState.BOOTSTRAPPING
             steps += 1
         else:
             break
@@ -126,7 +126,7 @@ def test_a_crash_at_any_step_of_a_birth_leaves_a_disk_that_can_be_born_on() -> N
 def test_a_replica_that_is_born_to_rejoin_has_no_vote() -> None:
     disk = MemoryDisk(Clock())
     born = establish(disk, replace(SETTINGS, rejoin=True))
-    assert wal.recover(disk, born.owner)[0].standing is VoterState.JOINING
+    assert wal.recover(disk, born.owner)[0].voter_state is VoterState.JOINING
 
 
 def test_a_newborn_may_still_be_told_to_rejoin() -> None:
@@ -134,7 +134,7 @@ def test_a_newborn_may_still_be_told_to_rejoin() -> None:
     world.boot("n0")
     world.crash("n0")
     world.boot("n0", rejoin=True)
-    assert world.replicas["n0"].wal.standing is VoterState.JOINING
+    assert world.replicas["n0"].wal.voter_state is VoterState.JOINING
 
 
 def test_a_member_is_not_made_to_rejoin_by_a_setting() -> None:
@@ -143,4 +143,4 @@ def test_a_member_is_not_made_to_rejoin_by_a_setting() -> None:
     world.leader()
     world.crash("n0")
     world.boot("n0", rejoin=True)
-    assert world.replicas["n0"].wal.standing is VoterState.MEMBER
+    assert world.replicas["n0"].wal.voter_state is VoterState.MEMBER

@@ -25,7 +25,7 @@ CHUNKS = [b"", b"one", b"x" * 1_000, b"KVLB" * 10]
 
 def written(chunks: list[bytes], head: SnapshotHeader = HEAD) -> bytes:
     writer = SnapshotWriter(head)
-    return b"".join([writer.head(), *[writer.chunk(chunk) for chunk in chunks], writer.tail()])
+    return b"".join([writer.header(), *[writer.chunk(chunk) for chunk in chunks], writer.trailer()])
 
 
 def read(data: bytes, step: int = 100) -> list[bytes]:
@@ -60,11 +60,11 @@ def test_no_byte_may_differ_and_none_may_be_missing_or_more() -> None:
 
 def test_blocks_may_not_be_missing_swapped_or_of_another_snapshot() -> None:
     writer = SnapshotWriter(HEAD)
-    parts = [writer.head(), writer.chunk(b"one"), writer.chunk(b"two"), writer.tail()]
+    parts = [writer.header(), writer.chunk(b"one"), writer.chunk(b"two"), writer.trailer()]
     other = SnapshotWriter(
         SnapshotHeader(FORMAT_VERSION, 98, "c", "g", 7, 3, {"n1": Admission(5, 4)})
     )
-    foreign = [other.head(), other.chunk(b"ONE")]
+    foreign = [other.header(), other.chunk(b"ONE")]
     for bad in (
         [parts[0], parts[2], parts[3]],
         [parts[0], parts[2], parts[1], parts[3]],
@@ -87,14 +87,14 @@ def test_blocks_may_not_be_missing_swapped_or_of_another_snapshot() -> None:
     ],
 )
 def test_a_snapshot_of_something_else_is_refused(head: SnapshotHeader) -> None:
-    with pytest.raises(CorruptSnapshotError, match="another snapshot"):
+    with pytest.raises(CorruptSnapshotError, match="snapshot mismatch"):
         read(written([], head))
 
 
 def test_a_block_that_claims_to_be_huge_is_not_waited_for() -> None:
     data = bytearray(written(CHUNKS))
     data[4:8] = (2**31).to_bytes(4, "little")
-    with pytest.raises(CorruptSnapshotError, match="no sound header"):
+    with pytest.raises(CorruptSnapshotError, match="invalid header"):
         SnapshotReader("c", "g", 7, 3).feed(bytes(data))
 
 

@@ -42,8 +42,8 @@ class Rig:
             tail=tail,
             segment_bytes=self.segment_bytes,
             new_salt=lambda: 9,
-            advanced=self.advanced,
-            failed=self.failures.append,
+            on_durable=self.advanced,
+            on_failure=self.failures.append,
         )
 
     def advanced(self) -> None:
@@ -51,7 +51,7 @@ class Rig:
 
     def write(self, *indexes: int, term: int = 1) -> None:
         for index in indexes:
-            self.wal.entry(index, term, b"command %d" % index)
+            self.wal.append_entry(index, term, b"command %d" % index)
         self.wal.flush()
         self.settle()
 
@@ -73,10 +73,10 @@ class Rig:
 def test_all_that_was_written_comes_back() -> None:
     rig = Rig()
     rig.write(1, 2, 3)
-    rig.wal.ballot(5, "n2")
-    rig.wal.admit("n1", Admission(99, 5))
-    rig.wal.stand(VoterState.JOINING)
-    rig.wal.committed(2)
+    rig.wal.record_ballot(5, "n2")
+    rig.wal.record_admission("n1", Admission(99, 5))
+    rig.wal.record_voter_state(VoterState.JOINING)
+    rig.wal.record_commit(2)
     rig.wal.truncate(3)
     rig.write(3, 4, term=5)
     rig.crash()
@@ -88,7 +88,7 @@ def test_all_that_was_written_comes_back() -> None:
         (b"command 4", 4, 5),
     ]
     assert (rig.state.term, rig.state.vote, rig.state.commit) == (5, "n2", 2)
-    assert (rig.state.admissions, rig.state.standing) == (
+    assert (rig.state.admissions, rig.state.voter_state) == (
         {"n1": Admission(99, 5)},
         VoterState.JOINING,
     )
@@ -109,7 +109,7 @@ def test_many_records_share_one_sync() -> None:
     before = rig.disk.syncs
     rig.write(1)
     for index in range(2, 200):
-        rig.wal.entry(index, 1, b"x")
+        rig.wal.append_entry(index, 1, b"x")
         rig.wal.flush()
     rig.settle()
     assert rig.disk.syncs - before == 3
@@ -120,9 +120,9 @@ def test_many_records_share_one_sync() -> None:
 def test_nothing_counts_as_durable_before_its_sync() -> None:
     rig = Rig()
     rig.disk.sync_s = 1.0
-    rig.wal.entry(1, 1, b"x")
+    rig.wal.append_entry(1, 1, b"x")
     rig.wal.flush()
-    rig.wal.entry(2, 1, b"x")
+    rig.wal.append_entry(2, 1, b"x")
     rig.clock.run(rig.clock.time_s + 0.9)
     assert (rig.wal.durable, rig.wal.durable_index, rig.advances) == (0, 0, 0)
     rig.clock.run(rig.clock.time_s + 0.2)
@@ -135,11 +135,11 @@ def test_what_is_taken_back_while_it_is_written_is_not_durable() -> None:
     rig = Rig()
     rig.write(1)
     rig.disk.sync_s = 1.0
-    rig.wal.entry(2, 1, b"x")
-    rig.wal.entry(3, 1, b"x")
+    rig.wal.append_entry(2, 1, b"x")
+    rig.wal.append_entry(3, 1, b"x")
     rig.wal.flush()
     rig.wal.truncate(2)
-    rig.wal.entry(2, 2, b"y")
+    rig.wal.append_entry(2, 2, b"y")
     rig.clock.run(rig.clock.time_s + 1.0)
     assert rig.wal.durable_index == 1
     rig.clock.run(rig.clock.time_s + 1.0)
@@ -208,7 +208,7 @@ def test_a_client_can_t_make_a_torn_block_look_like_damage() -> None:
     rig = Rig()
     rig.write(1)
     forged = wal_format.block(99, 0, wal_format.entry_record(50, 1, b"forged"))
-    rig.wal.entry(2, 1, forged * 3)
+    rig.wal.append_entry(2, 1, forged * 3)
     rig.wal.flush()
     rig.settle()
     del rig.last()[-10:]
@@ -229,7 +229,7 @@ def test_segments_follow_one_another_and_the_old_ones_go() -> None:
     rig = full_segments()
     before = rig.wal.size_bytes
     assert before == sum(len(data) for data in rig.disk.files.values())
-    rig.wal.forget(30)
+    rig.wal.compact(30)
     rig.settle()
     assert rig.wal.size_bytes == sum(len(d) for d in rig.disk.files.values()) < before
     rig.crash()
@@ -241,17 +241,17 @@ def test_segments_follow_one_another_and_the_old_ones_go() -> None:
 
 def test_each_segment_says_all_that_older_ones_said() -> None:
     rig = Rig(segment_bytes=400)
-    rig.wal.ballot(5, "n2")
-    rig.wal.admit("n1", Admission(99, 5))
-    rig.wal.stand(VoterState.JOINING)
+    rig.wal.record_ballot(5, "n2")
+    rig.wal.record_admission("n1", Admission(99, 5))
+    rig.wal.record_voter_state(VoterState.JOINING)
     for index in range(1, 41):
         rig.write(index, term=5)
-    rig.wal.forget(40)
+    rig.wal.compact(40)
     rig.settle()
     rig.crash()
     rig.open()
     assert (rig.state.term, rig.state.vote) == (5, "n2")
-    assert (rig.state.admissions, rig.state.standing) == (
+    assert (rig.state.admissions, rig.state.voter_state) == (
         {"n1": Admission(99, 5)},
         VoterState.JOINING,
     )
@@ -259,25 +259,25 @@ def test_each_segment_says_all_that_older_ones_said() -> None:
 
 def test_a_segment_s_head_says_nothing_that_its_first_block_could_lose() -> None:
     rig = Rig(segment_bytes=400)
-    rig.wal.ballot(1, "n1")
-    rig.wal.stand(VoterState.JOINING)
+    rig.wal.record_ballot(1, "n1")
+    rig.wal.record_voter_state(VoterState.JOINING)
     rig.write(*range(1, 16))
     rig.wal.truncate(12)
     for index in range(12, 31):
-        rig.wal.entry(index, 2, b"another leader's")
-    rig.wal.ballot(2, "n2")
-    rig.wal.committed(30)
-    rig.wal.stand(VoterState.MEMBER)
+        rig.wal.append_entry(index, 2, b"another leader's")
+    rig.wal.record_ballot(2, "n2")
+    rig.wal.record_commit(30)
+    rig.wal.record_voter_state(VoterState.MEMBER)
     rig.wal.flush()
     rig.settle()
     last = rig.last()
-    head = wal_format.head_of(memoryview(bytes(last)))
+    head = wal_format.read_header(memoryview(bytes(last)))
     assert head is not None
     del last[head[2] + 40 :]
     rig.crash(keep_unsynced=True)
     rig.open()
     assert rig.indexes() == list(range(1, 16))
-    assert (rig.state.commit, rig.state.standing) == (0, VoterState.JOINING)
+    assert (rig.state.commit, rig.state.voter_state) == (0, VoterState.JOINING)
     assert (rig.state.term, rig.state.vote) == (1, "n1")
 
 
@@ -293,21 +293,21 @@ def test_damage_at_the_end_of_a_segment_that_has_a_successor_is_refused() -> Non
 def test_a_damaged_head_is_refused(which: int) -> None:
     rig = full_segments()
     rig.disk.files[rig.disk.names()[which]][30] ^= 1
-    with pytest.raises(CorruptLogError, match="sound head"):
+    with pytest.raises(CorruptLogError, match="valid header"):
         rig.open()
 
 
 def test_a_hole_between_segments_is_refused() -> None:
     rig = full_segments()
     del rig.disk.files[rig.disk.names()[1]]
-    with pytest.raises(CorruptLogError, match="hole"):
+    with pytest.raises(CorruptLogError, match="gap"):
         rig.open()
 
 
 def test_a_log_that_is_gone_is_refused() -> None:
     rig = full_segments()
     rig.disk.files.clear()
-    with pytest.raises(CorruptLogError, match="gone"):
+    with pytest.raises(CorruptLogError, match="log is missing"):
         rig.open()
 
 
@@ -375,6 +375,6 @@ def test_a_record_that_makes_no_sense_is_refused() -> None:
         copy = Rig()
         copy.write(1)
         copy.last().extend(wal_format.block(3, 7, body))
-        with pytest.raises(CorruptLogError, match="makes no sense"):
+        with pytest.raises(CorruptLogError, match="cannot decode"):
             copy.open()
     assert isinstance(rig.state, ReplayState)

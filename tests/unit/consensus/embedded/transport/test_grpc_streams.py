@@ -75,11 +75,11 @@ async def test_a_new_stream_takes_the_place_of_the_older_one() -> None:
     assert first is not None
     assert second is not None
     assert (first.ended, second.ended) == (True, False)
-    made.take("a", first, [b"late"])
-    made.take("a", second, [b"1", b"2"])
-    made.over("a", first)
+    made.deliver("a", first, [b"late"])
+    made.deliver("a", second, [b"1", b"2"])
+    made.release("a", first)
     made.send("a", first.epoch, b"to nobody")
-    made.over("a", second)
+    made.release("a", second)
     assert handler.told == [
         ("up", "a", 1),
         ("down", "a", 1),
@@ -97,7 +97,7 @@ async def test_nothing_is_heard_after_a_connection_was_given_up() -> None:
     made.disconnect("a", connection.epoch + 1)
     assert not connection.ended
     made.disconnect("a", connection.epoch)
-    made.take("a", connection, [b"late"])
+    made.deliver("a", connection, [b"late"])
     assert handler.told == [("up", "a", 1)]
 
 

@@ -10,8 +10,8 @@ from kvorum.consensus.embedded.transport.grpc_streams import (
     PeerConfig,
     RaftService,
     StreamLinks,
+    certificate_names,
     is_local,
-    names_of,
 )
 from kvorum.core.errors import InvalidArgumentError
 
@@ -42,9 +42,9 @@ def test_whatever_may_be_another_machine_is_not(address: str) -> None:
 
 def test_alternative_names_count_and_the_common_name_only_without_them() -> None:
     both = {"x509_subject_alternative_name": [b"n1", b"n1.local"], "x509_common_name": [b"n2"]}
-    assert names_of(both) == {"n1", "n1.local"}
-    assert names_of({"x509_common_name": [b"n2"]}) == {"n2"}
-    assert names_of({}) == set()
+    assert certificate_names(both) == {"n1", "n1.local"}
+    assert certificate_names({"x509_common_name": [b"n2"]}) == {"n2"}
+    assert certificate_names({}) == set()
 
 
 def test_an_empty_token_is_no_token() -> None:
@@ -56,7 +56,7 @@ def test_a_group_has_one_replica_in_a_process() -> None:
     service = RaftService(None)
     links = StreamLinks("g", "n0", PeerConfig({}, None, ()), random.Random(1))
     service.add(links)
-    with pytest.raises(InvalidArgumentError, match="two replicas"):
+    with pytest.raises(InvalidArgumentError, match="already has a replica"):
         service.add(StreamLinks("g", "n1", PeerConfig({}, None, ()), random.Random(1)))
     service.remove(links)
     service.add(links)

@@ -79,7 +79,7 @@ def test_whoever_tries_again_and_again_is_logged_once(caplog: pytest.LogCaptureF
     lose_disk(world, lost)
     world.boot(lost, rejoin=True)
     world.run(10.0)
-    assert 2 <= len([r for r in caplog.records if "refused" in r.getMessage()]) <= 4
+    assert 2 <= len([r for r in caplog.records if "rejected" in r.getMessage()]) <= 4
     for one, other in ((leader, lost), (lost, leader)):
         assert "lost its disk" in world.replicas[one].status().peers[other].refused
 
@@ -112,11 +112,11 @@ def test_a_newborn_takes_no_part_until_all_have_accepted_it() -> None:
     world = World()
     world.boot("n0", "n1")
     world.run(10.0)
-    assert {r.wal.standing for r in world.replicas.values()} == {VoterState.NEWBORN}
+    assert {r.wal.voter_state for r in world.replicas.values()} == {VoterState.BOOTSTRAPPING}
     assert {r.raft.term for r in world.replicas.values()} == {0}
     world.boot("n2")
     world.leader()
-    assert {r.wal.standing for r in world.replicas.values()} == {VoterState.MEMBER}
+    assert {r.wal.voter_state for r in world.replicas.values()} == {VoterState.MEMBER}
     world.crash("n2")
     world.crash("n0", "n1")
     world.boot("n0", "n1")
@@ -184,7 +184,7 @@ def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:
     assert not world.replicas[leader].status().peers[lost].connected
     outcomes: list[object] = []
     fresh = world.replicas[lost].identity.incarnation
-    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.replicas[leader].propose_readmission(lost, fresh, 2.0, outcomes.append)
     world.run(3.0)
     assert len(outcomes) == 1
     assert not isinstance(outcomes[0], Exception)
@@ -209,7 +209,7 @@ def test_a_readmitted_voter_is_told_by_a_snapshot_too() -> None:
     fresh = world.replicas[lost].identity.incarnation
     world.isolate(lost)
     outcomes: list[object] = []
-    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.replicas[leader].propose_readmission(lost, fresh, 2.0, outcomes.append)
     world.write(leader, *[f"k{number}=v" for number in range(60)])
     world.run(1.0)
     world.heal()
@@ -228,7 +228,7 @@ def test_the_old_disk_is_refused_once_another_one_took_its_place() -> None:
     world.disks[lost] = MemoryDisk(world.clock)
     world.boot(lost, rejoin=True)
     fresh = world.replicas[lost].identity.incarnation
-    world.replicas[leader].readmission(lost, fresh, 2.0, lambda _: None)
+    world.replicas[leader].propose_readmission(lost, fresh, 2.0, lambda _: None)
     world.run(3.0)
     world.crash(lost)
     world.disks[lost] = old
@@ -242,7 +242,7 @@ def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
     rig_world.boot("n0", rejoin=True)
     replica = rig_world.replicas["n0"]
     rig_world.run(5.0)
-    assert (replica.raft.term, replica.wal.standing) == (0, VoterState.JOINING)
+    assert (replica.raft.term, replica.wal.voter_state) == (0, VoterState.JOINING)
     rig = Rig(rejoin=True)
     rig.say("n1", RequestVote(3, 99, 2, transfer=False))
     (vote,) = rig.take(VoteReply)
@@ -258,7 +258,7 @@ def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
 def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> None:
     rig = Rig()
     rig.lead()
-    rig.replica.readmission("n1", 777, 9.0, lambda _: None)
+    rig.replica.propose_readmission("n1", 777, 9.0, lambda _: None)
     rig.settle()
     last = rig.replica.raft.journal.last_index
     seq = rig.replica.raft.seq
@@ -285,7 +285,7 @@ def test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile() -> Non
     world.boot(lost, rejoin=True)
     world.run(1.0)
     fresh = world.replicas[lost].identity.incarnation
-    world.replicas[leader].readmission(lost, fresh, 2.0, lambda _: None)
+    world.replicas[leader].propose_readmission(lost, fresh, 2.0, lambda _: None)
     world.run(3.0)
     world.replicas[leader].transfer(lost, 2.0, lambda _: None)
     world.run(1.0)
@@ -326,7 +326,7 @@ def test_a_restart_remembers_who_was_readmitted_and_when() -> None:
     world.boot(lost, rejoin=True)
     fresh = world.replicas[lost].identity.incarnation
     outcomes: list[object] = []
-    world.replicas[leader].readmission(lost, fresh, 2.0, outcomes.append)
+    world.replicas[leader].propose_readmission(lost, fresh, 2.0, outcomes.append)
     world.run(3.0)
     (applied,) = outcomes
     assert isinstance(applied, Applied)
@@ -341,7 +341,7 @@ def test_only_voters_of_the_group_are_readmitted() -> None:
     rig.lead()
     outcomes: list[object] = []
     for node in ("n0", "nobody"):
-        rig.replica.readmission(node, 5, 1.0, outcomes.append)
+        rig.replica.propose_readmission(node, 5, 1.0, outcomes.append)
     assert [type(each) for each in outcomes] == [InvalidArgumentError] * 2
 
 

@@ -33,7 +33,7 @@ class Site(Shard):
 
     @property
     def stage(self) -> MigrationStage:
-        return self.machine.territory.passages.stage(SLOT)
+        return self.machine.slot_ownership.migrations.stage(SLOT)
 
 
 def site(*, owns: bool) -> Site:
@@ -63,14 +63,23 @@ def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
     source, target = site(owns=True), site(owns=False)
     assert source.turn(Transition.FREEZE) is Outcome.OK
     assert source.write() is Outcome.HELD
-    assert source.machine.territory.answers(SLOT)
+    assert source.machine.slot_ownership.serves_reads(SLOT)
     assert source.commit(block(2, slot=7))[0].outcome is Outcome.OK  # others go on
     assert target.turn(Transition.IMPORT, origin=0) is Outcome.OK
-    assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, False)
+    assert (target.write(), target.machine.slot_ownership.serves_reads(SLOT)) == (
+        Outcome.HELD,
+        False,
+    )
     assert target.turn(Transition.SERVE_READS, revision=1_000) is Outcome.OK
-    assert (target.write(), target.machine.territory.answers(SLOT)) == (Outcome.HELD, True)
+    assert (target.write(), target.machine.slot_ownership.serves_reads(SLOT)) == (
+        Outcome.HELD,
+        True,
+    )
     assert source.turn(Transition.RELEASE, epoch=5) is Outcome.OK
-    assert (source.write(), source.machine.territory.answers(SLOT)) == (Outcome.NOT_OWNER, False)
+    assert (source.write(), source.machine.slot_ownership.serves_reads(SLOT)) == (
+        Outcome.NOT_OWNER,
+        False,
+    )
     assert target.turn(Transition.ACTIVATE, epoch=5) is Outcome.OK
     assert target.write() is Outcome.OK
     assert target.machine.revision > 1_000
@@ -140,12 +149,12 @@ def test_ownership_is_kept_as_it_was_told() -> None:
 
 
 def test_a_map_waits_for_turns_and_for_nothing_else() -> None:
-    territory = SlotOwnership()
-    territory.own(Ownership(1, 2, 3, slot_bits({1, 2})))
+    slot_ownership = SlotOwnership()
+    slot_ownership.own(Ownership(1, 2, 3, slot_bits({1, 2})))
     switched = Ownership(2, 2, 3, slot_bits({1}))
-    assert not territory.is_switching_to(switched)
-    territory.turn(TransitionSlots(Fence(1, 1), (2,), Transition.FREEZE))
-    assert territory.is_switching_to(switched)
-    assert not territory.is_switching_to(switched._replace(slots=slot_bits({1, 3})))
-    territory.turn(TransitionSlots(Fence(1, 2), (2,), Transition.RELEASE, epoch=2))
-    assert not territory.is_switching_to(switched)
+    assert not slot_ownership.is_switching_to(switched)
+    slot_ownership.transition(TransitionSlots(Fence(1, 1), (2,), Transition.FREEZE))
+    assert slot_ownership.is_switching_to(switched)
+    assert not slot_ownership.is_switching_to(switched._replace(slots=slot_bits({1, 3})))
+    slot_ownership.transition(TransitionSlots(Fence(1, 2), (2,), Transition.RELEASE, epoch=2))
+    assert not slot_ownership.is_switching_to(switched)
