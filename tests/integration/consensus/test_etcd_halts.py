@@ -117,7 +117,7 @@ async def test_of_two_processes_under_one_name_the_older_one_halts(group: EtcdGr
     older = group.replicas.pop("n0")
     await group.start("n0")
     await until(lambda: bool(older.status().halted))
-    assert "another process runs as n0" in older.status().halted
+    assert "another process is running as n0" in older.status().halted
     await group.write("b=2")
     assert group.machines["n0"].values == {"a": "1", "b": "2"}
     await older.close()

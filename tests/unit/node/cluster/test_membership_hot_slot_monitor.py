@@ -40,10 +40,10 @@ async def test_the_engine_hears_of_this_shards_hot_slots_until_those_who_say_so_
     )
     try:
         await until(lambda: hot.served == (OURS,))
-        assert made.driver.engine._state.demand.slots == {OURS}
+        assert made.driver.engine._state.hot_misses.slots == {OURS}
         made.time.pass_ms(3_001)
         await until(lambda: hot.served == ())
-        assert hot.slots == made.driver.engine._state.demand.slots == set()
+        assert hot.slots == made.driver.engine._state.hot_misses.slots == set()
     finally:
         running.cancel()
 
