@@ -160,7 +160,7 @@ def main() -> None:
     parser.add_argument("--block-kib", type=int, default=1024)
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    directory = Path(tempfile.mkdtemp(prefix="kvorum-cold-", dir=args.directory))
+    directory = Path(tempfile.mkdtemp(prefix="kvorum-cold-", dir=args.folder))
     try:
         row = asyncio.run(measure(directory, args.block_kib << 10, int(args.gib * _GIB)))
     finally:

@@ -172,7 +172,7 @@ def main() -> None:
     parser.add_argument("--block-kib", type=int, default=1_024)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="kvorum-tiers-", dir=arguments.directory) as directory:
+    with tempfile.TemporaryDirectory(prefix="kvorum-tiers-", dir=arguments.folder) as directory:
         result = measure(directory, arguments.block_kib << 10)
     if arguments.json:
         print(json.dumps({"rows": [result]}))
