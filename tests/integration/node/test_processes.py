@@ -39,7 +39,7 @@ def data_process(process: Process) -> psutil.Process:
 def test_a_node_ends_when_its_data_process_dies(process: Process) -> None:
     data_process(process).kill()
     assert process.popen.wait(CALL_S) == ExitCode.UNAVAILABLE
-    assert "the data process ended with status -9; the node ends, too" in process.log.read_text()
+    assert "data process exited with status -9; stopping the node" in process.log.read_text()
 
 
 def test_the_data_process_ends_when_the_node_is_killed(process: Process) -> None:
