@@ -1,6 +1,6 @@
 """Write machines.json: a log of each state machine, with every result and the digest of the state.
 
-    python tests/vectors/make_machines.py
+    python -m tests.vectors.make_machines
 
 Every kind of command is in it. A release that reads one of these commands, or answers it, in
 another way diverges from replicas of this one: changing this file takes a new version of commands.
@@ -46,6 +46,11 @@ from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED, Discard, I
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
 from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
 from kvorum.placement.moves import Fence
+from tests.unit.consensus.machines.manual_commands import (
+    move_slots,
+    remove_node,
+    set_slots,
+)
 
 TARGET: Final = Path(__file__).with_name("machines.json")
 CLIENT: Final = bytes(range(1, 17))
@@ -177,10 +182,10 @@ def _control() -> Iterable[Step]:
     yield "leader", Kind.SET_LEADER, control.set_leader(0, "k-b-0", 12), now
     yield "lease", Kind.ACQUIRE_LEASE, control.acquire_lease("scale", "me", 500), now
     yield "renewal", Kind.RENEW_LEASE, control.renew_lease("scale", 13, 900), now
-    moves = control.move_slots(5, [Move(0, 0, 1)], guard)
+    moves = move_slots(5, [Move(0, 0, 1)], guard)
     yield "move", Kind.MOVE_SLOTS, moves, now
-    yield "slots", Kind.SET_SLOTS, control.set_slots(6, SlotMap.even(1), guard), now
-    yield "removal", Kind.REMOVE_NODE, control.remove_node("k-a-1", 77), now
+    yield "slots", Kind.SET_SLOTS, set_slots(6, SlotMap.even(1), guard), now
+    yield "removal", Kind.REMOVE_NODE, remove_node("k-a-1", 77), now
     yield "release", Kind.RELEASE_LEASE, control.release_lease("scale", 13), now
     yield "policy", Kind.SET_POLICY, control.set_policy("price", b"0.5", 0), now
     yield "quota", Kind.SET_QUOTA, control.set_quota("t", 1 << 50), now

@@ -6,7 +6,7 @@ with the same text. None is retryable: the disk, a setting or a version must cha
 
 from __future__ import annotations
 
-from kvorum.core.errors import InternalError, InvalidArgumentError, OutcomeUnknownError
+from kvorum.core.errors import InternalError, OutcomeUnknownError
 
 
 class UnknownCommandError(InternalError):
@@ -40,11 +40,3 @@ class DiskFailedError(InternalError):
 def outcome_unknown(reason: str) -> OutcomeUnknownError:
     """Return the error for a command that may be in the log now or later."""
     return OutcomeUnknownError(f"{reason}: the command may have been applied, or may still be")
-
-
-def check_deadline(deadline_s: float) -> None:
-    """Raise `InvalidArgumentError` unless a timeout is positive."""
-    if not deadline_s > 0:
-        raise InvalidArgumentError(
-            f"invalid deadline {deadline_s} s", field="deadline_s", limit="> 0 s"
-        )

@@ -146,7 +146,6 @@ class Consensus(Protocol):
             DeadlineError: the deadline passed before the command entered the log.
             OutcomeUnknownError: it entered the log, but its outcome is unknown.
         """
-        ...
 
     async def read_barrier(self, deadline_s: float) -> int:
         """Wait until this replica has applied everything acknowledged before the call.
@@ -162,20 +161,16 @@ class Consensus(Protocol):
             ReplicaStoppedError: the replica is closed or halted.
             DeadlineError: a quorum did not confirm leadership in time.
         """
-        ...
 
     def leader(self) -> str | None:
         """Return the leader known to this replica, which may be out of date."""
-        ...
 
     @property
     def is_leader(self) -> bool:
         """Whether this replica believes that it is the leader. It may already be deposed."""
-        ...
 
     def spread(self) -> None:
         """On the leader, send the commit index to followers now, for one that is waiting on it."""
-        ...
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """Call `callback` with every later event, in order, on the event loop.
@@ -185,11 +180,9 @@ class Consensus(Protocol):
         Returns:
             An idempotent function that ends the subscription.
         """
-        ...
 
     def status(self) -> Status:
         """Return this replica's status."""
-        ...
 
     async def transfer(self, to: str, deadline_s: float) -> None:
         """Transfer leadership to `to`. Proposals are rejected until it completes or times out.
@@ -200,11 +193,9 @@ class Consensus(Protocol):
             UnavailableError: `to` is not connected.
             DeadlineError: the transfer timed out; this replica may still be the leader.
         """
-        ...
 
     async def close(self) -> None:
         """Stop permanently. Pending requests fail, with `OutcomeUnknownError` if in the log."""
-        ...
 
 
 class Restoration(Protocol):
@@ -217,7 +208,6 @@ class Restoration(Protocol):
             CorruptSnapshotError: the chunk is invalid.
             UnknownCommandError: the snapshot is from a newer release.
         """
-        ...
 
     def finish(self) -> None:
         """Atomically replace the state with the loaded one.
@@ -225,7 +215,6 @@ class Restoration(Protocol):
         Raises:
             CorruptSnapshotError: the snapshot is incomplete; the old state is kept.
         """
-        ...
 
 
 class StateMachine(Protocol):
@@ -245,7 +234,6 @@ class StateMachine(Protocol):
             UnknownCommandError: the command is from a newer release. The replica halts at this
                 index rather than diverge from replicas that understand it.
         """
-        ...
 
     def snapshot(self) -> Iterator[bytes]:
         """Return the current state as chunks of at most `SNAPSHOT_CHUNK_BYTES_MAX`.
@@ -255,7 +243,6 @@ class StateMachine(Protocol):
         keys. At most one iterator is open at a time. If it is abandoned, the backend calls its
         `close` method, if it has one.
         """
-        ...
 
     def restore(self) -> Restoration:
         """Start loading a snapshot.
@@ -263,4 +250,3 @@ class StateMachine(Protocol):
         `apply` may be called before `finish`, which discards its effects. An abandoned restoration
         has no effect. Each `feed`, and `finish`, may take at most 50 ms.
         """
-        ...

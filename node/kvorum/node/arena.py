@@ -53,21 +53,13 @@ class Arena:
 
     @property
     def file(self) -> int:
-        """The memfd, for `sendfile` and other processes. Offset 0 is at `ARENA_HEAD_BYTES`.
-
-        Raises:
-            ValueError: the arena is closed.
-        """
+        """The memfd, for `sendfile` and other processes. Offset 0 is at `ARENA_HEAD_BYTES`."""
         if self._file is None:
             raise ValueError("the arena is closed")
         return self._file
 
     def view(self, offset: int, size: int) -> memoryview:
-        """Return a writable zero-copy view of `size` bytes at `offset`.
-
-        Raises:
-            ValueError: the range is outside the arena, or the arena is closed.
-        """
+        """Return a writable zero-copy view of `size` bytes at `offset`."""
         if self._bytes is None:
             raise ValueError("the arena is closed")
         if offset < 0 or size < 0 or offset + size > self.capacity:

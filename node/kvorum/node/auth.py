@@ -34,7 +34,11 @@ _ADMIN: Final = Caller(is_admin=True)
 
 
 class Authenticator:
-    """Maps the token digests of a cluster file to callers."""
+    """Maps the token digests of a cluster file to callers.
+
+    A missing or unknown token raises `UnauthenticatedError`, and a token of the wrong kind
+    `PermissionDeniedError`.
+    """
 
     def __init__(self, cluster: ClusterFile) -> None:
         callers = {_digest(cluster.peer_token): _PEER, _digest(cluster.admin_token): _ADMIN}
@@ -43,11 +47,7 @@ class Authenticator:
         self._anonymous = Caller(DEFAULT_TENANT) if cluster.is_open else None
 
     def caller(self, metadata: Metadata) -> Caller:
-        """Authenticate a request.
-
-        Raises:
-            UnauthenticatedError: the token is missing or unknown.
-        """
+        """Authenticate a request."""
         token = _bearer(metadata)
         found = self._anonymous if token is None else self._callers.get(_digest(token))
         if found is None:
@@ -59,12 +59,7 @@ class Authenticator:
         return found
 
     def tenant(self, metadata: Metadata) -> str:
-        """Return the calling tenant's name.
-
-        Raises:
-            UnauthenticatedError: see `caller`.
-            PermissionDeniedError: the caller is a member or an operator.
-        """
+        """Return the calling tenant's name."""
         caller = self.caller(metadata)
         if caller.tenant is None:
             raise PermissionDeniedError(
@@ -75,12 +70,7 @@ class Authenticator:
         return caller.tenant
 
     def require_peer(self, metadata: Metadata) -> None:
-        """Check that the caller is a cluster member.
-
-        Raises:
-            UnauthenticatedError: see `caller`.
-            PermissionDeniedError: it is not.
-        """
+        """Check that the caller is a cluster member."""
         if not self.caller(metadata).is_peer:
             raise PermissionDeniedError(
                 "the bearer token is not valid for this RPC",
@@ -89,12 +79,7 @@ class Authenticator:
             )
 
     def require_admin(self, metadata: Metadata) -> None:
-        """Check that the caller is an operator.
-
-        Raises:
-            UnauthenticatedError: see `caller`.
-            PermissionDeniedError: it is not.
-        """
+        """Check that the caller is an operator."""
         if not self.caller(metadata).is_admin:
             raise PermissionDeniedError(
                 "the bearer token is not valid for this RPC",

@@ -18,9 +18,7 @@ class Clock:
     """
 
     def __init__(
-        self,
-        unix_ns: Callable[[], int] = time.time_ns,
-        steady_ns: Callable[[], int] | None = None,
+        self, unix_ns: Callable[[], int] = time.time_ns, steady_ns: Callable[[], int] | None = None
     ) -> None:
         self._unix_ns = unix_ns
         self._steady_ns = steady_ns or unix_ns

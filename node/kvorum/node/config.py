@@ -431,9 +431,7 @@ def parse_size(text: str, field: str = "size") -> int:
 
 
 def load_config(
-    flags: Mapping[str, object],
-    environment: Mapping[str, str] | None = None,
-    toml_text: str = "",
+    flags: Mapping[str, object], environment: Mapping[str, str] | None = None, toml_text: str = ""
 ) -> NodeConfig:
     """Build the configuration. Flags override the environment, which overrides the file.
 

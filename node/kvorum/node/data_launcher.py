@@ -65,11 +65,7 @@ class DataProcessHandle:
         return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES
 
     async def watch(self) -> None:
-        """Wait until the process fails.
-
-        Raises:
-            UnavailableError: it exited or stopped responding.
-        """
+        """Wait until the process fails."""
         try:
             await self.driver.watch()
         except UnavailableError as error:
@@ -90,14 +86,14 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
         InvalidArgumentError: it rejected its settings.
         UnavailableError: it could not be started or exited during startup.
     """
-    ours, theirs = socket.socketpair()
-    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    driver.areas.open(near)
-    with theirs, far:
-        process = _spawn(theirs, arena, far)
+    own_ipc, child_ipc = socket.socketpair()
+    own_areas, child_areas = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    driver.areas.open(own_areas)
+    with child_ipc, child_areas:
+        process = _spawn(child_ipc, arena, child_areas)
     try:
         loop = asyncio.get_running_loop()
-        await loop.create_unix_connection(lambda: driver, sock=ours)
+        await loop.create_unix_connection(lambda: driver, sock=own_ipc)
         async with asyncio.timeout(START_S):
             endpoints = await driver.tell(Boot(settings))
     except BaseException as error:

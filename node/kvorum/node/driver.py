@@ -39,7 +39,6 @@ class AsyncDriver(Protocol):
     @property
     def clock(self) -> Clock:
         """The node's clock."""
-        ...
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply.
@@ -49,7 +48,6 @@ class AsyncDriver(Protocol):
             OverloadedError: too many requests are pending.
             UnavailableError: the data process exited or is not responding.
         """
-        ...
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         """Send a batch of events and return the reply or error for each.
@@ -58,19 +56,15 @@ class AsyncDriver(Protocol):
             OverloadedError: see `tell`; no event was sent.
             UnavailableError: see `tell`.
         """
-        ...
 
     def post(self, event: Event[Any]) -> None:
         """Send an event without waiting. A rejection is a bug and is logged."""
-        ...
 
     def view(self, extent: Extent) -> memoryview:
         """Return a zero-copy view of an extent."""
-        ...
 
     def span(self, offset: int, size: int) -> memoryview:
         """Return a zero-copy view of a range of the arena."""
-        ...
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
         """Return a live namespace.
@@ -78,15 +72,12 @@ class AsyncDriver(Protocol):
         Raises:
             NamespaceNotFoundError: it does not exist or was deleted.
         """
-        ...
 
     def record(self, identity: NamespaceId) -> NamespaceRecord | None:
         """Return a namespace's latest record, which is a tombstone if it was deleted."""
-        ...
 
     def records(self) -> tuple[NamespaceRecord, ...]:
         """Return all namespace records, including tombstones."""
-        ...
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Open a whole block for replication, or return the miss reason. Close with `EndRead`.
@@ -94,11 +85,9 @@ class AsyncDriver(Protocol):
         Raises:
             OverloadedError: too many reads are open.
         """
-        ...
 
     async def status(self) -> EngineStatus:
         """Return the engine's current status and counters."""
-        ...
 
 
 class Driver:

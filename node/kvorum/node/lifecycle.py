@@ -67,13 +67,17 @@ class Lifecycle:
         announced = self._announced_ms.values()
         return max(min(announced), 1) if announced else 0
 
-    def answerer(self) -> common_pb2.Answerer:
-        """Return the identity and staleness that this node puts in its responses."""
+    def answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
+        """Return the identity and staleness that this node puts in its responses.
+
+        `staleness_ms` defaults to the eventual tier's replication lag.
+        """
         now_ms = self._clock.now_ms()
-        oldest_ms = min(self._announced_ms.values(), default=now_ms)
+        if staleness_ms is None:
+            staleness_ms = max(now_ms - min(self._announced_ms.values(), default=now_ms), 0)
         return common_pb2.Answerer(
             node=self.identity.member.name,
             zone=self.identity.member.zone,
             incarnation=self.identity.incarnation,
-            staleness_ms=min(max(now_ms - oldest_ms, 0), 2**32 - 1),
+            staleness_ms=min(staleness_ms, 2**32 - 1),
         )

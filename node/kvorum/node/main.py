@@ -18,10 +18,7 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def run(
-    config: NodeConfig,
-    cluster_file_text: str,
-    *,
-    ready: Callable[[str, str], None] | None = None,
+    config: NodeConfig, cluster_file_text: str, *, ready: Callable[[str, str], None] | None = None
 ) -> None:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 

@@ -39,7 +39,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.housekeeping import Housekeeper, LocalNode
+from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining, SetSlots
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
@@ -129,7 +129,6 @@ class StreamingService(Protocol):
 
     def end(self) -> None:
         """Close all open streams."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +229,6 @@ class Worker(Protocol):
 
     async def run(self) -> None:
         """Run until cancelled."""
-        ...
 
 
 class Node:
@@ -308,7 +306,7 @@ class Node:
                 self._membership,
             )
         )
-        own = LocalNode(member, incarnation)
+        own = self._lifecycle.identity
         self._workers: dict[str, Worker] = {
             "heartbeats": self._heartbeats,
             "clock skew": skew_estimator,

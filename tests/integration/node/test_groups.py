@@ -103,7 +103,7 @@ async def test_nodes_of_other_shards_follow_and_change_what_the_control_group_de
 
     Method: two shards; the control group is shard 0's.
     """
-    monkeypatch.setattr(control_client, "SETTLE_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(control_client, "APPLY_WAIT_S", CALL_S)  # on a machine however slow
     file = local_file(3, 2)
     names = [member.name for member in file.map.members]
     async with running(file, names) as nodes:

@@ -129,7 +129,7 @@ async def test_namespaces_of_the_cluster_file_exist_from_the_start() -> None:
 @pytest.mark.slow
 async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when the call returns, every member that is up knows; the salt is the same."""
-    monkeypatch.setattr(control_client, "SETTLE_S", CALL_S)
+    monkeypatch.setattr(control_client, "APPLY_WAIT_S", CALL_S)
     async with running(local_file(3), NAMES) as nodes:
         await all_up(nodes)
         callers = [Caller(node.address) for node in nodes]
@@ -247,7 +247,7 @@ async def test_what_was_stored_before_an_invalidation_is_gone(
 
     Method: of three members one is away meanwhile, with its memory: it is stopped, not ended.
     """
-    monkeypatch.setattr(control_client, "SETTLE_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(control_client, "APPLY_WAIT_S", CALL_S)  # on a machine however slow
     file = local_file(3)
     async with running(file, NAMES[:2]) as nodes, Caller(nodes[0].address) as caller:
         async with running(file, NAMES[2:]):

@@ -17,12 +17,14 @@ from kvorum.client import AsyncClient, AsyncNamedValues, NamespacePolicy, StoreO
 from kvorum.client.cluster import refresher
 from kvorum.client.cluster.refresher import TopologyWatcher
 from kvorum.consensus.machines import Kind, Outcome
-from kvorum.consensus.machines.control.commands import set_slots
 from kvorum.core import limits
 from kvorum.node import Node
 from kvorum.placement import SlotMap
 from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running, with_namespace
 from tests.integration.support.values import draw_tokens
+from tests.unit.consensus.machines.manual_commands import (
+    set_slots,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from pathlib import Path
+from typing import Final, TypeVar
 
 from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.replica import Replica
+from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.storage.local_disk import LocalDisk
-from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, StreamLinks
-from kvorum.consensus.errors import check_deadline
-from kvorum.consensus.interface import Applied
+from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService, StreamLinks
+from kvorum.consensus.interface import Applied, StateMachine, Status, Subscriber
+from kvorum.consensus.validation import check_deadline, is_loopback
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvorum.consensus.embedded.settings import EmbeddedSettings
-    from kvorum.consensus.embedded.transport.grpc_streams import RaftService
-    from kvorum.consensus.interface import StateMachine, Status, Subscriber
 
 _T = TypeVar("_T")
 
@@ -194,12 +188,7 @@ async def start(
 def check_exposure(peers: PeerConfig) -> None:
     """Check that, without TLS, every peer has a loopback address."""
     for peer, address in () if peers.credentials else peers.addresses.items():
-        host = address.rpartition(":")[0].strip("[]")
-        try:
-            is_loopback = ipaddress.ip_address(host).is_loopback
-        except ValueError:
-            is_loopback = host == "localhost"
-        if not is_loopback:
+        if not is_loopback(address):
             raise InvalidArgumentError(
                 f"address {address} of {peer} is not loopback and TLS is off",
                 field="consensus.peers",

@@ -25,7 +25,6 @@ class Timer(Protocol):
 
     def cancel(self) -> None:
         """Cancel the callback unless it has run."""
-        ...
 
 
 class Clock(Protocol):
@@ -33,15 +32,12 @@ class Clock(Protocol):
 
     def now_s(self) -> float:
         """Return seconds since an arbitrary origin."""
-        ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run `callback` after the current one returns, in FIFO order."""
-        ...
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         """Run `callback` after at least `delay_s` seconds."""
-        ...
 
 
 class RandomSource(Protocol):
@@ -49,11 +45,9 @@ class RandomSource(Protocol):
 
     def random(self) -> float:
         """Return a number in [0, 1)."""
-        ...
 
     def getrandbits(self, k: int, /) -> int:
         """Return an integer with `k` random bits."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,11 +116,9 @@ class Disk(Protocol):
 
     def names(self) -> list[str]:
         """Return the names of all files, sorted. Raises DiskFailedError."""
-        ...
 
     def size(self, name: str) -> int:
         """Return the size of file `name`, or 0 if it is missing. Raises DiskFailedError."""
-        ...
 
     def read(self, name: str, offset: int, size_bytes: int) -> bytes:
         """Read up to `size_bytes` at `offset`. Blocking; for recovery only.
@@ -134,7 +126,6 @@ class Disk(Protocol):
         Raises:
             DiskFailedError: the read failed.
         """
-        ...
 
     def run(self, operations: Sequence[Operation]) -> None:
         """Run the operations in order. Blocking; for recovery only.
@@ -142,25 +133,20 @@ class Disk(Protocol):
         Raises:
             DiskFullError, DiskFailedError: an operation failed; later ones were not started.
         """
-        ...
 
     def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
         """Queue the operations on `lane` and call `done` when they finish."""
-        ...
 
     def submit_read(
         self, lane: Lane, name: str, offset: int, size_bytes: int, done: ReadDone
     ) -> None:
         """Queue a `read` on `lane` and pass the result to `done`."""
-        ...
 
     def free_bytes(self) -> int:
         """Return an estimate of the free space. Raises DiskFailedError."""
-        ...
 
     def close(self) -> None:
         """Release the directory. Pending operations may or may not complete."""
-        ...
 
 
 class LinkHandler(Protocol):
@@ -173,15 +159,12 @@ class LinkHandler(Protocol):
 
     def connected(self, peer: str, epoch: int) -> None:
         """Handle a new connection to the authenticated `peer`."""
-        ...
 
     def disconnected(self, peer: str, epoch: int) -> None:
         """Handle the end of a connection."""
-        ...
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
         """Handle a frame from `peer`."""
-        ...
 
 
 class Links(Protocol):
@@ -189,7 +172,6 @@ class Links(Protocol):
 
     def start(self, handler: LinkHandler) -> None:
         """Start connecting, and report events to `handler`."""
-        ...
 
     def send(self, peer: str, epoch: int, frame: bytes) -> None:
         """Send a frame of at most `FRAME_BYTES_MAX` without blocking.
@@ -197,15 +179,12 @@ class Links(Protocol):
         The frame is lost if the connection of `epoch` ends. A connection whose send queue overflows
         is closed.
         """
-        ...
 
     def disconnect(self, peer: str, epoch: int) -> None:
         """Close a connection; `disconnected` follows."""
-        ...
 
     def close(self) -> None:
         """Close all connections and stop reconnecting."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

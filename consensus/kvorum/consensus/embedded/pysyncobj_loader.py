@@ -61,11 +61,7 @@ def use_ports(ports: Ports) -> Iterator[None]:
 
 
 def verify_sources(folder: Path, expected: Mapping[str, str] = SHA256) -> None:
-    """Check the pysyncobj sources in `folder` against the pinned digests.
-
-    Raises:
-        EngineMismatchError: a file is missing or has a different SHA-256.
-    """
+    """Check the pysyncobj sources in `folder` against the pinned digests."""
     for name, digest in expected.items():
         path = folder / name
         found = hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "no file"

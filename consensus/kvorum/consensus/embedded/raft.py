@@ -11,11 +11,12 @@ docs/design/consensus.md.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.pysyncobj_loader import (
     CANDIDATE,
     FOLLOWER,
@@ -29,6 +30,7 @@ from kvorum.consensus.embedded.raft_state import InvariantError, Progress, RaftH
 from kvorum.consensus.embedded.requests import Proposals, ReadIndex
 from kvorum.consensus.embedded.settings import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, EmbeddedSettings
 from kvorum.consensus.embedded.snapshots import Snapshot, SnapshotReceiver, SnapshotStore
+from kvorum.consensus.embedded.storage.wal import Entry, Wal, WalJournal
 from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
 from kvorum.consensus.embedded.transport.messages import (
     AppendEntries,
@@ -42,7 +44,7 @@ from kvorum.consensus.embedded.transport.messages import (
     TimeoutNow,
     VoteReply,
 )
-from kvorum.consensus.interface import LeaderChanged
+from kvorum.consensus.interface import LeaderChanged, StateMachine
 from kvorum.core.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -51,13 +53,6 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvorum.consensus.embedded.ports import Ports
-    from kvorum.consensus.embedded.storage.wal import Entry, Wal, WalJournal
-    from kvorum.consensus.interface import StateMachine
 
 log = logging.getLogger(__name__)
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import Ports
-    from kvorum.consensus.embedded.settings import EmbeddedSettings
-    from kvorum.consensus.embedded.storage.wal import Wal, WalJournal
-    from kvorum.consensus.embedded.storage.wal_format import Admission
-    from kvorum.consensus.embedded.transport.messages import RaftMessage
-    from kvorum.consensus.interface import Event, StateMachine
-    from kvorum.core.errors import NotLeaderError
+from kvorum.consensus.embedded.ports import Ports
+from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.embedded.storage.wal import Wal, WalJournal
+from kvorum.consensus.embedded.storage.wal_format import Admission
+from kvorum.consensus.embedded.transport.messages import RaftMessage
+from kvorum.consensus.interface import Event, StateMachine
+from kvorum.core.errors import NotLeaderError
 
 
 class InvariantError(AssertionError):

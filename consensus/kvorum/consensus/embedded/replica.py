@@ -10,37 +10,40 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from kvorum.consensus.embedded import snapshots
-from kvorum.consensus.embedded.ports import Ports
+from kvorum.consensus.embedded.ports import (
+    Clock,
+    Disk,
+    DiskError,
+    Done,
+    Lane,
+    Operation,
+    Ports,
+    ReadDone,
+    Timer,
+)
 from kvorum.consensus.embedded.pysyncobj_loader import CANDIDATE, FOLLOWER, LEADER, use_ports
-from kvorum.consensus.embedded.raft import Raft
-from kvorum.consensus.embedded.requests import Readmission
+from kvorum.consensus.embedded.raft import Raft, TransferDone
+from kvorum.consensus.embedded.requests import BarrierDone, ProposeDone, Readmission
+from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.storage import identity as identities
 from kvorum.consensus.embedded.storage import wal
 from kvorum.consensus.embedded.storage.wal import WalJournal
 from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
 from kvorum.consensus.embedded.transport.handshake import Handshakes
 from kvorum.consensus.embedded.transport.messages import Message, RaftMessage, decode, encode
-from kvorum.consensus.interface import Halted, PeerStatus, Role, Status
+from kvorum.consensus.interface import (
+    Event,
+    Halted,
+    PeerStatus,
+    Role,
+    StateMachine,
+    Status,
+    Subscriber,
+)
 from kvorum.core.errors import InvalidArgumentError, KvorumError, ReplicaStoppedError
-
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import (
-        Clock,
-        Disk,
-        DiskError,
-        Done,
-        Lane,
-        Operation,
-        ReadDone,
-        Timer,
-    )
-    from kvorum.consensus.embedded.raft import TransferDone
-    from kvorum.consensus.embedded.requests import BarrierDone, ProposeDone
-    from kvorum.consensus.embedded.settings import EmbeddedSettings
-    from kvorum.consensus.interface import Event, StateMachine, Subscriber
 
 WAITING_MAX: Final = 4_096
 """Frames queued per peer. Beyond it, the connection is closed."""
@@ -57,7 +60,6 @@ class Guard(Protocol):
 
     def __call__(self, action: Callable[[], None], /) -> None:
         """Run `action`."""
-        ...
 
 
 class GuardedClock:
@@ -420,9 +422,7 @@ class Replica:
         self._request(done, lambda: self.raft.transfer(to, self._absolute(deadline_s), done))
 
     def _request(
-        self,
-        done: Callable[[ReplicaStoppedError], None],
-        action: Callable[[], None],
+        self, done: Callable[[ReplicaStoppedError], None], action: Callable[[], None]
     ) -> None:
         if self.stopped:
             reason = f"halted: {self.halted}" if self.halted else "was closed"

@@ -26,6 +26,7 @@ from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission
 from kvorum.consensus.embedded.transport.messages import Incarnation, Name
 from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.interface import Applied, AppliedThrough
+from kvorum.consensus.validation import command_error, queue_error
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -33,7 +34,6 @@ from kvorum.core.errors import (
     KvorumError,
     NotLeaderError,
     OverloadedError,
-    TooLargeError,
 )
 
 log = logging.getLogger(__name__)
@@ -115,15 +115,8 @@ class Proposals:
     def _check(self, command: bytes) -> KvorumError | None:
         """Return the error that prevents proposing `command` now, if any."""
         raft = self._raft
-        limit = raft.settings.command_bytes_max
-        if not command:
-            return InvalidArgumentError("the command is empty", field="command")
-        if len(command) > limit:
-            return TooLargeError(
-                f"command is too large: {len(command)} bytes",
-                field="command",
-                limit=f"{limit} bytes",
-            )
+        if error := command_error(command, raft.settings.command_bytes_max):
+            return error
         if not raft.is_leader:
             return raft.not_leader()
         target = raft.transfer_target
@@ -132,32 +125,20 @@ class Proposals:
         return self._overload(len(command))
 
     def _overload(self, size_bytes: int) -> OverloadedError | None:
-        settings = self._raft.settings
-        for is_over, message, limit in (
-            (
-                self._count >= settings.proposals_max,
-                f"too many pending proposals: {self._count}",
-                f"{settings.proposals_max} proposals",
-            ),
-            (
-                self._bytes + size_bytes > settings.proposals_bytes_max,
-                f"too many pending proposal bytes: {self._bytes}",
-                f"{settings.proposals_bytes_max} bytes",
-            ),
-            (
-                self._raft.wal.size_bytes > settings.log_bytes_max,
-                "the log is full until a snapshot completes",
-                f"{settings.log_bytes_max} bytes",
-            ),
-            (
-                self._raft.wal.size_bytes + size_bytes > self.log_capacity_bytes,
-                "the disk is almost full",
-                f"{settings.disk_reserve_bytes} bytes free",
-            ),
+        settings, log_bytes = self._raft.settings, self._raft.wal.size_bytes
+        total_bytes = self._bytes + size_bytes
+        if full := queue_error(
+            self._count, settings.proposals_max, total_bytes, settings.proposals_bytes_max
         ):
-            if is_over:
-                return OverloadedError(message, field="command", limit=limit)
-        return None
+            return full
+        if log_bytes > settings.log_bytes_max:
+            message = "the log is full until a snapshot completes"
+            limit = f"{settings.log_bytes_max} bytes"
+        elif log_bytes + size_bytes > self.log_capacity_bytes:
+            message, limit = "the disk is almost full", f"{settings.disk_reserve_bytes} bytes free"
+        else:
+            return None
+        return OverloadedError(message, field="command", limit=limit)
 
     def _enqueue(self, command: bytes, deadline_s: float, done: ProposeDone) -> None:
         proposal = _Proposal(command, done)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.consensus.validation import check_settings
 
 FORMAT_VERSION: Final = 2
 """Version of the wire and disk formats."""
@@ -89,13 +89,7 @@ class EmbeddedSettings:
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        for name, holds, limit in self._rules():
-            if not holds:
-                raise InvalidArgumentError(
-                    f"invalid {name}: {getattr(self, name)!r:.200}",
-                    field=f"consensus.{name}",
-                    limit=limit,
-                )
+        check_settings(self._rules())
 
     def _rules(self) -> tuple[tuple[str, bool, str], ...]:
         return (
@@ -103,11 +97,7 @@ class EmbeddedSettings:
             ("group", _is_name(self.group), _NAME_LIMIT),
             ("voters", all(map(_is_name, self.voters)), _NAME_LIMIT),
             ("voters", len(set(self.voters)) == len(self.voters), "distinct names"),
-            (
-                "voters",
-                1 <= len(self.voters) <= VOTERS_MAX,
-                f"1 to {VOTERS_MAX}",
-            ),
+            ("voters", 1 <= len(self.voters) <= VOTERS_MAX, f"1 to {VOTERS_MAX}"),
             ("node", self.node in self.voters, "one of voters"),
             ("tick_s", 0 < self.tick_s <= self.heartbeat_s / 2, "above 0, at most heartbeat_s / 2"),
             (

@@ -9,25 +9,35 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvorum.consensus.embedded.ports import Append, Lane, Rename, Sync, SyncDirectory, Unlink
+from kvorum.consensus.embedded.ports import (
+    Append,
+    Disk,
+    DiskError,
+    Lane,
+    Operation,
+    Rename,
+    Sync,
+    SyncDirectory,
+    Unlink,
+)
 from kvorum.consensus.embedded.raft_state import InvariantError, RaftState
-from kvorum.consensus.embedded.settings import FORMAT_VERSION, SNAPSHOT_PIECE_BYTES
+from kvorum.consensus.embedded.settings import (
+    FORMAT_VERSION,
+    SNAPSHOT_PIECE_BYTES,
+    EmbeddedSettings,
+)
 from kvorum.consensus.embedded.storage import snapshot_format
 from kvorum.consensus.embedded.storage.snapshot_format import (
     SnapshotHeader,
     SnapshotReader,
     SnapshotWriter,
 )
+from kvorum.consensus.embedded.storage.wal import Entry
 from kvorum.consensus.embedded.transport.messages import InstallSnapshot, InstallSnapshotReply
 from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, DiskFullError
-
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import Disk, DiskError, Operation
-    from kvorum.consensus.embedded.settings import EmbeddedSettings
-    from kvorum.consensus.embedded.storage.wal import Entry
-    from kvorum.consensus.interface import Restoration, StateMachine
+from kvorum.consensus.interface import Restoration, StateMachine
 
 log = logging.getLogger(__name__)
 
@@ -279,12 +289,7 @@ class SnapshotStore:
         raft.send(
             peer,
             InstallSnapshot(
-                raft.term,
-                snapshot.index,
-                snapshot.term,
-                snapshot.size_bytes,
-                transfer.offset,
-                data,
+                raft.term, snapshot.index, snapshot.term, snapshot.size_bytes, transfer.offset, data
             ),
         )
 
@@ -524,8 +529,7 @@ def restore(
         restoration.finish()
     except CorruptSnapshotError as error:
         raise CorruptSnapshotError(
-            f"{snapshot.name}: {error.message}; its state is lost on this disk",
-            field=snapshot.name,
+            f"{snapshot.name}: {error.message}; its state is lost on this disk", field=snapshot.name
         ) from error
     return header
 
@@ -535,9 +539,6 @@ def align_log(entries: list[Entry], snapshot: Snapshot) -> tuple[list[Entry], bo
 
     A log that contains the snapshot's last entry keeps all later entries (H4). One that ends
     earlier or conflicts with it is reset.
-
-    Raises:
-        CorruptLogError: entries between the snapshot and the log are missing.
     """
     if not snapshot.index:
         if entries and entries[0][1] != 1:

@@ -7,29 +7,19 @@ import itertools
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
-from kvorum.consensus.errors import check_deadline, outcome_unknown
+from kvorum.consensus.errors import outcome_unknown
 from kvorum.consensus.etcd.connection import CallFailedError, Connection
 from kvorum.consensus.etcd.election import Election
 from kvorum.consensus.etcd.log_follower import LogFollower
 from kvorum.consensus.etcd.requests import Proposer, ReadBarriers
 from kvorum.consensus.etcd.schema import NONCE_BYTES, PROPOSAL_BYTES, Keys, ReplicaIncarnation
+from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.consensus.etcd.snapshots import SnapshotLoader, SnapshotWriter
 from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState
-from kvorum.consensus.interface import Applied, PeerStatus, Role, Status
-from kvorum.core.errors import (
-    DeadlineError,
-    InvalidArgumentError,
-    KvorumError,
-    OverloadedError,
-    TooLargeError,
-    UnavailableError,
-)
-
-if TYPE_CHECKING:
-    from kvorum.consensus.etcd.settings import EtcdSettings
-    from kvorum.consensus.interface import StateMachine, Subscriber
+from kvorum.consensus.interface import Applied, PeerStatus, Role, StateMachine, Status, Subscriber
+from kvorum.consensus.validation import check_deadline, command_error, queue_error
+from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError, UnavailableError
 
 log = logging.getLogger(__name__)
 
@@ -127,33 +117,19 @@ class EtcdConsensus:
     def _check(self, command: bytes) -> None:
         """Raise the error that prevents proposing `command` now, if any."""
         state, settings = self._state, self._settings
-        limit = settings.command_bytes_max
         if state.stopped:
             raise state.stop_error()
-        if not command:
-            raise InvalidArgumentError("the command is empty", field="command")
-        if len(command) > limit:
-            raise TooLargeError(
-                f"command is too large: {len(command)} bytes",
-                field="command",
-                limit=f"{limit} bytes",
-            )
+        if error := command_error(command, settings.command_bytes_max):
+            raise error
         if not state.is_leader:
             raise state.not_leader()
         if state.transferring_to is not None:
             raise state.not_leader(f"leadership is being transferred to {state.transferring_to}")
-        if self._count >= settings.proposals_max:
-            raise OverloadedError(
-                f"too many pending proposals: {self._count}",
-                field="command",
-                limit=f"{settings.proposals_max} proposals",
-            )
-        if self._bytes + len(command) > settings.proposals_bytes_max:
-            raise OverloadedError(
-                f"too many pending proposal bytes: {self._bytes}",
-                field="command",
-                limit=f"{settings.proposals_bytes_max} bytes",
-            )
+        size_bytes = self._bytes + len(command)
+        if full := queue_error(
+            self._count, settings.proposals_max, size_bytes, settings.proposals_bytes_max
+        ):
+            raise full
 
     async def read_barrier(self, deadline_s: float) -> int:
         """See `Consensus.read_barrier`."""

@@ -293,11 +293,7 @@ class Watch:
         self._check = check
 
     async def next(self, silence_s: float) -> rpc.WatchResponse:
-        """Return the next response.
-
-        Raises:
-            CallFailedError: the watch ended, `silence_s` passed, or its revision was compacted.
-        """
+        """Return the next response."""
         try:
             async with asyncio.timeout(silence_s):
                 response = await translate_error(self._call.read)

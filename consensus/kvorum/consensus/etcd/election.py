@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import grpc
 
@@ -17,19 +17,17 @@ from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
+    Connection,
     mod_is,
     new_backoff,
     put,
     wait_to_retry,
 )
+from kvorum.consensus.etcd.requests import Proposer
+from kvorum.consensus.etcd.schema import Keys
+from kvorum.consensus.etcd.state import ReplicaState
 from kvorum.core.backoff import Backoff
 from kvorum.core.errors import UnavailableError
-
-if TYPE_CHECKING:
-    from kvorum.consensus.etcd.connection import Connection
-    from kvorum.consensus.etcd.requests import Proposer
-    from kvorum.consensus.etcd.schema import Keys
-    from kvorum.consensus.etcd.state import ReplicaState
 
 log = logging.getLogger(__name__)
 

@@ -8,33 +8,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import grpc
+from aetcd import rpc
 
 from kvorum.consensus.errors import CorruptLogError, IdentityError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
+    Connection,
+    Watch,
     get,
     mod_is,
     new_backoff,
     put,
     wait_to_retry,
 )
+from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import APPLY_ENTRIES_MAX, PAGE_BYTES_MAX
-from kvorum.consensus.etcd.state import Registration
+from kvorum.consensus.etcd.snapshots import SnapshotLoader
+from kvorum.consensus.etcd.state import Applier, Registration, ReplicaState
 from kvorum.core.backoff import Backoff
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from aetcd import rpc
-
-    from kvorum.consensus.etcd.connection import Connection, Watch
-    from kvorum.consensus.etcd.schema import Keys
-    from kvorum.consensus.etcd.snapshots import SnapshotLoader
-    from kvorum.consensus.etcd.state import Applier, ReplicaState
 
 log = logging.getLogger(__name__)
 

@@ -14,34 +14,28 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import grpc
+from aetcd import rpc
 
 from kvorum.consensus.errors import outcome_unknown
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
+    Connection,
     get,
     mod_is,
     new_backoff,
     put,
     wait_to_retry,
 )
+from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
-from kvorum.consensus.etcd.state import PendingProposal
+from kvorum.consensus.etcd.state import Applier, PendingProposal, ReplicaState
 from kvorum.core.backoff import Backoff
 from kvorum.core.errors import KvorumError, OverloadedError, TooLargeError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from aetcd import rpc
-
-    from kvorum.consensus.etcd.connection import Connection
-    from kvorum.consensus.etcd.schema import Keys
-    from kvorum.consensus.etcd.state import Applier, ReplicaState
 
 log = logging.getLogger(__name__)
 
@@ -296,7 +290,7 @@ class ReadBarriers:
     def fail_all(self) -> None:
         """Fail every queued barrier because the replica has stopped."""
         queued, self._queued = self._queued, []
-        _settle(queued, self._state.stop_error())
+        _complete(queued, self._state.stop_error())
 
     async def run(self) -> None:
         """Serve barriers until cancelled."""
@@ -308,7 +302,7 @@ class ReadBarriers:
                 queued, self._queued = self._queued, []
                 queued = [future for future in queued if not future.done()]
                 try:
-                    _settle(queued, await self._confirm() if queued else 0)
+                    _complete(queued, await self._confirm() if queued else 0)
                 except CallFailedError as error:
                     self._queued[:0] = queued  # a later read serves them too
                     await wait_to_retry(backoff, self._state.settings.group, error)
@@ -330,7 +324,7 @@ class ReadBarriers:
         return schema.unpack(keys.head, heads[0].value, schema.LogHead).index if heads else 0
 
 
-def _settle(queued: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
+def _complete(queued: list[asyncio.Future[int]], outcome: int | KvorumError) -> None:
     for future in queued:
         if future.done():
             continue

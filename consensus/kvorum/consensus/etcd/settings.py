@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.consensus.validation import check_settings, is_loopback
 
 FORMAT_VERSION: Final = 1
 """Version of the value encoding."""
@@ -104,11 +103,7 @@ class EtcdSettings:
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        for name, holds, limit in (*self._group_rules(), *self._etcd_rules(), *self._bounds()):
-            if not holds:
-                raise InvalidArgumentError(
-                    f"invalid {name}", field=f"consensus.{name}", limit=limit
-                )
+        check_settings((*self._group_rules(), *self._etcd_rules(), *self._bounds()))
 
     def _group_rules(self) -> tuple[tuple[str, bool, str], ...]:
         return (
@@ -126,7 +121,7 @@ class EtcdSettings:
             ("endpoints", all(map(_has_port, self.endpoints)), "host:port"),
             (
                 "endpoints",
-                self.tls is not None or all(map(_is_loopback, self.endpoints)),
+                self.tls is not None or all(map(is_loopback, self.endpoints)),
                 "loopback addresses, or TLS",
             ),
             ("prefix", all(map(_is_name, self.prefix.split("/"))), f"names ({_NAME_LIMIT}) and /"),
@@ -135,11 +130,7 @@ class EtcdSettings:
                 self.tls is None or bool(self.tls.key) == bool(self.tls.chain),
                 "a key and a chain, or neither",
             ),
-            (
-                "password",
-                bool(self.username) == bool(self.password),
-                "with a username, or neither",
-            ),
+            ("password", bool(self.username) == bool(self.password), "with a username, or neither"),
             ("lease_s", _LEASE_MIN_S <= self.lease_s <= 60, f"{_LEASE_MIN_S} to 60 s"),
             ("call_s", 0 < self.call_s <= 10, "above 0, up to 10 s"),
             ("silence_s", 0 < self.silence_s <= 60, "above 0, up to 60 s"),
@@ -177,11 +168,3 @@ def _is_name(text: str) -> bool:
 def _has_port(endpoint: str) -> bool:
     host, _, port = endpoint.rpartition(":")
     return bool(host) and port.isascii() and port.isdecimal() and 0 < int(port) < 65_536
-
-
-def _is_loopback(endpoint: str) -> bool:
-    host = endpoint.rpartition(":")[0].strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -11,14 +11,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import grpc
+from aetcd import rpc
 
 from kvorum.consensus.errors import CorruptSnapshotError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
+    Connection,
     delete,
     get,
     mod_is,
@@ -26,19 +28,12 @@ from kvorum.consensus.etcd.connection import (
     put,
     wait_to_retry,
 )
-from kvorum.consensus.etcd.schema import snapshot_name
+from kvorum.consensus.etcd.schema import Keys, snapshot_name
 from kvorum.consensus.etcd.settings import DELETE_ENTRIES_MAX
-from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX
+from kvorum.consensus.etcd.state import Applier, ReplicaState
+from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX, StateMachine
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InternalError
-
-if TYPE_CHECKING:
-    from aetcd import rpc
-
-    from kvorum.consensus.etcd.connection import Connection
-    from kvorum.consensus.etcd.schema import Keys
-    from kvorum.consensus.etcd.state import Applier, ReplicaState
-    from kvorum.consensus.interface import StateMachine
 
 log = logging.getLogger(__name__)
 

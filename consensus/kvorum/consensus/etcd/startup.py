@@ -13,11 +13,7 @@ if TYPE_CHECKING:
 
 
 async def start(settings: EtcdSettings, machine: StateMachine) -> EtcdConsensus:
-    """Start a replica with an empty state machine. etcd need not be reachable yet.
-
-    Raises:
-        InvalidArgumentError: a setting is invalid, or the `etcd` extra is not installed.
-    """
+    """Start a replica with an empty state machine. etcd need not be reachable yet."""
     try:
         from kvorum.consensus.etcd.backend import EtcdConsensus  # noqa: PLC0415
     except ImportError as error:

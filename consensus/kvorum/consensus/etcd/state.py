@@ -11,22 +11,22 @@ import itertools
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from kvorum.consensus.errors import UnknownCommandError, outcome_unknown
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.interface import Applied, AppliedThrough, Halted, LeaderChanged
-from kvorum.core.errors import (
-    InternalError,
-    KvorumError,
-    NotLeaderError,
-    ReplicaStoppedError,
+from kvorum.consensus.etcd.schema import LatestSnapshot, ReplicaIncarnation
+from kvorum.consensus.etcd.settings import EtcdSettings
+from kvorum.consensus.interface import (
+    Applied,
+    AppliedThrough,
+    Event,
+    Halted,
+    LeaderChanged,
+    Restoration,
+    StateMachine,
+    Subscriber,
 )
-
-if TYPE_CHECKING:
-    from kvorum.consensus.etcd.schema import LatestSnapshot, ReplicaIncarnation
-    from kvorum.consensus.etcd.settings import EtcdSettings
-    from kvorum.consensus.interface import Event, Restoration, StateMachine, Subscriber
+from kvorum.core.errors import InternalError, KvorumError, NotLeaderError, ReplicaStoppedError
 
 log = logging.getLogger(__name__)
 

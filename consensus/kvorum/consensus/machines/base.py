@@ -213,22 +213,18 @@ class Machine(ABC):
         A handler must decode the whole body before changing anything, and raise `MalformedError` if
         it cannot.
         """
-        ...
 
     @abstractmethod
     def sections(self, views: Views, *, frozen: bool) -> Sections:
         """Return the subclass's snapshot sections, adding any map views it opens to `views`."""
-        ...
 
     @abstractmethod
     def take_own(self, section: int, data: bytes) -> None:
         """Load one chunk of a subclass's section, or raise `MalformedError`."""
-        ...
 
     @abstractmethod
     def discarded(self) -> list[object]:
         """Return the large objects of a replaced state, to be freed one per command."""
-        ...
 
 
 def _close(views: Views) -> None:

@@ -72,11 +72,6 @@ class PartitionedMap(Generic[V]):
         """Return an unordered view of a partition, which must not change while it is read."""
         return self._parts[number].items()
 
-    def items(self) -> Iterator[tuple[bytes, V]]:
-        """Yield all items, one partition at a time."""
-        for number in range(len(self._parts)):
-            yield from self.part(number)
-
     def discarded(self) -> list[object]:
         """Return the partitions of a replaced map, to be freed incrementally."""
         return list(self._parts)
@@ -93,11 +88,7 @@ class PartitionedMap(Generic[V]):
         return self._view
 
     def read(self, view: FrozenView[V], number: int) -> list[tuple[bytes, V]]:
-        """Return a partition as of `view`, in key order. Each can be read once.
-
-        Raises:
-            InternalError: the view is no longer valid, or the partition was already read.
-        """
+        """Return a partition as of `view`, in key order. Each can be read once."""
         if view is not self._view:
             raise InternalError("this snapshot was invalidated by a later one")
         copied = self._copied.pop(number, None)
@@ -125,11 +116,9 @@ class MapView(Protocol[V]):
 
     def parts(self) -> Iterator[list[tuple[bytes, V]]]:
         """Yield each partition's items in key order."""
-        ...
 
     def close(self) -> None:
         """Close the view. Idempotent."""
-        ...
 
 
 class LiveView(Generic[V]):

@@ -36,11 +36,9 @@ class RestoreTarget(Protocol):
 
     def take(self, section: int, data: bytes) -> None:
         """Load one chunk of a section, or raise `MalformedError`."""
-        ...
 
     def taken(self) -> None:
         """Finish loading, or raise `MalformedError`."""
-        ...
 
 
 class _Digest:
@@ -144,7 +142,7 @@ class SnapshotRestoration:
             )
         else:
             self._section = section
-            self._take(section, chunk[1:])
+            self._load(section, chunk[1:])
         self._digest.add(chunk)
 
     def finish(self) -> None:
@@ -157,7 +155,7 @@ class SnapshotRestoration:
             raise CorruptSnapshotError(f"the snapshot is inconsistent: {error}") from error
         self._install()
 
-    def _take(self, section: int, data: bytes) -> None:
+    def _load(self, section: int, data: bytes) -> None:
         try:
             self._fresh.take(section, data)
         except MalformedError as error:

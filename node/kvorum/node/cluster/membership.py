@@ -24,7 +24,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import HOT_MAX, SetHotSlots
 from kvorum.placement import ClusterMap, Member
 
-OVER_MEAN: Final = 8
+MEAN_MULTIPLE: Final = 8
 """A slot is hot at this multiple of the mean reads per slot. Extra copies displace other blocks."""
 
 SHARE_MIN: Final = 1 / 20
@@ -68,7 +68,7 @@ class HotSlots:
             slots: number of slots that were read.
         """
         if self.enabled:
-            share = min(max(OVER_MEAN / max(slots, 1), SHARE_MIN), SHARE_MAX)
+            share = min(max(MEAN_MULTIPLE / max(slots, 1), SHARE_MIN), SHARE_MAX)
             threshold = max(total * share, READS_MIN)
             self.own = frozenset(
                 slot
@@ -256,7 +256,7 @@ class HotSlotMonitor:
         for name in hot.reporters:
             if self._membership.state(name) is MemberState.DOWN:
                 hot.record_report(name, ())
-        here = tuple(sorted(filter(self._served_slots.serves, hot.slots)))
-        if here != hot.served:
-            await self._driver.tell(SetHotSlots(here))
-            hot.served = here
+        served = tuple(sorted(filter(self._served_slots.serves, hot.slots)))
+        if served != hot.served:
+            await self._driver.tell(SetHotSlots(served))
+            hot.served = served

@@ -139,11 +139,7 @@ class ServedSlots:
         await self._recompute()
 
     async def update_move(self, number: int, entry: MoveEntry | None) -> None:
-        """Apply the new state of a migration batch; None removes the batch.
-
-        Raises:
-            KvorumError: see `adopt`.
-        """
+        """Apply the new state of a migration batch; None removes the batch."""
         if entry is None:
             if self.moves.pop(number, None) is None:
                 return
@@ -156,11 +152,7 @@ class ServedSlots:
         await self._recompute()
 
     async def release(self, number: int) -> None:
-        """Stop serving a batch's slots, except those that this shard owns.
-
-        Raises:
-            KvorumError: see `adopt`.
-        """
+        """Stop serving a batch's slots, except those that this shard owns."""
         self._released.add(number)
         await self._recompute()
 

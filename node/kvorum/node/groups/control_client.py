@@ -16,7 +16,7 @@ from kvorum.placement import ClusterMap
 
 _LOG: Final = logging.getLogger(__name__)
 
-SETTLE_S: Final = 1.0
+APPLY_WAIT_S: Final = 1.0
 """How long a response waits for other nodes to apply a change."""
 
 SYNC_TIMEOUT_S: Final = 3.0
@@ -113,9 +113,6 @@ class ControlClient:
 
         Returns:
             The names of the other nodes that have applied it.
-
-        Raises:
-            UnavailableError: this node did not apply it in time.
         """
         others = asyncio.gather(*(self._wait_node(name, revision) for name in self.others))
         try:
@@ -134,7 +131,7 @@ class ControlClient:
     async def _wait_node(self, name: str, revision: int) -> str:
         """Return `name` once that node has applied `revision`, or "" if it times out."""
         try:
-            await self._groups.client.wait_applied(name, revision, SETTLE_S)
+            await self._groups.client.wait_applied(name, revision, APPLY_WAIT_S)
         except KvorumError as error:
             _LOG.info(
                 "node has not applied revision: node=%s revision=%d: %s", name, revision, error

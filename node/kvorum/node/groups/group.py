@@ -9,6 +9,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from kvorum.consensus import Status, Subscriber
 from kvorum.consensus.interface import Event
 from kvorum.consensus.machines import Kind, Machine, Result
+from kvorum.node.runtime import wait_for_event
 from kvorum.placement import ClusterMap, Member
 
 M_co = TypeVar("M_co", bound=Machine, covariant=True)
@@ -30,17 +31,14 @@ class Group(Protocol, Generic[M_co]):
     @property
     def name(self) -> str:
         """The group's name, such as "control" or "shard-3"."""
-        ...
 
     @property
     def machine(self) -> M_co:
         """The local state machine. Reads are linearizable right after `barrier`, else stale."""
-        ...
 
     @property
     def now_ms(self) -> int:
         """This replica's estimate of log time, in which command deadlines are expressed."""
-        ...
 
     async def submit(
         self, kind: Kind, body: bytes, deadline_s: float, *, until_ms: int | None = None
@@ -64,7 +62,6 @@ class Group(Protocol, Generic[M_co]):
             TooLargeError, InvalidArgumentError: the command is invalid.
             OutcomeUnknownError: it may have been applied, or may be until `until_ms`.
         """
-        ...
 
     async def barrier(self, deadline_s: float) -> None:
         """Wait until this replica has applied everything acknowledged before the call.
@@ -75,28 +72,22 @@ class Group(Protocol, Generic[M_co]):
             UnavailableError: no leader confirmed in time, or this replica is too far behind.
             OverloadedError: too many barriers are pending.
         """
-        ...
 
     def leader(self) -> str | None:
         """Return the leader known to this replica, if any."""
-        ...
 
     @property
     def is_leader(self) -> bool:
         """Whether this replica believes that it is the leader."""
-        ...
 
     def status(self) -> Status:
         """Return this replica's status."""
-        ...
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """Call `callback` with every event of the replica; see `Consensus.subscribe`."""
-        ...
 
     async def transfer(self, to: str, deadline_s: float) -> None:
         """Transfer leadership; see `Consensus.transfer`."""
-        ...
 
 
 def shard_group(shard: int) -> str:
@@ -143,8 +134,4 @@ class ChangeNotifier(Generic[M]):
         while True:
             changed = self._changed
             yield self._group.machine
-            try:
-                async with asyncio.timeout(KEEPALIVE_S):
-                    await changed.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(changed, KEEPALIVE_S)

@@ -127,11 +127,7 @@ class Groups:
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:
-        """The group of this node's shard.
-
-        Raises:
-            UnavailableError: the node is starting.
-        """
+        """The group of this node's shard."""
         if self._shard is None:
             raise UnavailableError("the node is starting", field="group", retry_after_s=0.1)
         return self._shard
@@ -143,11 +139,7 @@ class Groups:
 
     @property
     def feeding(self) -> ControlFeed:
-        """The feed of control updates for other nodes.
-
-        Raises:
-            UnavailableError: this node is not a member of the control group.
-        """
+        """The feed of control updates for other nodes."""
         if self._feed is None:
             raise UnavailableError("this node is not a member of the control group", field="group")
         return self._feed
@@ -171,11 +163,7 @@ class Groups:
         return tuple(one for one in (self._shard, self._control) if one is not None)
 
     def named(self, name: str) -> ReplicaGroup[ShardMachine] | ReplicaGroup[ControlMachine]:
-        """Return a group by name.
-
-        Raises:
-            UnavailableError: it has no replica on this node.
-        """
+        """Return a group by name."""
         for group in self.all():
             if group.name == name:
                 return group

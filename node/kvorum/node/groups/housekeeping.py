@@ -40,7 +40,8 @@ from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.group import Group
 from kvorum.node.groups.host import Groups
-from kvorum.placement import ClusterMap, Member, NamespaceSpec
+from kvorum.node.lifecycle import NodeIdentity
+from kvorum.placement import ClusterMap, NamespaceSpec
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -51,14 +52,6 @@ TICK_ROUNDS: Final = 10
 _CALL_S: Final = 5.0
 ZONES_MIN: Final = 2
 """Zones that must hold a payload before its manifest is committed, if the shard has that many."""
-
-
-@dataclass(frozen=True, slots=True)
-class LocalNode:
-    """This node's member entry and incarnation."""
-
-    member: Member
-    incarnation: int
 
 
 @dataclass(slots=True)
@@ -82,7 +75,7 @@ class Housekeeper:
         control: ControlClient,
         map_store: ClusterMapStore,
         namespaces: Sequence[NamespaceSpec],
-        own: LocalNode,
+        own: NodeIdentity,
         membership: Membership,
     ) -> None:
         self._groups = groups

@@ -38,7 +38,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.groups.peer_client import GroupClient
-from kvorum.node.runtime import ignore_exception
+from kvorum.node.runtime import ignore_exception, wait_for_event
 
 DEADLINE_MS_MAX: Final = 110_000
 """Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""
@@ -175,13 +175,7 @@ class ProposalRetrier:
 
 
 def _checked(result: Result) -> Result:
-    """Return `result`, unless the session layer rejected the command.
-
-    Raises:
-        OverloadedError: the session's window is full.
-        UnavailableError: the command's deadline was out of range.
-        InvalidArgumentError: the command is malformed.
-    """
+    """Return `result`, unless the session layer rejected the command."""
     match result.outcome:
         case Outcome.WINDOW:
             raise OverloadedError("too many commands are outstanding", field="session")
@@ -423,11 +417,7 @@ class ReplicaGroup(Generic[M]):
     async def _wait_for_leader(self, timeout_s: float = 0.1) -> None:
         """Wait up to 0.1 s for a leader to be elected."""
         self._leader_known.clear()
-        try:
-            async with asyncio.timeout(min(timeout_s, 0.1)):
-                await self._leader_known.wait()
-        except TimeoutError:
-            pass
+        await wait_for_event(self._leader_known, min(timeout_s, 0.1))
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, AppliedThrough):

@@ -33,6 +33,7 @@ from kvorum.node.groups import Groups
 from kvorum.node.groups.group import ChangeNotifier, Group
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
+from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
 from kvorum.placement.move_driver import Driver, Order, Progress, progress
 from kvorum.placement.moves import batches
@@ -149,7 +150,6 @@ class TierMigrator(Protocol):
         Raises:
             KvorumError: it failed or its outcome is unknown.
         """
-        ...
 
 
 class MigrationCoordinator:
@@ -289,14 +289,8 @@ def _collect(driver: Driver, running: dict[asyncio.Task[bool], Order]) -> None:
 
 async def _wait(wake: asyncio.Event, until_ms: int | None) -> None:
     """Wait for `wake`, until `until_ms` at the latest."""
-    until_s = asyncio.get_running_loop().time() + _POLL_S
-    try:
-        async with asyncio.timeout_at(
-            until_s if until_ms is None else min(until_s, until_ms / 1000)
-        ):
-            await wake.wait()
-    except TimeoutError:
-        pass
+    left_s = _POLL_S if until_ms is None else until_ms / 1000 - asyncio.get_running_loop().time()
+    await wait_for_event(wake, min(left_s, _POLL_S))
 
 
 def _now_ms() -> int:
@@ -348,11 +342,7 @@ class Rebalancer:
     async def rebalance(
         self, goal: RebalanceTarget, deadline_s: float, *, dry_run: bool = False
     ) -> Sequence[Batch]:
-        """Plan and start the fewest moves that balance the slots; return the plan.
-
-        Raises:
-            InvalidArgumentError: the target is invalid, or a migration is in progress.
-        """
+        """Plan and start the fewest moves that balance the slots; return the plan."""
         control = self._control()
         for _ in range(_ATTEMPTS):  # the map may change before the plan commits
             await control.barrier(deadline_s)
@@ -364,7 +354,9 @@ class Rebalancer:
                 return planned
             if any(control.machine.moves.active()):
                 raise InvalidArgumentError(
-                    "a migration is already in progress", field="moves", limit="one plan at a time"
+                    "a migration is already in progress",
+                    field="moves",
+                    hint="wait for it or cancel it",
                 )
             if dry_run:
                 return planned
@@ -422,11 +414,7 @@ class Rebalancer:
 
 
 def planned_moves(cluster_map: ClusterMap, goal: RebalanceTarget) -> Sequence[Move]:
-    """Return the slot moves that reach `target`.
-
-    Raises:
-        InvalidArgumentError: a shard is unknown or lacks a zone, or no valid plan exists.
-    """
+    """Return the slot moves that reach `target`."""
     owners = cluster_map.slots.counts().keys()
     for shard in (*goal.add, *goal.remove):
         if shard not in cluster_map.shards:

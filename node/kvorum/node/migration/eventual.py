@@ -121,8 +121,8 @@ class EventualMigrator:
         control = self._groups.control
         if control is None:
             raise UnavailableError("this node is not a member of the control group", field="group")
-        settle, revision = self._groups.client.wait_applied, control.machine.revision
-        await asyncio.gather(*(settle(one.name, revision, SYNC_TIMEOUT_S) for one in members))
+        wait_applied, revision = self._groups.client.wait_applied, control.machine.revision
+        await asyncio.gather(*(wait_applied(one.name, revision, SYNC_TIMEOUT_S) for one in members))
 
     async def _copy(self, order: Order) -> None:
         """Send tombstones to all targets and blocks within each zone, with zones in parallel."""

@@ -319,11 +319,7 @@ class Fences:
         self._latest: dict[int, Fence] = {}
 
     def check(self, batch: int, fence: Fence) -> None:
-        """Record an order's fence.
-
-        Raises:
-            InvalidArgumentError: a later order has been seen.
-        """
+        """Record an order's fence."""
         latest = self._latest.pop(batch, fence)
         self._latest[batch] = max(latest, fence)
         if len(self._latest) > BATCHES_MAX:

@@ -51,7 +51,6 @@ class ShardAccess(Protocol):
             OutcomeUnknownError: it may have been applied, or may be later.
             KvorumError: it was not applied.
         """
-        ...
 
     def export(
         self, shard: int, slots: Sequence[int], after: int
@@ -61,7 +60,6 @@ class ShardAccess(Protocol):
         Raises:
             KvorumError: no member completed the export.
         """
-        ...
 
     async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
         """Have a shard's members fetch the payloads of `slots`.
@@ -69,7 +67,6 @@ class ShardAccess(Protocol):
         Returns:
             Per member, the number of entries whose payload is missing, or None if it failed.
         """
-        ...
 
 
 class RemoteShards:

@@ -8,7 +8,6 @@ missed deletes and conflicts, even with a peer that is too full to accept repair
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Collection
 from typing import Final, NoReturn
@@ -26,6 +25,7 @@ from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.runtime import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -95,9 +95,8 @@ class AntiEntropy:
 
     async def _compare(self, throttle: BackfillThrottle) -> NoReturn:
         while True:
-            with contextlib.suppress(TimeoutError):  # a new absence starts a round early
-                async with asyncio.timeout(self._interval_s):
-                    await self._absence_found.wait()
+            # A new absence starts a round early.
+            await wait_for_event(self._absence_found, self._interval_s)
             self._absence_found.clear()
             if self._lifecycle.draining:
                 continue
@@ -115,7 +114,7 @@ class AntiEntropy:
         if self._handoff is None:
             return
         records = [record for record in self._driver.records() if _is_spread(record)]
-        self._handoff.keep_only([record.id for record in records])
+        self._handoff.retain([record.id for record in records])
         try:
             for record in records:
                 await self._handoff.run_once(self._driver, record)
@@ -149,7 +148,7 @@ class AntiEntropy:
         records = [record for record in self._driver.records() if _is_spread(record)]
         shared, hot = self._auditors[stream.peer.name]
         for auditor in (hot, shared):
-            auditor.keep_only([record.id for record in records])
+            auditor.retain([record.id for record in records])
             for record in records:
                 if not stream.connected:
                     return

@@ -6,6 +6,8 @@ difference.
 
 A sketch cannot distinguish an evicted block from a deleted one, so `DeleteAuditor` also sends pages
 of block keys for the peer to check against its tombstones.
+
+A failed RPC raises `KvorumError`.
 """
 
 from __future__ import annotations
@@ -114,9 +116,6 @@ class ReplicaComparer:
 
         Set `releasing` if this node is about to drop the slots. Block age and the peer's free space
         are then ignored.
-
-        Raises:
-            KvorumError: an RPC failed.
         """
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
@@ -147,22 +146,14 @@ class ReplicaComparer:
     async def differing_slots(
         self, namespace: NamespaceId, slots: Collection[int]
     ) -> tuple[int, ...]:
-        """Return the slots in which this node may hold blocks that the peer lacks.
-
-        Raises:
-            KvorumError: the RPC failed.
-        """
+        """Return the slots in which this node may hold blocks that the peer lacks."""
         theirs = (await self._fetch_digest(namespace)).sums
         ours = (await self._driver.tell(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple(slot for slot in slots if slot % BUCKETS in buckets)
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
-        """Return the peer's findings on `claims`; none if it does not implement audits.
-
-        Raises:
-            KvorumError: the RPC failed.
-        """
+        """Return the peer's findings on `claims`; none if it does not implement audits."""
         request = replication_pb2.AuditRequest(
             context=self._request_context,
             tenant=namespace.tenant,
@@ -232,11 +223,7 @@ class DeleteAuditor:
     async def audit_pages(
         self, namespace: NamespaceId, slots: Collection[int]
     ) -> AsyncIterator[Replicate]:
-        """Audit the next pages of `slots`; yield blocks for which the peer holds a losing group.
-
-        Raises:
-            KvorumError: an RPC failed.
-        """
+        """Audit the next pages of `slots`; yield blocks for which the peer holds a losing group."""
         if not slots or not (differing := await self._comparer.differing_slots(namespace, slots)):
             return
         for _ in range(PAGES_MAX):
@@ -250,16 +237,12 @@ class DeleteAuditor:
             if not page.following:
                 return
 
-    def keep_only(self, namespaces: Collection[NamespaceId]) -> None:
+    def retain(self, namespaces: Collection[NamespaceId]) -> None:
         """Drop the cursors of all other namespaces."""
         self._cursors = {name: self._cursors[name] for name in namespaces if name in self._cursors}
 
     async def suspect(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> set[bytes]:
-        """Return the keys of the blocks that the peer reports as deleted or possibly deleted.
-
-        Raises:
-            KvorumError: an RPC failed.
-        """
+        """Return the keys of the blocks that the peer reports as deleted or possibly deleted."""
         suspect = set[bytes]()
         for start in range(0, len(blocks), CLAIMS_MAX):
             batch = blocks[start : start + CLAIMS_MAX]

@@ -99,12 +99,14 @@ class RejectedBlocks:
         while len(self._rejections) > BLOCKS_MAX:
             self._rejections.popitem(last=False)
 
-    def keep_only(self, namespace: NamespaceId, blocks: Collection[Replicate]) -> None:
+    def retain(self, namespace: NamespaceId, blocks: Collection[Replicate]) -> None:
         """Forget the rejections of all other blocks in `namespace`."""
-        here = {_block_id(block) for block in blocks}
-        self._forget(name for name in self._rejections if name[0] == namespace and name not in here)
+        present = {_block_id(block) for block in blocks}
+        self._forget(
+            name for name in self._rejections if name[0] == namespace and name not in present
+        )
 
-    def keep_namespaces(self, namespaces: Sequence[NamespaceId]) -> None:
+    def retain_namespaces(self, namespaces: Sequence[NamespaceId]) -> None:
         """Forget the rejections in all other namespaces."""
         self._forget(name for name in self._rejections if name[0] not in namespaces)
 
@@ -142,16 +144,12 @@ class Handoff:
         """Number of blocks kept here because their proper replicas rejected them."""
         return len(self._rejections)
 
-    def keep_only(self, namespaces: Sequence[NamespaceId]) -> None:
+    def retain(self, namespaces: Sequence[NamespaceId]) -> None:
         """Forget the rejections in all other namespaces."""
-        self._rejections.keep_namespaces(namespaces)
+        self._rejections.retain_namespaces(namespaces)
 
     async def run_once(self, driver: AsyncDriver, record: NamespaceRecord) -> int:
-        """Hand off one namespace and return the number of blocks dropped.
-
-        Raises:
-            KvorumError: an engine request or an RPC failed.
-        """
+        """Hand off one namespace and return the number of blocks dropped."""
         slots = self._foreign_slots(record)
         contents = await driver.tell(GetDigest(record.id))
         left = deque([[slot for slot in slots if contents.sums[slot % BUCKETS]]])
@@ -173,7 +171,7 @@ class Handoff:
             if taken:
                 dropped += await driver.tell(DropBlocks(record.id, taken))
         if not left:
-            self._rejections.keep_only(record.id, kept)
+            self._rejections.retain(record.id, kept)
         if dropped:
             _LOG.info("handoff completed: namespace=%s blocks=%d", record.id.name, dropped)
         return dropped

@@ -42,6 +42,7 @@ from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.compression import WIRE_CODECS, Coded, Compressor
+from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2, status
 from kvorum.v1.frames import Frame, replicate_frames
@@ -115,11 +116,7 @@ class ReplicationEncoder:
     """
 
     def __init__(
-        self,
-        driver: AsyncDriver,
-        write: Write,
-        on_lost: Callable[[], None],
-        traffic: TrafficStats,
+        self, driver: AsyncDriver, write: Write, on_lost: Callable[[], None], traffic: TrafficStats
     ) -> None:
         self.compressor: Compressor | None = None
         self._driver = driver
@@ -316,7 +313,7 @@ class ReplicationStream:
 
     @property
     def is_up(self) -> bool:
-        """Whether the peer answers heartbeats."""
+        """Whether the peer responds to heartbeats."""
         return self._membership.state(self.peer.name) in (MemberState.UP, MemberState.DRAINING)
 
     @property
@@ -417,10 +414,7 @@ class ReplicationStream:
     async def _wait_idle(self, call: _Call) -> None:
         """Wait for new entries, or send a keepalive after `KEEPALIVE_S`."""
         self._wake.clear()
-        try:
-            async with asyncio.timeout(KEEPALIVE_S):
-                await self._wake.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._wake, KEEPALIVE_S):
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
 
     async def _receive(self, call: _Call) -> None:
@@ -490,11 +484,7 @@ class BackfillThrottle:
     async def offer(
         self, stream: ReplicationStream, effect: Replicate | ReplicateTombstone
     ) -> None:
-        """Queue a block or a tombstone once the queue has space, then wait for the rate limit.
-
-        Raises:
-            UnavailableError: the queue stayed full.
-        """
+        """Queue a block or a tombstone once the queue has space, then wait for the rate limit."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + QUEUE_TIMEOUT_S
         while self.is_congested(stream):

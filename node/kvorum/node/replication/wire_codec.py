@@ -69,9 +69,6 @@ def expander(codec: int, fingerprint: Fingerprint) -> Expand:
 
     Whatever the input, the function allocates at most a few times the frame size. It raises
     `ChecksumError` for an invalid frame.
-
-    Raises:
-        InvalidArgumentError: the codec is unknown or does not support this fingerprint.
     """
     if codec == replication_pb2.WIRE_CODEC_ZSTD:
         return _expand_opaque

@@ -194,7 +194,7 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
                 raise NotOwnerError(
                     f"slot {request.blocks[index].slot} belongs to another shard",
                     field=f"blocks[{index}].slot",
-                    limit=f"a slot of shard {self._shard}",
+                    hint="refresh the cluster map",
                 )
         record = self._strong_record(namespace)
         if record is not None:

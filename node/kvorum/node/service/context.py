@@ -32,13 +32,7 @@ class Authorizer:
     def check_context(
         self, context: common_pb2.RequestContext, *, map_needed: bool = False
     ) -> None:
-        """Check a request's protocol version, map digest and expected incarnation.
-
-        Raises:
-            ProtocolVersionError: the version differs.
-            MapMismatchError: the digest differs, or is missing although required.
-            IncarnationError: the request is for another incarnation of this node.
-        """
+        """Check a request's protocol version, map digest and expected incarnation."""
         if context.protocol_version != limits.PROTOCOL_VERSION:
             raise ProtocolVersionError(
                 f"unsupported protocol version {context.protocol_version}",
@@ -66,10 +60,7 @@ class Authorizer:
         return tenant
 
     def namespace(
-        self,
-        request: common_pb2.RequestContext,
-        ref: common_pb2.NamespaceRef,
-        context: Context,
+        self, request: common_pb2.RequestContext, ref: common_pb2.NamespaceRef, context: Context
     ) -> NamespaceId:
         """Authorize a tenant and return the namespace ID. Its existence is not checked."""
         tenant = self.tenant(request, context)

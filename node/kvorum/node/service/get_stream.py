@@ -13,11 +13,7 @@ from struct import unpack
 from typing import Final, TypeAlias
 
 from kvorum.core.checksum import verify
-from kvorum.core.errors import (
-    ChecksumError,
-    NamespaceNotFoundError,
-    OverloadedError,
-)
+from kvorum.core.errors import ChecksumError, NamespaceNotFoundError, OverloadedError
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -119,7 +115,7 @@ class GetStream:
         indices = [index for index in batch if owned[index]]
         try:
             answers = await self._open_reads(items, indices)
-            cold = [index for index, answer in answers.items() if isinstance(answer, Cold)]
+            cold = [index for index, reply in answers.items() if isinstance(reply, Cold)]
             if cold:
                 keys = tuple({items[index].block.key: None for index in cold})
                 await self._promote(keys)
@@ -151,9 +147,9 @@ class GetStream:
         )
         if reply.grant_id:
             self._granted.add(reply.grant_id)
-        for answer in reply.answers:
-            if isinstance(answer, PartSpan):
-                self._part_bytes = answer.size
+        for span in reply.answers:
+            if isinstance(span, PartSpan):
+                self._part_bytes = span.size
         return dict(zip(indices, reply.answers, strict=True))
 
     async def _send_item(self, index: int, item: cache_pb2.GetItem, span: PartSpan | Miss) -> None:

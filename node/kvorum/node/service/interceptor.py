@@ -91,11 +91,7 @@ class ConcurrencyLimit:
 
     @contextmanager
     def enter(self) -> Iterator[None]:
-        """Hold one slot for the duration of the context.
-
-        Raises:
-            OverloadedError: the limit is reached.
-        """
+        """Hold one slot for the duration of the context."""
         if self.active >= self.limit:
             self.refused += 1
             raise OverloadedError(
@@ -264,11 +260,7 @@ def _strict(read: _Read) -> _Read:
 
 
 def remaining_s() -> float:
-    """Return the time left in the current call, or 10 s if it has no deadline.
-
-    Raises:
-        DeadlineError: no time is left.
-    """
+    """Return the time left in the current call, or 10 s if it has no deadline."""
     ends_s = ENDS_S.get()
     if ends_s is None:
         return _DEFAULT_S
@@ -304,12 +296,7 @@ class WatchStreams:
 
     @asynccontextmanager
     async def register(self) -> AsyncIterator[None]:
-        """Register a stream for the duration of the context.
-
-        Raises:
-            OverloadedError: the limit is reached.
-            UnavailableError: the node is stopping, or an operation in the context timed out.
-        """
+        """Register a stream for the duration of the context."""
         if len(self._calls) >= self._limit:
             raise OverloadedError(
                 f"too many {self._kind}: {self._limit} are open",

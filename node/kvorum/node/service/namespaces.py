@@ -102,9 +102,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
                 "this node has not synced with the control group yet", field="namespaces"
             )
         records = self._node.driver.records()
-        mine = [r for r in records if r.id.tenant == tenant and not r.deleted]
+        owned = [r for r in records if r.id.tenant == tenant and not r.deleted]
         return namespace_pb2.ListNamespacesResponse(
-            namespaces=[self._message(r) for r in sorted(mine, key=lambda r: r.id.name)]
+            namespaces=[self._message(r) for r in sorted(owned, key=lambda r: r.id.name)]
         )
 
     async def UpdateNamespace(
@@ -251,11 +251,7 @@ def _check_equal(known: NamespaceRecord, wanted: NamespaceRecord) -> None:
 
 
 def next_policy(message: namespace_pb2.NamespacePolicy, known: Policy, zones: int) -> Policy:
-    """Return a namespace's updated policy. The tier cannot change.
-
-    Raises:
-        InvalidArgumentError: the policy changes the tier or is invalid for it.
-    """
+    """Return a namespace's updated policy. The tier cannot change."""
     if message.tier and message.tier != known.tier:
         raise InvalidArgumentError(
             f"cannot change a namespace's tier from {known.tier} to {message.tier}",

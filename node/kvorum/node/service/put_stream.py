@@ -176,14 +176,14 @@ class PutStream:
                 [_write_item(self._opening.items[index]) for index in new],
             )
         )
-        for position, (index, answer) in enumerate(zip(new, batch.answers, strict=True)):
-            if isinstance(answer, WriteSpan):
+        for position, (index, reply) in enumerate(zip(new, batch.answers, strict=True)):
+            if isinstance(reply, WriteSpan):
                 item = self._opening.items[index]
-                view = self._driver.span(answer.offset, answer.size)
+                view = self._driver.span(reply.offset, reply.size)
                 part_writer = PartWriter(view, item.frame_sizes, item.frame_crc32c)
                 self._incoming[index] = _IncomingItem(batch.grant_id, position, part_writer)
             else:
-                self._results[index] = answer
+                self._results[index] = reply
 
     def _write(self, chunk: cache_pb2.PutChunk, data: memoryview) -> bool:
         """Write a chunk and return whether it completes its item."""
@@ -210,10 +210,10 @@ class PutStream:
         except OverloadedError:
             self._incoming |= taken  # the commit was not sent
             raise
-        for batch, answer in zip(batches.values(), answers, strict=True):
-            if isinstance(answer, KvorumError):
-                raise answer
-            self._results.update(zip(batch.values(), answer, strict=True))
+        for batch, reply in zip(batches.values(), answers, strict=True):
+            if isinstance(reply, KvorumError):
+                raise reply
+            self._results.update(zip(batch.values(), reply, strict=True))
 
     def _reject(self, index: int, error: KvorumError) -> None:
         one = self._incoming.pop(index)

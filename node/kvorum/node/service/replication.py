@@ -227,9 +227,9 @@ class ReplicaStream:
         for entry in (self._entry, *self._complete):
             if entry is not None:
                 self._abort_entry(entry)
-        for answer in self._prepared.values():
-            if isinstance(answer, ReplicaGrant):
-                self._driver.post(AbortReplica(answer.id))
+        for reply in self._prepared.values():
+            if isinstance(reply, ReplicaGrant):
+                self._driver.post(AbortReplica(reply.id))
         self._entry = None
         self._complete.clear()
         self._prepared.clear()
@@ -265,9 +265,9 @@ class ReplicaStream:
             else:
                 wanted[message.sequence] = self._event(message)
                 self._has_deleted |= message.tombstone
-        answers = await self._driver.tell_all(list(wanted.values()))
-        for sequence, answer in zip(wanted, answers, strict=True):
-            self._prepared[sequence] = Outcome.STORED if answer is None else answer
+        replies = await self._driver.tell_all(list(wanted.values()))
+        for sequence, reply in zip(wanted, replies, strict=True):
+            self._prepared[sequence] = Outcome.STORED if reply is None else reply
 
     def _begin(self, message: replication_pb2.ReplicateEntry) -> None:
         if self._entry is not None or message.sequence <= self._begun:
@@ -290,16 +290,14 @@ class ReplicaStream:
         if not entry.left:
             self._end(entry)
 
-    def _admit(
-        self, entry: _Entry, answer: _Reply, message: replication_pb2.ReplicateEntry
-    ) -> None:
-        if isinstance(answer, KvorumError):
-            raise answer
-        if isinstance(answer, ReplicaGrant):
-            entry.grant_id = answer.id
+    def _admit(self, entry: _Entry, reply: _Reply, message: replication_pb2.ReplicateEntry) -> None:
+        if isinstance(reply, KvorumError):
+            raise reply
+        if isinstance(reply, ReplicaGrant):
+            entry.grant_id = reply.id
             entry.parts = [
                 self._writer(message, part, extent)
-                for part, extent in zip(message.parts, answer.extents, strict=True)
+                for part, extent in zip(message.parts, reply.extents, strict=True)
             ]
 
     def _writer(
@@ -513,9 +511,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         return await handle_prune(self._node.driver, request)
 
     async def Replicate(  # type: ignore[override]  # frames, not messages
-        self,
-        requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]],
-        context: Context,
+        self, requests: AsyncIterator[Frame[replication_pb2.ReplicateRequest]], context: Context
     ) -> None:
         """Receive a peer's replication stream; see `ReplicaStream`."""
         # Registered so that shutdown can end the stream instead of waiting for it.
@@ -539,25 +535,25 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._membership.require_current(name, opening.sender.incarnation)
         await self._wait_synced()
         stream = ReplicaStream(self._node.driver)
-        mine = self._streams[name] = object()
+        stream_id = self._streams[name] = object()
         try:
             while (frame := await _next(requests)) is not None:
                 # The peer has reconnected, so anything left on this stream would be applied out of
                 # order.
-                if self._streams.get(name) is not mine:
+                if self._streams.get(name) is not stream_id:
                     raise DeadlineError(f"{name} opened a newer replication stream", field="open")
                 await stream.receive(frame)
                 self._update_lag(name, stream)
-                answer = replication_pb2.ReplicateResponse(
+                reply = replication_pb2.ReplicateResponse(
                     acknowledged_sequence=stream.acknowledged,
                     refused_sequences=stream.pop_rejected(),
                     wire_codecs=WIRE_CODECS,
                 )
                 async with asyncio.timeout(SILENCE_S_MAX):
-                    await context.write(answer)
+                    await context.write(reply)
         finally:
             stream.abort()
-            if self._streams.get(name) is mine:
+            if self._streams.get(name) is stream_id:
                 del self._streams[name]
                 self._node.lifecycle.clear_lag(name)
 

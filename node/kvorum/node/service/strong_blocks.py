@@ -57,11 +57,7 @@ class StrongBlocks:
         return record.policy.tier == TIER_STRONG
 
     def entry(self, record: NamespaceRecord) -> NamespaceEntry:
-        """Return a namespace's control group entry.
-
-        Raises:
-            UnavailableError: this node has not received it yet.
-        """
+        """Return a namespace's control group entry."""
         found = self._host.tier.namespace(record.id)
         if found is None:
             raise UnavailableError(
@@ -83,9 +79,7 @@ class StrongBlocks:
 
     def answerer(self, staleness_ms: int | None = None) -> common_pb2.Answerer:
         """Return this node's identity and the staleness of the read."""
-        named = self._lifecycle.answerer()
-        named.staleness_ms = staleness_ms or 0
-        return named
+        return self._lifecycle.answerer(staleness_ms or 0)
 
     async def lookup(
         self,
@@ -151,10 +145,7 @@ class StrongBlocks:
         )
 
     async def delete(
-        self,
-        refs: Sequence[common_pb2.BlockRef],
-        record: NamespaceRecord,
-        context: Context,
+        self, refs: Sequence[common_pb2.BlockRef], record: NamespaceRecord, context: Context
     ) -> list[int]:
         """Delete blocks; return 1 for each that existed, else 0."""
         return await self._host.tier.delete(self.entry(record), refs, self.left_s(context))

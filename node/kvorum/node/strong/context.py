@@ -47,11 +47,7 @@ class StrongContext:
 
     @property
     def slot_ownership(self) -> SlotOwnership:
-        """The slots that the shard's group owns or is migrating.
-
-        Raises:
-            UnavailableError: the group is new and has no slots assigned yet.
-        """
+        """The slots that the shard's group owns or is migrating."""
         slot_ownership = self.group.machine.slot_ownership
         if not slot_ownership.ownership.epoch:
             raise UnavailableError(

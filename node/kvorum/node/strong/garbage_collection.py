@@ -65,11 +65,7 @@ class PayloadCollector:
             await asyncio.sleep(self._cycle_s)
 
     async def cycle(self) -> int:
-        """Run one mark-and-sweep cycle and return the number of payloads removed.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
+        """Run one mark-and-sweep cycle and return the number of payloads removed."""
         before, machine = self.collected, self._context.group.machine
         store, clock_ms = self._context.store, machine.clock_ms
         if not len(store):

@@ -42,11 +42,11 @@ from kvorum.node.service.proto_conversion import miss_value
 from kvorum.node.strong.context import StrongContext
 from kvorum.v1 import cache_pb2, common_pb2
 
-STALE_S: Final = 0.5
+STALE_RETRY_S: Final = 0.5
 """Retry hint for errors caused by stale cluster state."""
 
 
-SOON_S: Final = 0.05
+MIGRATING_RETRY_S: Final = 0.05
 """Retry hint for a slot that is switching owners."""
 _HELD: Final = "the slot is migrating to another shard"
 
@@ -56,17 +56,17 @@ _ITEM_ERRORS: Final[dict[Outcome, tuple[type[KvorumError], str, float | None]]] 
     Outcome.STALE_EPOCH: (
         UnavailableError,
         "the slot moved to this shard during the write",
-        STALE_S,
+        STALE_RETRY_S,
     ),
-    Outcome.HELD: (UnavailableError, _HELD, SOON_S),
+    Outcome.HELD: (UnavailableError, _HELD, MIGRATING_RETRY_S),
     Outcome.STALE_GENERATION: (
         UnavailableError,
         "the namespace was invalidated during the write",
-        STALE_S,
+        STALE_RETRY_S,
     ),
     Outcome.QUOTA: (QuotaError, "namespace quota exceeded", None),
     Outcome.CAPACITY: (OverloadedError, "the shard has reached its block limit", None),
-    Outcome.FORBIDDEN: (UnavailableError, "too few zones hold the payload", STALE_S),
+    Outcome.FORBIDDEN: (UnavailableError, "too few zones hold the payload", STALE_RETRY_S),
 }
 
 POLL_S: Final = 0.005
@@ -115,11 +115,11 @@ def batch_error(outcome: Outcome) -> KvorumError:
         case Outcome.LATE:
             return DeadlineError("the command missed its deadline and was not applied")
         case Outcome.STALE_EPOCH:
-            return UnavailableError("the slot map has changed", retry_after_s=STALE_S)
+            return UnavailableError("the slot map has changed", retry_after_s=STALE_RETRY_S)
         case Outcome.HELD:
-            return UnavailableError(_HELD, retry_after_s=SOON_S)
+            return UnavailableError(_HELD, retry_after_s=MIGRATING_RETRY_S)
         case Outcome.WINDOW | Outcome.SESSIONS_FULL:
-            return OverloadedError("too many commands are outstanding", retry_after_s=STALE_S)
+            return OverloadedError("too many commands are outstanding", retry_after_s=STALE_RETRY_S)
         case _:
             return InternalError(f"unexpected outcome from the shard: {outcome.name}")
 

@@ -176,11 +176,7 @@ def encode_header(payload: Payload, seal: int, batch: int, durable: int) -> byte
 
 
 def decode_header(data: bytes, seal: int) -> RecordHeader:
-    """Decode a record header.
-
-    Raises:
-        ChecksumError: it is corrupt or truncated.
-    """
+    """Decode a record header."""
     if len(data) < _HEAD.size or data[:4] != _MAGIC:
         raise ChecksumError("bad magic in payload record header", field="payload")
     _, size, batch, durable, checksum = _HEAD.unpack_from(data)

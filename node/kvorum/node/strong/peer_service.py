@@ -8,12 +8,7 @@ from typing import Final
 
 from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES
 from kvorum.core import limits
-from kvorum.core.errors import (
-    ChecksumError,
-    InvalidArgumentError,
-    KvorumError,
-    UnavailableError,
-)
+from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import ConcurrencyLimit, Context

@@ -24,12 +24,7 @@ from kvorum.consensus.machines.shard.commands import (
     encode_commit,
 )
 from kvorum.consensus.machines.shard.manifests import WRITE_ID_BYTES, Manifest
-from kvorum.core.errors import (
-    InvalidArgumentError,
-    KvorumError,
-    OverloadedError,
-    UnavailableError,
-)
+from kvorum.core.errors import InvalidArgumentError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.service.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
@@ -109,11 +104,7 @@ class PartGroups:
         self._groups: dict[GroupKey, PartGroup] = {}
 
     def join(self, key: GroupKey, part: int, deadline_ms: int) -> PartGroup:
-        """Add a part to its group and return the group. A repeated part starts a new one.
-
-        Raises:
-            OverloadedError: too many groups are incomplete.
-        """
+        """Add a part to its group and return the group. A repeated part starts a new one."""
         self._expire()
         group = self._groups.get(key)
         if group is None or part in group.begun:
@@ -358,25 +349,27 @@ class StrongPut:
 
         slots = {index: item.slot for index, item in items.items()}
         end = self._end - (self._end - time.monotonic()) * (1 - COMMIT_SHARE)
-        answers = await manifest_ops.submit_items(self._context, slots, attempt, end)
-        for index, answer in answers.items():
-            if isinstance(answer, KvorumError):
-                self.results[index] = answer
+        item_results = await manifest_ops.submit_items(self._context, slots, attempt, end)
+        for index, item_result in item_results.items():
+            if isinstance(item_result, KvorumError):
+                self.results[index] = item_result
                 continue
             item = items[index]
-            self.results[index] = self._result(index, answer)
-            if answer.outcome is Outcome.OK and item.parts == 1:
-                gained = ConfirmItem(item.namespace, item.key, answer.version, 0)
+            self.results[index] = self._result(index, item_result)
+            if item_result.outcome is Outcome.OK and item.parts == 1:
+                gained = ConfirmItem(item.namespace, item.key, item_result.version, 0)
                 self.confirmed.append((gained, self._at[index]))
 
-    def _result(self, index: int, answer: ItemResult) -> Stored | KvorumError:
-        if answer.outcome is Outcome.OK:
-            return Stored(cache_pb2.PUT_OUTCOME_STORED, answer.version, answer.zones)
+    def _result(self, index: int, item_result: ItemResult) -> Stored | KvorumError:
+        if item_result.outcome is Outcome.OK:
+            return Stored(cache_pb2.PUT_OUTCOME_STORED, item_result.version, item_result.zones)
         if_absent = _CONDITIONS[self._opening.condition] is Condition.IF_ABSENT
-        is_condition = answer.outcome is Outcome.CONDITION and bool(answer.version)
-        if answer.outcome is Outcome.ALREADY_STORED or (if_absent and is_condition):
-            return Stored(cache_pb2.PUT_OUTCOME_ALREADY_STORED, answer.version, answer.zones)
-        return manifest_ops.item_error(answer, f"open.items[{index}]")
+        is_condition = item_result.outcome is Outcome.CONDITION and bool(item_result.version)
+        if item_result.outcome is Outcome.ALREADY_STORED or (if_absent and is_condition):
+            return Stored(
+                cache_pb2.PUT_OUTCOME_ALREADY_STORED, item_result.version, item_result.zones
+            )
+        return manifest_ops.item_error(item_result, f"open.items[{index}]")
 
     async def _check_present(self) -> None:
         """Confirm, after a read barrier, that the blocks skipped as present still are."""

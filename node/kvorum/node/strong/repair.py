@@ -12,7 +12,6 @@ source shard; until then, reads are served from there.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -29,6 +28,7 @@ from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED
 from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError
 from kvorum.core.rate_limiter import RateLimiter
+from kvorum.node.runtime import wait_for_event
 from kvorum.node.strong.context import StrongContext, named_records, payload_ids
 from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.named_values import as_manifest, named_payload
@@ -183,9 +183,7 @@ class PayloadRepair:
             for key, record in named_records(self._machine):
                 if self._named_needs_repair(record):
                     self._queue.add((NAMED, key))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ROUND_S):
-                    await self._scan_requested.wait()
+            await wait_for_event(self._scan_requested, ROUND_S)
 
     def _poll_changes(self) -> None:
         """Queue repairs for the changes applied since the last call."""
@@ -364,8 +362,8 @@ class MigrationFetcher:
         """Whether every member of both shards reports that it lacks the payload."""
         peers = (*self._context.peers, *self._context.source_peers(named.slot))
         missing = self._repair.missing(named)
-        answers = [await _lacks(peer, missing[0]) for peer in peers if missing]
-        return bool(answers) and all(answers)
+        lacking_by_peer = [await _lacks(peer, missing[0]) for peer in peers if missing]
+        return bool(lacking_by_peer) and all(lacking_by_peer)
 
 
 async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
@@ -404,11 +402,7 @@ class Scrubber:
                 _LOG.warning("scrub found corrupt payloads: count=%d", corrupt)
 
     async def pass_once(self) -> int:
-        """Verify every payload and return the number of corrupt ones.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
+        """Verify every payload and return the number of corrupt ones."""
         corrupt = 0
         for payload_id in self._store.index.ids():
             if self._store.find(payload_id) is None:

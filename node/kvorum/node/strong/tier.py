@@ -46,7 +46,7 @@ Results = Sequence[Stored | KvorumError]
 
 _LOG: Final = logging.getLogger(__name__)
 
-FOLDER: Final = "payload"
+PAYLOAD_DIRECTORY: Final = "payload"
 SHARE: Final = 0.5
 """Share of the free disk space that payloads may use if `payload_max` is 0."""
 
@@ -139,11 +139,7 @@ class StrongTier:
         return None
 
     def look_up(
-        self,
-        entry: NamespaceEntry,
-        keys: Sequence[bytes],
-        shards: Sequence[int],
-        block_tokens: int,
+        self, entry: NamespaceEntry, keys: Sequence[bytes], shards: Sequence[int], block_tokens: int
     ) -> list[cache_pb2.BlockState]:
         """Return the state of a prompt's blocks. Call it right after `prepare_read`."""
         return manifest_ops.look_up(self.context, entry, keys, shards, self._shard, block_tokens)
@@ -243,22 +239,14 @@ class StrongHost:
 
     @property
     def store(self) -> PayloadStore:
-        """The payload store.
-
-        Raises:
-            UnavailableError: the node is starting or stopping.
-        """
+        """The payload store."""
         if self._store is None:
             raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
         return self._store
 
     @property
     def tier(self) -> StrongTier:
-        """The tier.
-
-        Raises:
-            UnavailableError: the node is starting or stopping.
-        """
+        """The tier."""
         if self._tier is None:
             raise UnavailableError("the node is starting", field="node", retry_after_s=0.1)
         return self._tier
@@ -270,7 +258,7 @@ class StrongHost:
             PayloadDiskError: the directory is unusable.
         """
         state = self._config.state_folder
-        folder = state / FOLDER
+        folder = state / PAYLOAD_DIRECTORY
         capacity = self._config.payload_max or round(shutil.disk_usage(state).free * SHARE)
         self._store = await PayloadStore.open(folder, capacity)
         _LOG.info(

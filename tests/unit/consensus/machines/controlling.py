@@ -10,6 +10,9 @@ from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.placement import Member, SlotMap
+from tests.unit.consensus.machines.manual_commands import (
+    remove_node,
+)
 from tests.unit.consensus.machines.proposing import Log
 
 FINGERPRINT = Fingerprint(
@@ -82,4 +85,4 @@ def remove(
     incarnation: int,
     guard: LeaseGuard = LeaseGuard(),  # noqa: B008
 ) -> Outcome:  # frozen
-    return control.run(Kind.REMOVE_NODE, commands.remove_node(name, incarnation, guard)).outcome
+    return control.run(Kind.REMOVE_NODE, remove_node(name, incarnation, guard)).outcome

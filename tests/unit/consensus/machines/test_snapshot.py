@@ -45,6 +45,11 @@ from kvorum.consensus.machines.shard.named_values import NAMED_PARTS
 from kvorum.core.errors import InternalError
 from kvorum.placement import Member, Move
 from tests.unit.consensus.machines.controlling import CANONICAL, MEMBERS, SLOTS
+from tests.unit.consensus.machines.manual_commands import (
+    NO_GUARD,
+    move_slots,
+    remove_node,
+)
 from tests.unit.consensus.machines.proposing import (
     ALL_SLOTS,
     NAMESPACE,
@@ -103,9 +108,7 @@ def control_log(rng: random.Random, count: int) -> Iterator[bytes]:
         policy = NamespacePolicy(1 + number % 3, tier=1 + number % 2)
         member = rng.choice([*MEMBERS, Member("new", "a", number, "127.0.0.1:1")])
         state = rng.choice(list(NodeState))
-        guard = (
-            commands.LeaseGuard("lease", rng.randrange(30)) if number == 3 else commands.NO_GUARD
-        )
+        guard = commands.LeaseGuard("lease", rng.randrange(30)) if number == 3 else NO_GUARD
         kind, body = rng.choice(
             [
                 (Kind.CREATE_NAMESPACE, commands.create_namespace("t", name, CANONICAL, policy)),
@@ -114,10 +117,10 @@ def control_log(rng: random.Random, count: int) -> Iterator[bytes]:
                 (Kind.BUMP_GENERATION, commands.bump_generation("t", name, number)),
                 (Kind.SET_POLICY, commands.set_policy(name, b"x" * number)),
                 (Kind.SET_QUOTA, commands.set_quota(name, number)),
-                (Kind.MOVE_SLOTS, commands.move_slots(epoch, [Move(number, 0, 1)], guard)),
+                (Kind.MOVE_SLOTS, move_slots(epoch, [Move(number, 0, 1)], guard)),
                 (Kind.JOIN_NODE, commands.join_node(member, number)),
                 (Kind.MARK_NODE, commands.mark_node(member.name, number, state)),
-                (Kind.REMOVE_NODE, commands.remove_node(member.name, number, guard)),
+                (Kind.REMOVE_NODE, remove_node(member.name, number, guard)),
                 (Kind.SET_LEADER, commands.set_leader(number, "k-a-0", epoch)),
                 (Kind.ACQUIRE_LEASE, commands.acquire_lease("lease", name, 40)),
                 (Kind.RENEW_LEASE, commands.renew_lease("lease", rng.randrange(30), 40)),

@@ -22,7 +22,6 @@ from kvorum.consensus.machines.control.commands import (
     create_namespace,
     delete_namespace,
     set_quota,
-    set_slots,
 )
 from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
 from kvorum.core.errors import UnavailableError
@@ -31,6 +30,9 @@ from kvorum.node.groups import control_view
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
 from kvorum.node.ipc.messages import SetSynced
 from kvorum.placement import Batch, Member, SlotMap
+from tests.unit.consensus.machines.manual_commands import (
+    set_slots,
+)
 from tests.unit.node.stand import OPAQUE, Stand, stand
 
 PATIENCE_S = 30.0

@@ -14,7 +14,8 @@ import pytest
 from kvorum.consensus.machines import Kind, Outcome, Result, ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.node.groups import housekeeping
-from kvorum.node.groups.housekeeping import Housekeeper, LocalNode
+from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.consensus.machines.proposing import block
 from tests.unit.consensus.machines.sharding import Shard
@@ -83,7 +84,7 @@ async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
     )
     keeping = Housekeeper(
         cast("Any", groups), cast("Any", Decides()), cast("Any", map_store), (),
-        LocalNode(MEMBER, 1), cast("Any", None),
+        NodeIdentity(MEMBER, 1, b""), cast("Any", None),
     )  # fmt: skip
     task = asyncio.create_task(keeping.run())
     try:

@@ -165,9 +165,9 @@ def test_a_namespace_that_is_gone_is_forgotten() -> None:
     engine, home = Engine(), Home(MEMBERS[1], REFUSED)
     returning = stand_between(home, Home(MEMBERS[2], set()))
     virtual.run(returning.run_once(cast("Any", engine), RECORD))
-    returning.keep_only([NAMESPACE])
+    returning.retain([NAMESPACE])
     assert returning.kept_blocks == len(REFUSED)
-    returning.keep_only([])
+    returning.retain([])
     assert returning.kept_blocks == 0
 
 

@@ -7,12 +7,20 @@ votes and entries must not continue under the same identity.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from kvorum.consensus.embedded.ports import Append, Rename, Sync, SyncDirectory, Unlink
-from kvorum.consensus.embedded.settings import FORMAT_VERSION
+from kvorum.consensus.embedded.ports import (
+    Append,
+    Disk,
+    RandomSource,
+    Rename,
+    Sync,
+    SyncDirectory,
+    Unlink,
+)
+from kvorum.consensus.embedded.settings import FORMAT_VERSION, EmbeddedSettings
 from kvorum.consensus.embedded.storage import wal
 from kvorum.consensus.embedded.storage.wal_format import (
     BLOCK_HEADER_BYTES,
@@ -21,10 +29,6 @@ from kvorum.consensus.embedded.storage.wal_format import (
     body_at,
 )
 from kvorum.consensus.errors import IdentityError
-
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import Disk, RandomSource
-    from kvorum.consensus.embedded.settings import EmbeddedSettings
 
 NAME: Final = "identity"
 _SCRATCH: Final = "identity.tmp"
@@ -52,12 +56,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Identity)
 
 
 def load_or_create(settings: EmbeddedSettings, disk: Disk, rng: RandomSource) -> Identity:
-    """Load the replica's identity, or create one on an empty disk.
-
-    Raises:
-        IdentityError: the disk belongs to another replica, or has a log but no identity.
-        DiskFullError, DiskFailedError: see `Disk`.
-    """
+    """Load the replica's identity, or create one on an empty disk."""
     names = disk.names()
     if NAME in names:
         return _load(settings, disk)
@@ -103,7 +102,7 @@ def _load(settings: EmbeddedSettings, disk: Disk) -> Identity:
         found = _decoder.decode(body)
     except msgspec.MsgspecError as error:
         raise IdentityError(f"cannot decode the {NAME} file: {error}", field=NAME) from error
-    for what, on_disk, wanted in (
+    for setting, on_disk, wanted in (
         ("format", found.version, FORMAT_VERSION),
         ("cluster", found.cluster, settings.cluster),
         ("group", found.group, settings.group),
@@ -112,8 +111,8 @@ def _load(settings: EmbeddedSettings, disk: Disk) -> Identity:
     ):
         if on_disk != wanted:
             raise IdentityError(
-                f"{what} mismatch: the disk has {on_disk!r}, the settings have {wanted!r}",
-                field=f"consensus.{what}",
-                hint=f"{what} cannot change while this disk is in use",
+                f"{setting} mismatch: the disk has {on_disk!r}, the settings have {wanted!r}",
+                field=f"consensus.{setting}",
+                hint=f"{setting} cannot change while this disk is in use",
             )
     return found

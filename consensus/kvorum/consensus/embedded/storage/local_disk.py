@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from pathlib import Path
+from typing import Final, TypeVar
 
 from kvorum.consensus.embedded.ports import (
     Append,
+    DiskError,
+    Done,
     Lane,
+    Operation,
+    ReadDone,
     Rename,
     Sync,
     SyncDirectory,
@@ -21,13 +27,6 @@ from kvorum.consensus.embedded.ports import (
     Unlink,
 )
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvorum.consensus.embedded.ports import DiskError, Done, Operation, ReadDone
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MODE: Final = 0o600

@@ -90,11 +90,7 @@ class SnapshotWriter:
         return wal_format.block(0, 0, _HEAD + _encode(self._head))
 
     def chunk(self, data: bytes) -> bytes:
-        """Return the block for the next chunk.
-
-        Raises:
-            InternalError: the chunk exceeds `SNAPSHOT_CHUNK_BYTES_MAX`.
-        """
+        """Return the block for the next chunk."""
         if len(data) > SNAPSHOT_CHUNK_BYTES_MAX:
             raise InternalError(
                 f"the state machine's snapshot chunk is too large: {len(data)} bytes",

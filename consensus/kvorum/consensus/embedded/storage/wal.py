@@ -10,13 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, overload
+from typing import Final, overload
 
 import msgspec
 
 from kvorum.consensus.embedded.ports import (
     Append,
+    Disk,
+    DiskError,
     Lane,
+    Operation,
     Rename,
     Sync,
     SyncDirectory,
@@ -34,9 +37,6 @@ from kvorum.consensus.embedded.storage.wal_format import (
     VoterState,
 )
 from kvorum.consensus.errors import CorruptLogError, IdentityError
-
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.ports import Disk, DiskError, Operation
 
 _PREFIX: Final = "log-"
 _SUFFIX: Final = ".wal"

@@ -289,9 +289,6 @@ def replay(
 
     Returns:
         The end offset and number of the last valid block. Any remaining data is a torn write.
-
-    Raises:
-        CorruptLogError: a valid block follows a corrupt one, or cannot be decoded.
     """
     header, number, offset = head
     into.apply_header(header)

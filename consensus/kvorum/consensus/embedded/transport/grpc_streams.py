@@ -12,14 +12,15 @@ import hmac
 import ipaddress
 import logging
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
 import grpc
 import grpc.aio
 
+from kvorum.consensus.embedded.ports import LinkHandler, RandomSource
 from kvorum.consensus.embedded.settings import FRAME_BYTES_MAX
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -31,11 +32,6 @@ from kvorum.core.errors import (
 from kvorum.v1 import raft_pb2, raft_pb2_grpc
 from kvorum.v1.proxy import proxy_option
 from kvorum.v1.status import abort
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvorum.consensus.embedded.ports import LinkHandler, RandomSource
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +73,6 @@ class Frames(Protocol):
     @property
     def frames(self) -> Iterable[bytes]:
         """The frames in the message."""
-        ...
 
 
 class Connection:
@@ -318,11 +313,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         self._last_rejection = ""
 
     def add(self, links: StreamLinks) -> None:
-        """Accept streams for a group.
-
-        Raises:
-            InvalidArgumentError: this process already has a replica of that group.
-        """
+        """Accept streams for a group."""
         if links.group in self._groups:
             raise InvalidArgumentError(
                 f"group {links.group} already has a replica in this process", field="group"

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from kvorum.consensus.embedded.settings import FORMAT_VERSION
+from kvorum.consensus.embedded.storage.identity import Identity
+from kvorum.consensus.embedded.storage.wal import Wal
 from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission, VoterState
 from kvorum.consensus.embedded.transport.messages import (
     Hello,
@@ -26,10 +28,6 @@ from kvorum.consensus.embedded.transport.messages import (
     Welcome,
 )
 
-if TYPE_CHECKING:
-    from kvorum.consensus.embedded.storage.identity import Identity
-    from kvorum.consensus.embedded.storage.wal import Wal
-
 log = logging.getLogger(__name__)
 
 
@@ -38,27 +36,21 @@ class HandshakeHost(Protocol):
 
     def post_handshake(self, peer: str, message: Message, mark: int) -> None:
         """Send a handshake message once the WAL is durable up to `mark`."""
-        ...
 
     def disconnect(self, peer: str) -> None:
         """Close the connection to `peer`."""
-        ...
 
     def peer_up(self, peer: str) -> None:
         """Start exchanging Raft messages with `peer`."""
-        ...
 
     def peer_down(self, peer: str) -> None:
         """Stop exchanging Raft messages with `peer`."""
-        ...
 
     def peer_replaced(self, peer: str) -> None:
         """Discard what `peer` acknowledged, because it has a new incarnation."""
-        ...
 
     def halt(self, reason: str) -> None:
         """Stop the replica permanently."""
-        ...
 
 
 @dataclass(slots=True)
@@ -176,7 +168,7 @@ class Handshakes:
 
     def _check_hello(self, peer: str, hello: Hello) -> tuple[RejectReason, str] | None:
         own = self._identity
-        for reason, what, theirs, wanted in (
+        for reason, setting, theirs, wanted in (
             (RejectReason.VERSION, "format", hello.version, FORMAT_VERSION),
             (RejectReason.CLUSTER, "cluster", hello.cluster, own.cluster),
             (RejectReason.GROUP, "group", hello.group, own.group),
@@ -184,7 +176,7 @@ class Handshakes:
             (RejectReason.VOTERS, "voters", hello.voters, own.voters),
         ):
             if theirs != wanted:
-                return reason, f"{peer} has {what} {theirs!r}; {own.node} expects {wanted!r}"
+                return (reason, f"{peer} has {setting} {theirs!r}; {own.node} expects {wanted!r}")
         known = self._wal.admissions.get(peer)
         if (
             known is not None

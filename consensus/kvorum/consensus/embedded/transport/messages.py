@@ -183,11 +183,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(frame: bytes) -> Message:
-    """Decode a frame.
-
-    Raises:
-        InvalidArgumentError: it is too large or malformed.
-    """
+    """Decode a frame."""
     if len(frame) > FRAME_BYTES_MAX:
         raise InvalidArgumentError(
             f"frame is too large: {len(frame)} bytes",

@@ -5,7 +5,7 @@ Decoders raise `MalformedError` for invalid input.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
@@ -26,9 +26,6 @@ class LeaseGuard(NamedTuple):
 
     lease: str = ""
     token: int = 0
-
-
-NO_GUARD: Final = LeaseGuard()
 
 
 class Bootstrap(NamedTuple):
@@ -93,22 +90,6 @@ def set_quota(tenant: str, quota_bytes: int, if_revision: int = ANY_REVISION) ->
     return Writer().text(tenant).u64(if_revision).u64(quota_bytes).finish()
 
 
-def set_slots(if_epoch: int, slots: SlotMap, guard: LeaseGuard = NO_GUARD) -> bytes:
-    """Return the body of a `SET_SLOTS`."""
-    writer = _guarded(guard).u64(if_epoch)
-    _write_slots(writer, slots)
-    return writer.finish()
-
-
-def move_slots(if_epoch: int, moves: Iterable[Move], guard: LeaseGuard = NO_GUARD) -> bytes:
-    """Return the body of a `MOVE_SLOTS`."""
-    rows = list(moves)
-    writer = _guarded(guard).u64(if_epoch).u32(len(rows))
-    for move in rows:
-        writer.u16(move.slot).u32(move.source).u32(move.target)
-    return writer.finish()
-
-
 def read_moves(reader: Reader) -> list[Move]:
     """Read the moves of a `MOVE_SLOTS`."""
     count = reader.u32()
@@ -127,11 +108,6 @@ def join_node(member: Member, incarnation: int) -> bytes:
 def mark_node(name: str, incarnation: int, state: NodeState) -> bytes:
     """Return the body of a `MARK_NODE`."""
     return Writer().text(name).u64(incarnation).u8(state).finish()
-
-
-def remove_node(name: str, incarnation: int, guard: LeaseGuard = NO_GUARD) -> bytes:
-    """Return the body of a `REMOVE_NODE`."""
-    return _guarded(guard).text(name).u64(incarnation).finish()
 
 
 def set_leader(shard: int, node: str, term: int) -> bytes:
@@ -195,7 +171,3 @@ def _write_slots(writer: Writer, slots: SlotMap) -> None:
 
 def _named(tenant: str, name: str) -> Writer:
     return Writer().text(tenant).text(name)
-
-
-def _guarded(guard: LeaseGuard) -> Writer:
-    return Writer().text(guard.lease).u64(guard.token)

@@ -16,7 +16,6 @@ class Record(Protocol):
 
     def encode(self) -> bytes:
         """Encode the value."""
-        ...
 
 
 R = TypeVar("R", bound=Record)

@@ -101,11 +101,7 @@ class NamedPut(NamedTuple):
     ttl_ms: int = 0
 
     def encode(self) -> bytes:
-        """Return the body of a `PUT_NAMED`.
-
-        Raises:
-            TooLargeError: the name or an inline value is too long.
-        """
+        """Return the body of a `PUT_NAMED`."""
         _check_name(self.name)
         is_reference = isinstance(self.data, Reference)
         data = self.data.encode() if isinstance(self.data, Reference) else self.data
@@ -222,11 +218,7 @@ def sweep(table: int, part: int) -> bytes:
 
 
 def encode_commit(epoch: int, items: list[CommitItem]) -> bytes:
-    """Return the body of a `COMMIT`.
-
-    Raises:
-        InvalidArgumentError: the item count, or the length of a digest or write ID, is invalid.
-    """
+    """Return the body of a `COMMIT`."""
     _check_items(len(items))
     for item in items:
         if len(item.digest) != DIGEST_BYTES or len(item.write_id) != WRITE_ID_BYTES:

@@ -147,11 +147,7 @@ class PayloadIndex:
                 yield number, bytes(part)
 
     def load(self, number: int, data: bytes) -> None:
-        """Restore a partition that `encoded` yielded.
-
-        Raises:
-            ChecksumError: `data` is not a whole number of rows.
-        """
+        """Restore a partition that `encoded` yielded."""
         if len(data) % _ROW_BYTES:
             raise ChecksumError(
                 f"payload index partition {number} is truncated at {len(data)} bytes",

@@ -12,14 +12,7 @@ import asyncio
 import logging
 import os
 from collections import Counter
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -137,10 +130,10 @@ class PayloadStore:
             recovery.ReplayPoint(FIRST, 0),
         )
         usage = index.segment_usage()
-        gone = usage.keys() - set(segments.numbers())
-        index.drop(gone)
+        removed = usage.keys() - set(segments.numbers())
+        index.drop(removed)
         found = recover(segments, index, since.extent)
-        if gone or found.records:
+        if removed or found.records:
             usage = index.segment_usage()
         live = {number: records for number, (records, _) in usage.items()}
         segments.resume(live, max(found.batch, since.batch))
@@ -340,11 +333,7 @@ class PayloadStore:
         return head
 
     async def read_headers(self, ids: Sequence[PayloadId]) -> list[Payload | None]:
-        """Read payload metadata; None for a payload that is corrupt or missing.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
+        """Read payload metadata; None for a payload that is corrupt or missing."""
         index = [self.find(payload_id) for payload_id in ids]
 
         def read(payload_id: PayloadId, entry: IndexEntry | None) -> Payload | None:
@@ -359,12 +348,7 @@ class PayloadStore:
         return await self.run_in_thread(lambda: list(map(read, ids, index)))
 
     async def read_header(self, payload_id: PayloadId) -> Payload:
-        """Read one payload's metadata.
-
-        Raises:
-            ChecksumError: it is corrupt or missing.
-            PayloadDiskError: the disk failed.
-        """
+        """Read one payload's metadata."""
         (found,) = await self.read_headers([payload_id])
         if found is None:
             raise ChecksumError("the payload is corrupt or missing", field="payload")
@@ -421,17 +405,13 @@ class PayloadStore:
     # Removing
 
     async def remove(self, ids: Iterable[PayloadId]) -> None:
-        """Remove payloads. Their disk space is freed now, or when the last reader finishes.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
-        gone = [entry.extent for each in ids if (entry := self.index.remove(each)) is not None]
-        free = [extent for extent in gone if extent not in self._readers]
-        self._pending_free.update(extent for extent in gone if extent in self._readers)
+        """Remove payloads. Their disk space is freed now, or when the last reader finishes."""
+        removed = [entry.extent for each in ids if (entry := self.index.remove(each)) is not None]
+        free = [extent for extent in removed if extent not in self._readers]
+        self._pending_free.update(extent for extent in removed if extent in self._readers)
         await self.run_in_thread(lambda: self._segments.free(free))
-        self.used_bytes -= sum(extent.disk_bytes for extent in gone)
-        self._checkpoints.changed(self.index, len(gone))
+        self.used_bytes -= sum(extent.disk_bytes for extent in removed)
+        self._checkpoints.changed(self.index, len(removed))
 
     async def remove_corrupt(self, payload_id: PayloadId) -> None:
         """Count and remove a corrupt payload."""

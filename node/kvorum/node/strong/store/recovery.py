@@ -68,11 +68,7 @@ class _Found(NamedTuple):
 
 
 def recover(segments: Segments, index: PayloadIndex, since: Extent) -> Recovered:
-    """Index the records from `since` on. All of them are durable on return.
-
-    Raises:
-        PayloadDiskError: the disk failed.
-    """
+    """Index the records from `since` on. All of them are durable on return."""
     records = batch = durable = 0
     unconfirmed: list[_Found] = []
     for number in segments.numbers():
@@ -193,11 +189,7 @@ def save_checkpoint(folder: Path, index: PayloadIndex, since: ReplayPoint) -> No
 
 
 def load_checkpoint(folder: Path) -> tuple[PayloadIndex, ReplayPoint] | None:
-    """Return the last checkpoint, or None if it is missing or corrupt.
-
-    Raises:
-        PayloadDiskError: the disk failed.
-    """
+    """Return the last checkpoint, or None if it is missing or corrupt."""
     index = PayloadIndex()
     with disk_errors("read the payload index"):
         try:

@@ -3,6 +3,8 @@
 A record is reserved, written, and durable once `commit` returns; records in one commit share a
 sync. Freeing a record punches a hole, and an empty segment is deleted. After a crash, `recover`
 finds every record that was reported durable and no incomplete one.
+
+A full disk raises `ArenaFullError` and any other I/O error `PayloadDiskError`.
 """
 
 from __future__ import annotations
@@ -58,12 +60,7 @@ class PayloadDiskError(UnavailableError):
 
 @contextmanager
 def disk_errors(action: str) -> Iterator[None]:
-    """Convert `OSError` to a typed error.
-
-    Raises:
-        ArenaFullError: the disk or its quota is full.
-        PayloadDiskError: any other failure.
-    """
+    """Convert `OSError` to a typed error."""
     try:
         yield
     except OSError as error:
@@ -78,12 +75,7 @@ def disk_errors(action: str) -> Iterator[None]:
 
 
 def read_at(fd: int, size: int, offset: int) -> bytearray:
-    """Read exactly `size` bytes.
-
-    Raises:
-        ChecksumError: the file is too short.
-        PayloadDiskError: the disk failed.
-    """
+    """Read exactly `size` bytes."""
     data = bytearray(size)
     try:
         with disk_errors("read a payload"):
@@ -94,11 +86,7 @@ def read_at(fd: int, size: int, offset: int) -> bytearray:
 
 
 def punch_hole(fd: int, offset: int, size: int) -> None:
-    """Deallocate a range of a file, which then reads as zeros.
-
-    Raises:
-        OSError: the file system does not support it, or the disk failed.
-    """
+    """Deallocate a range of a file, which then reads as zeros."""
     if _fallocate(fd, _PUNCH_HOLE | _KEEP_SIZE, offset, size):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
@@ -212,21 +200,17 @@ class Segments:
             return min(self._unindexed, default=end), self._batch
 
     def free(self, extents: Collection[Extent]) -> None:
-        """Deallocate records. This is not synced, so a crash may restore them.
-
-        Raises:
-            PayloadDiskError: the disk failed.
-        """
+        """Deallocate records. This is not synced, so a crash may restore them."""
         for number, group in groupby(sorted(extents), lambda extent: extent.segment):
-            gone = list(group)
+            removed = list(group)
             with self._lock, disk_errors("remove payloads"):
-                self._unindexed.difference_update(gone)
-                self._live[number] -= len(gone)
+                self._unindexed.difference_update(removed)
+                self._live[number] -= len(removed)
                 if not self._live[number] and number != self._active:
                     self._unlink(number)
                     continue
             with self.opened(number) as fd, disk_errors("remove payloads"):
-                for extent in gone:
+                for extent in removed:
                     punch_hole(fd, extent.offset, extent.disk_bytes)
 
     def _close_active(self) -> None:

@@ -24,6 +24,9 @@ from tests.unit.consensus.machines.controlling import (
     numbered,
     remove,
 )
+from tests.unit.consensus.machines.manual_commands import (
+    move_slots,
+)
 from tests.unit.consensus.machines.proposing import restored
 
 
@@ -161,7 +164,7 @@ def busy(control: Control) -> None:
     control.join(5)
     control.mark(NodeState.SUSPECT)
     control.run(Kind.SET_LEADER, commands.set_leader(1, "k-a-1", 3))
-    control.run(Kind.MOVE_SLOTS, commands.move_slots(1, [Move(0, 0, 1)]))
+    control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(0, 0, 1)]))
     control.run(Kind.SET_POLICY, commands.set_policy("price", b"1"))
     control.run(Kind.SET_QUOTA, commands.set_quota("t", 5))
     control.acquire("one")

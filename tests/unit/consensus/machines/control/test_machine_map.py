@@ -16,6 +16,10 @@ from tests.unit.consensus.machines.controlling import (
     numbered,
     remove,
 )
+from tests.unit.consensus.machines.manual_commands import (
+    move_slots,
+    set_slots,
+)
 
 
 @pytest.fixture
@@ -56,25 +60,25 @@ def test_a_cluster_that_contradicts_itself_is_not_born(control: Control, born: B
 
 def test_slots_change_by_compare_and_set_on_the_epoch(control: Control) -> None:
     control.born()
-    moved = control.run(Kind.MOVE_SLOTS, commands.move_slots(1, [Move(0, 0, 1), Move(1, 0, 1)]))
+    moved = control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(0, 0, 1), Move(1, 0, 1)]))
     assert numbered(moved) == (Outcome.OK, 2)
     assert control.machine.slots is not None
     assert control.machine.slots.owners[:3] == (1, 1, 0)
-    stale = control.run(Kind.MOVE_SLOTS, commands.move_slots(1, [Move(2, 0, 1)]))
+    stale = control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(2, 0, 1)]))
     assert numbered(stale) == (Outcome.STALE_EPOCH, 2)
-    wrong = control.run(Kind.MOVE_SLOTS, commands.move_slots(2, [Move(2, 0, 1), Move(0, 0, 1)]))
+    wrong = control.run(Kind.MOVE_SLOTS, move_slots(2, [Move(2, 0, 1), Move(0, 0, 1)]))
     assert numbered(wrong) == (Outcome.CONDITION, 2)
     assert control.machine.slots.owners[2] == 0  # all moves or none
     whole = SlotMap.from_runs([SlotRun(16_384, 1)])
-    assert numbered(control.run(Kind.SET_SLOTS, commands.set_slots(2, whole))) == (Outcome.OK, 3)
-    nobody = control.run(Kind.SET_SLOTS, commands.set_slots(3, SlotMap.even(3)))
+    assert numbered(control.run(Kind.SET_SLOTS, set_slots(2, whole))) == (Outcome.OK, 3)
+    nobody = control.run(Kind.SET_SLOTS, set_slots(3, SlotMap.even(3)))
     assert numbered(nobody) == (Outcome.FORBIDDEN, 3)
 
 
 def test_before_the_cluster_is_born_there_is_nothing_to_change(control: Control) -> None:
     for kind, body in (
-        (Kind.SET_SLOTS, commands.set_slots(0, SLOTS)),
-        (Kind.MOVE_SLOTS, commands.move_slots(0, [])),
+        (Kind.SET_SLOTS, set_slots(0, SLOTS)),
+        (Kind.MOVE_SLOTS, move_slots(0, [])),
         (Kind.JOIN_NODE, commands.join_node(MEMBERS[0], 1)),
         (Kind.SET_LEADER, commands.set_leader(0, "k-a-0", 1)),
     ):
@@ -184,12 +188,12 @@ def test_what_is_done_under_a_lease_is_refused_once_it_passed_on(control: Contro
     control.born()
     _, token = control.acquire("one")
     guard = LeaseGuard("scale", token)
-    done = control.run(Kind.MOVE_SLOTS, commands.move_slots(1, [Move(0, 0, 1)], guard))
+    done = control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(0, 0, 1)], guard))
     assert numbered(done) == (Outcome.OK, 2)
     control.tick(100)
-    late = control.run(Kind.MOVE_SLOTS, commands.move_slots(2, [Move(1, 0, 1)], guard))
+    late = control.run(Kind.MOVE_SLOTS, move_slots(2, [Move(1, 0, 1)], guard))
     assert late.outcome is Outcome.STALE_TOKEN
-    slots = control.run(Kind.SET_SLOTS, commands.set_slots(2, SLOTS, guard))
+    slots = control.run(Kind.SET_SLOTS, set_slots(2, SLOTS, guard))
     assert slots.outcome is Outcome.STALE_TOKEN
     assert remove(control, "k-a-0", 0, guard) is Outcome.STALE_TOKEN
     assert control.machine.epoch == 2

@@ -5,13 +5,16 @@ from __future__ import annotations
 import pytest
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome
-from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.commands import LeaseGuard, decode_slots
 from kvorum.consensus.machines.control.machine import MOVE, SLOTS
 from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
 from tests.unit.consensus.machines.controlling import numbered, remove
+from tests.unit.consensus.machines.manual_commands import (
+    move_slots,
+    set_slots,
+)
 from tests.unit.consensus.machines.moving import Mover
 from tests.unit.consensus.machines.proposing import restored
 
@@ -129,12 +132,12 @@ def test_slots_that_are_on_their_way_are_not_moved_by_hand(mover: Mover) -> None
     mover.plan(FIRST)
     (entry,) = mover.entries
     epoch = mover.machine.epoch
-    by_hand = commands.move_slots(epoch, [Move(3, 0, 1)])
+    by_hand = move_slots(epoch, [Move(3, 0, 1)])
     assert numbered(mover.run(Kind.MOVE_SLOTS, by_hand)) == (Outcome.FORBIDDEN, epoch)
-    beside = commands.move_slots(epoch, [Move(6, 0, 1)])
+    beside = move_slots(epoch, [Move(6, 0, 1)])
     assert numbered(mover.run(Kind.MOVE_SLOTS, beside)) == (Outcome.OK, epoch + 1)
     mover.walk(entry, MoveStep.SWITCH)
-    back = commands.set_slots(epoch + 2, SlotMap.even(2))
+    back = set_slots(epoch + 2, SlotMap.even(2))
     assert mover.run(Kind.SET_SLOTS, back).outcome is Outcome.FORBIDDEN
     mover.walk(entry, MoveStep.DONE)
     assert mover.run(Kind.SET_SLOTS, back).outcome is Outcome.OK

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import NamespaceRecord, Policy
-from kvorum.node.service.eventual_values import LastWriterValues
+from kvorum.node.service.named_values import LastWriterValues
 from tests.unit.node.stand import OPAQUE, SPACE
 
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(replicas=1), revision=1)
