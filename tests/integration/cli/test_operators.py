@@ -51,7 +51,7 @@ def test_named_values_are_written_under_conditions_read_listed_and_deleted(
     first = eventually(cluster, "named", "put", "head", "-", "--json", stdin=b"one").value
     assert (first["name"], first["bytes"]) == ("head", 3)
     late = run(cluster, "named", "put", "head", "-", "--if-absent", stdin=b"two", code=1)
-    assert f"has the version {first['version']}" in late.err
+    assert f"is at version {first['version']}" in late.err
     (tmp_path / "two").write_bytes(b"\0two")
     flags = ("--if-version", str(first["version"]), "--json")
     second = run(cluster, "named", "put", "head", str(tmp_path / "two"), *flags).value

@@ -80,7 +80,7 @@ def test_people_are_told_what_to_try(up: Up) -> None:
     lines = [line_of(process).decode()]
     while "Ctrl-C" not in lines[-1]:
         lines.append(line_of(process).decode())
-    assert lines[0] == "ready: 1 zone, 1 shard, 16.0 MiB a node\n"
+    assert lines[0] == "ready: 1 zone, 1 shard, 16.0 MiB per node\n"
     assert lines[1].startswith("  kvorum-a-0  zone a  shard 0  127.0.0.1:")
     (exported,) = [line for line in lines if "export" in line]
     endpoints = exported.strip().removeprefix("export KVORUM_ENDPOINTS=")
@@ -124,7 +124,7 @@ def test_lost_nodes_are_told_and_the_last_ends_it(up: Up) -> None:
     assert process.stderr is not None
     for member in members:
         os.kill(member["pid"], signal.SIGKILL)
-        expected = f"kvorum: {member['name']} ended with status -9\n"
+        expected = f"kvorum: {member['name']} exited with status -9\n"
         assert process.stderr.readline().decode() == expected
     out, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == 4

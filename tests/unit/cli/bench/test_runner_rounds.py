@@ -37,7 +37,7 @@ class FakeWorker:
 
     def call(self, do: str, **arguments: Any) -> Any:
         self.send(do, **arguments)
-        return self.answer()
+        return self.receive()
 
 
 def subject(system: str, path: str = "tcp", fails_at: str = "") -> Subject:

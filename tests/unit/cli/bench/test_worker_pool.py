@@ -33,7 +33,7 @@ def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
             assert answer["begin_ns"] < answer["end_ns"]
         subject.call(2, "check", slots=4)
         subject.workers[0].send("load", kind="bulk")
-        subject.workers[0].send("rest")
+        subject.workers[0].send("stop_load")
         assert subject.workers[0].receive() >= 0
         subject.workers[0].receive()
     assert [worker._process.returncode for worker in subject.workers] == [0, 0]
@@ -60,5 +60,5 @@ def test_a_worker_that_died_is_noticed(tmp_path: Path) -> None:
     worker = WorkerProcess("worker", tmp_path)
     os.kill(worker.pid, signal.SIGKILL)
     with pytest.raises(SubjectError):
-        worker.call("rest")
+        worker.call("stop_load")
     worker.end()

@@ -101,7 +101,7 @@ def test_who_waits_hears_how_it_ended(called: Any) -> None:
 def test_the_status_says_what_is_under_way_and_how_long_it_takes(called: Any) -> None:
     text = called(Cluster(HALF_WAY), "status", *TOKEN)
     assert "2000 of 4097 slots moved, time left: 62 s, at most 64.0 MiB per second" in text
-    assert "driven by kvorum-a-0\nbatch 7: shard 0 -> 3, 256 slots, copy for 2 s\n" in text
+    assert "driver: kvorum-a-0\nbatch 7: shard 0 -> 3, 256 slots, copy for 2 s\n" in text
     value = json.loads(called(Cluster(HALF_WAY), "status", "--json", *TOKEN))
     assert (value["moved"], value["eta_s"], value["batches"][0]["step"]) == (2_000, 61.7, "copy")
 
