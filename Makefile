@@ -12,7 +12,7 @@ JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
 PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
 
-.PHONY: help demo test test-smoke test-all sim chaos fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all sim chaos docs fix check proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -39,6 +39,9 @@ sim: $(VENV)/dev.stamp ## Simulate consensus groups, 2,100 seeds; narrow with AR
 
 chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an hour, as root; ARGS="--duration-s 60"
 	@$(BIN)/python -m tests.chaos $(ARGS)
+
+docs: $(VENV)/dev.stamp ## Regenerate the CLI, configuration and limits reference
+	@$(BIN)/python docs/generate.py
 
 fix: $(VENV)/dev.stamp ## Format, and fix what a tool can fix
 	@$(BIN)/ruff check --fix-only --quiet .

@@ -3,7 +3,7 @@
 Each policy plays the trace at several shares of its working set, beside the offline optimum, which
 knows what comes. With `--warm FILE` another trace is played first, to fill cache and memory. With
 `--shards N` the trace is replayed through real placement and engines in three zones. See
-docs/eviction.md for what the figures mean.
+docs/design/eviction.md for what the figures mean.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ROW_NAMES = {
 
 @dataclass(frozen=True)
 class Row:
-    """One policy at one size; see docs/eviction.md."""
+    """One policy at one size; see docs/design/eviction.md."""
 
     trace: str
     policy: str

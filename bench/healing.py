@@ -3,7 +3,7 @@
     python -m bench.healing [--json] [--mib 2048] [--block-kib 256] [--rate 300] [--seconds 10]
                             [--heal-after-s S] [--hang] [--folder DIR]
 
-`--mib` is what the node that dies holds. docs/benchmark.md says what the figures mean.
+`--mib` is what the node that dies holds. docs/testing/benchmarks.md says what the figures mean.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
                           [--rate 50] [--strong-rate 4] [--seconds 10] [--rest-s 35]
                           [--throttle-mib N] [--nice 15] [--folder DIR]
 
-docs/benchmark.md says what the figures mean.
+docs/testing/benchmarks.md says what the figures mean.
 """
 
 from __future__ import annotations

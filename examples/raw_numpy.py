@@ -13,8 +13,8 @@ import numpy as np
 
 from kvorum.client import Client, Fingerprint
 
-# Whatever changes the numbers, or their order, belongs in here: KV under one fingerprint is never
-# given to a reader with another.
+# The fingerprint covers everything that affects the KV values or their order. A reader only gets
+# KV that was stored under the same fingerprint.
 FINGERPRINT = Fingerprint(
     model="example",
     weights_revision="1",
@@ -38,7 +38,7 @@ def main() -> None:
     """Store a prompt's KV, then find and fetch the part that another prompt shares with it."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--endpoints", default="127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413")
-    parser.add_argument("--zone", default="a", help="the zone that this worker stands in")
+    parser.add_argument("--zone", default="a", help="this worker's zone")
     arguments = parser.parse_args()
 
     random = np.random.default_rng()
@@ -58,15 +58,15 @@ def main() -> None:
 
         # Another prompt that begins with the same 200 tokens shares 3 blocks of 64.
         other = np.concatenate([prompt[:200], random.integers(0, 32_000, size=100)])
-        hit = client.lookup(other, budget_s=1.0)
+        hit = client.lookup(other)
         reason = hit.reason or "present"
         print(f"found {hit.tokens} of {len(other)} tokens; the next block: {reason}")
 
         into = np.empty((4, 2, 2, hit.tokens, 32), dtype=np.float16)
-        fetched = client.fetch(hit, into=into, deadline_s=5.0)
+        fetched = client.fetch(hit, into=into)
         print(f"fetched {fetched.tokens} tokens, bytes by zone: {dict(fetched.bytes_by_zone)}")
 
-        # On the node's own machine the same blocks can be read where they lie.
+        # On the node's own machine the same blocks can be read without a copy.
         with client.view(hit) as view:
             print(f"a view of {view.tokens} tokens, in shared memory: {view.shared}")
 

@@ -11,7 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.core import errors, fingerprint, limits
+from docs import generate
+from kvorum.consensus.machines import Kind, Outcome
+from kvorum.core import errors, fingerprint
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.moves import MoveStep
 from kvorum.v1 import status
 
 ROOT = Path(__file__).parents[1]
@@ -24,6 +28,9 @@ DOCUMENTS = sorted(
     path.relative_to(ROOT)
     for path in [*ROOT.glob("*.md"), *(p for folder in FOLDERS for p in folder.rglob("*.md"))]
 )
+SOURCES = [
+    path for folder in FOLDERS for path in folder.rglob("*.p*") if path.suffix in {".py", ".proto"}
+]
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)|^\[[^\]]+\]:\s*(\S+)", re.MULTILINE)
 
 
@@ -72,7 +79,7 @@ def test_every_relative_link_and_anchor_resolves(path: Path) -> None:
 
 
 def test_the_link_checker_sees_what_is_broken() -> None:
-    here = Path("docs/errors.md")
+    here = Path("docs/reference/errors.md")
     text = (
         "# A `b`, c!\n```\n[x](y)\n# no heading\n```\n"
         "`[x](y)` [x](a.md 'title')\n[r]: b.md\n# d e\n# d\n## d"
@@ -84,7 +91,7 @@ def test_the_link_checker_sees_what_is_broken() -> None:
     assert broken(here, "none.md") == "no such file"
     assert broken(here, "#none") == "no such heading"
     assert broken(here, "keys.md#none") == "no such heading"
-    assert broken(here, "../../elsewhere") == "outside the repository"
+    assert broken(here, "../../../elsewhere") == "outside the repository"
 
 
 def rows(path: str, columns: int) -> list[list[str]]:
@@ -101,18 +108,52 @@ def rows(path: str, columns: int) -> list[list[str]]:
     return found
 
 
-def test_limits_are_those_of_the_code() -> None:
-    written = {name: value for name, value, _, _ in rows("docs/limits.md", 4)}
-    real = {
-        f"`{name}`": f"{value:,}" if isinstance(value, int) else f"{value:g}"
-        for name, value in vars(limits).items()
-        if name.isupper()
+@pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
+def test_generated_reference_is_current(page):
+    assert page.read_text(encoding="utf-8") == generate.render(page), "run `make docs`"
+
+
+def test_command_kinds_outcomes_and_migration_steps_match_the_code():
+    def numbered(path):
+        text = (ROOT / path).read_text(encoding="utf-8")
+        return re.findall(r"^\| `([A-Z_]+)` \| (\d+) \|", text, re.MULTILINE)
+
+    assert numbered("docs/reference/formats.md") == [
+        (member.name, str(member.value)) for member in (*Kind, *Outcome)
+    ]
+    assert numbered("docs/design/migration.md") == [(s.name, str(s.value)) for s in MoveStep]
+
+
+def test_the_example_cluster_file_parses():
+    text = (ROOT / "docs/guides/operations.md").read_text(encoding="utf-8")
+    cluster = ClusterFile.parse(re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])
+    assert [member.zone for member in cluster.map.members] == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("path", DOCUMENTS, ids=str)
+def test_source_files_named_in_documents_exist(path):
+    """Documents write `node/kvorum/node/engine/core.py` as `node/engine/core.py` or shorter."""
+    known = "\n".join(re.sub(r"/kvorum/\w+/", "/", f"/{p.relative_to(ROOT)}") for p in SOURCES)
+    text = (ROOT / path).read_text(encoding="utf-8")
+    named = re.findall(r"`((?:\w+/)*\w+\.py|(?:\w+/){2,})`", text)
+    assert {name for name in named if f"/{name}" not in known and not (ROOT / name).exists()} <= {
+        "syncobj.py",
+        "journal.py",
     }
-    assert written == real
+
+
+def test_documents_named_in_the_code_exist():
+    named = {
+        name
+        for path in SOURCES
+        for name in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text(encoding="utf-8"))
+    }
+    assert named
+    assert [name for name in named if not (ROOT / name).exists()] == []
 
 
 def test_every_error_class_is_described_as_it_is() -> None:
-    written = [tuple(row[:5]) for row in rows("docs/errors.md", 6)]
+    written = [tuple(row[:5]) for row in rows("docs/reference/errors.md", 6)]
     real = []
     for code, cls in errors.ERROR_BY_CODE.items():
         depth = len(cls.mro()) - len(errors.KvorumError.mro())
@@ -130,7 +171,7 @@ def test_every_error_class_is_described_as_it_is() -> None:
 
 
 def test_statuses_without_a_detail_are_described_as_they_are_read() -> None:
-    *written, rest = rows("docs/errors.md", 2)
+    *written, rest = rows("docs/reference/errors.md", 2)
     assert [tuple(row) for row in written] == [
         (f"`{code.name}`", f"`{cls.__name__}`") for code, cls in status._BARE.items()
     ]
@@ -138,14 +179,14 @@ def test_statuses_without_a_detail_are_described_as_they_are_read() -> None:
 
 
 def test_sizes_of_an_error_on_the_wire_are_those_of_the_code() -> None:
-    text = " ".join((ROOT / "docs/errors.md").read_text(encoding="utf-8").split())
+    text = " ".join((ROOT / "docs/reference/errors.md").read_text(encoding="utf-8").split())
     assert f"{status._MESSAGE_BYTES_MAX:,} bytes (`message`)" in text
     assert f"{status._FIELD_BYTES_MAX:,} bytes (`field`, `limit`)" in text
 
 
 def test_fingerprint_fields_are_described_in_their_order() -> None:
     kinds = {"str": "text", "int": "number"}
-    written = [tuple(row[:3]) for row in rows("docs/keys.md", 4)]
+    written = [tuple(row[:3]) for row in rows("docs/reference/keys.md", 4)]
     real = [
         (f"{number}", f"`{name}`", kinds[f"{field.type}"])
         for number, (name, field) in enumerate(
@@ -153,16 +194,16 @@ def test_fingerprint_fields_are_described_in_their_order() -> None:
         )
     ]
     assert written == real
-    kv_dtype = next(row[3] for row in rows("docs/keys.md", 4) if row[1] == "`kv_dtype`")
+    kv_dtype = next(row[3] for row in rows("docs/reference/keys.md", 4) if row[1] == "`kv_dtype`")
     assert re.findall(r"`(\w+)`", kv_dtype) == list(fingerprint.DTYPE_BYTES)
 
 
 def test_the_example_of_the_keys_is_the_first_vector() -> None:
     vectors: list[dict[str, Any]] = json.loads((ROOT / "tests/vectors/keys.json").read_text())
     first = vectors[0]
-    text = (ROOT / "docs/keys.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/keys.md").read_text(encoding="utf-8")
     assert f'the vector "{first["name"]}"' in text
-    shown = {row[0]: row[1].split(",")[0].strip("`") for row in rows("docs/keys.md", 2)}
+    shown = {row[0]: row[1].split(",")[0].strip("`") for row in rows("docs/reference/keys.md", 2)}
     assert shown["fingerprint digest"] == first["digest"]
     assert shown["salt"] == first["salt"]
     assert shown["H0"] == first["root"]
@@ -172,7 +213,11 @@ def test_the_example_of_the_keys_is_the_first_vector() -> None:
 
 def test_every_key_of_a_vector_is_described() -> None:
     vectors: list[dict[str, Any]] = json.loads((ROOT / "tests/vectors/keys.json").read_text())
-    section = (ROOT / "docs/keys.md").read_text(encoding="utf-8").partition("## Test vectors")[2]
+    section = (
+        (ROOT / "docs/reference/keys.md")
+        .read_text(encoding="utf-8")
+        .partition("## Test vectors")[2]
+    )
     first_cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
     described = set(re.findall(r"`(\w+)`", "".join(first_cells)))
     assert {frozenset(vector) for vector in vectors} == {frozenset(described)}

@@ -2,9 +2,8 @@
 
     python -m bench.scale [--nodes 8,16,...] [--zone-nodes N] [--seed N] [--json] [--plot FILE]
 
-Placement, engines, replication and clients are what Kvorum is made of. What work costs was measured
-by `bench.scale.calibrate`; see docs/scale.md for what is real here and what is not. Equal seeds
-give equal results.
+It runs the real placement, engines, replication and clients, with CPU costs measured by
+`bench.scale.calibrate`. See docs/testing/benchmarks.md for the method. Runs are deterministic.
 """
 
 from __future__ import annotations

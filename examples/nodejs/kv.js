@@ -3,7 +3,7 @@
 //   node kv.js get|put HOST:PORT NAMESPACE TOKENS.json KV.bin [CACHE_SALT]
 //
 // KV.bin holds the prompt's full blocks one after the other. The namespace must exist, with one
-// part per block and no codec. See docs/grpc.md.
+// part per block and no codec. See docs/guides/grpc.md.
 "use strict";
 
 const fs = require("node:fs");

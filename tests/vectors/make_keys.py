@@ -1,4 +1,4 @@
-"""Writes keys.json: test vectors for docs/keys.md.
+"""Writes keys.json: test vectors for docs/reference/keys.md.
 
     python tests/vectors/make_keys.py           rewrite keys.json
     python tests/vectors/make_keys.py --check   fail if it would change

@@ -4,7 +4,7 @@
 
 Every kind of command is in it. A release that reads one of these commands, or answers it, in
 another way diverges from replicas of this one: changing this file takes a new version of commands.
-`docs/consistency.md` says what the bytes are.
+`docs/reference/formats.md` says what the bytes are.
 """
 
 from __future__ import annotations

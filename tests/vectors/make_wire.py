@@ -3,7 +3,7 @@
     python tests/vectors/make_wire.py
 
 An implementation in another language parses `frame` and must find `header` and `fields`, and packs
-these and must get `frame`. `docs/wire.md` says what the fields are.
+these and must get `frame`. `docs/reference/wire.md` says what the fields are.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class ClientSettings:
         offload: name of the engine that runs zstd compression; see docs/guides/offload.md.
         calibration: the heads that the `mixed` codec keeps precise; None if it is not used.
         history: file in which to record operations for `kvorum check`, which clients may share;
-            None disables recording. See docs/design/consistency.md.
+            None disables recording. See docs/guides/chaos.md.
 
     Raises:
         InvalidArgumentError: a value is out of range, or two values contradict each other.

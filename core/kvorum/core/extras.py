@@ -1,4 +1,4 @@
-"""Per-request inputs to block keys besides the token ids; `docs/keys.md` specifies the bytes."""
+"""Per-request inputs to block keys besides the token ids; see `docs/reference/keys.md`."""
 
 from __future__ import annotations
 

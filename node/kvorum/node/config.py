@@ -104,7 +104,7 @@ class NodeConfig:
         state_dir: directory for durable state, such as consensus logs and snapshots; empty for
             NAME.kvorum in the working directory.
         rejoin: set after the node lost its `state_dir`; it then waits to be readmitted to its
-            groups. See docs/design/consensus.md.
+            groups. See docs/guides/operations.md.
         consensus: consensus backend: "embedded", or "etcd" to keep the logs in an external etcd
             cluster (needs the `etcd` extra). Must be the same on all nodes.
         etcd_endpoints: comma-separated host:port addresses of one etcd cluster.

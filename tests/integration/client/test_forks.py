@@ -42,7 +42,7 @@ def test_fork(endpoint, scenario, prelude):
     if scenario == "async_exit" and sys.version_info >= (3, 12):
         pytest.skip("asyncio resets its state in a forked child since Python 3.12")
     if scenario == "preexec" and prelude:
-        pytest.skip("unsupported while gRPC's fork handlers are on; see docs/environments.md")
+        pytest.skip("unsupported with gRPC's fork handlers; see docs/guides/environments.md")
     code = f"import sys\n{prelude}\nimport tests.integration.client.fork_parent"
     env = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}
     subprocess.run(

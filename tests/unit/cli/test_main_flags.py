@@ -1,19 +1,16 @@
-"""Goal: docs/cli.md knows every flag, and the flags of a node are its settings."""
+"""The flags of `kvorum node` are its settings."""
 
 from __future__ import annotations
 
 import importlib
 from dataclasses import fields
-from pathlib import Path
 
 import click
-import pytest
 
 from kvorum.cli.commands.node import descriptions, environment_of, flag_of
 from kvorum.cli.main import COMMANDS
 from kvorum.node.config import NodeConfig
 
-TEXT = (Path(__file__).parents[3] / "docs" / "cli.md").read_text()
 SETTINGS = {field.name for field in fields(NodeConfig)}
 
 
@@ -21,20 +18,6 @@ def command(name: str) -> click.Command:
     found = importlib.import_module(COMMANDS[name][0]).command
     assert isinstance(found, click.Command)
     return found
-
-
-@pytest.mark.parametrize("name", [name for name in COMMANDS if name != "demo"])
-def test_every_flag_is_documented(name: str) -> None:
-    found = command(name)
-    leaves = list(found.commands.values()) if isinstance(found, click.Group) else [found]
-    flags = [
-        option.opts[-1]
-        for leaf in leaves
-        for option in leaf.params
-        if isinstance(option, click.Option) and option.name not in SETTINGS
-    ]
-    assert flags
-    assert [flag for flag in flags if flag not in TEXT] == []
 
 
 def test_every_setting_is_a_flag_described_in_words() -> None:

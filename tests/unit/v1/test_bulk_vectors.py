@@ -14,7 +14,7 @@ from kvorum.v1 import bulk
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VECTORS: list[dict[str, Any]] = json.loads((FOLDER / "wire.json").read_text(encoding="utf-8"))
-DOCUMENT = (Path(__file__).parents[3] / "docs/wire.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[3] / "docs/reference/wire.md").read_text(encoding="utf-8")
 
 PARSERS: dict[str, Callable[[bulk.Header, bytes], Any]] = {
     "auth": lambda _, body: bulk.parse_auth(body),

@@ -20,7 +20,7 @@ from kvorum.client.engines import RopeSettings, RopeTables, rope, rope_tables
 from kvorum.core.errors import InvalidArgumentError
 from tests.unit.client.samples import build
 
-GUIDE = Path(__file__).parents[4] / "docs/rope.md"
+GUIDE = Path(__file__).parents[4] / "docs/design/rope.md"
 
 KINDS: dict[str, dict[str, Any]] = {
     "default": {"rope_type": "default", "rope_theta": 10_000.0},

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import re
-from dataclasses import fields, replace
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
-from kvorum.consensus.embedded import replica, settings
 from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.embedded.transport import grpc_streams
-from kvorum.consensus.interface import SNAPSHOT_CHUNK_BYTES_MAX
 from kvorum.core.errors import InvalidArgumentError
 
 GOOD = EmbeddedSettings("c", "g", "a", ("a", "b", "c"))
@@ -60,26 +55,3 @@ def test_what_is_out_of_its_bounds_is_named(field: str, changes: dict[str, objec
         replace(GOOD, **changes).validate()  # type: ignore[arg-type]
     assert caught.value.field == f"consensus.{field}"
     assert caught.value.limit
-
-
-def test_the_document_of_limits_says_what_the_code_says() -> None:
-    text = (Path(__file__).parents[4] / "docs/limits.md").read_text(encoding="utf-8")
-    section = text.partition("\n## Consensus\n")[2].partition("\n## ")[0]
-    written = {
-        name: int(value.replace(",", ""))
-        for name, value in re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", section, re.MULTILINE)
-    }
-    constants = {
-        **vars(settings),
-        "SNAPSHOT_CHUNK_BYTES_MAX": SNAPSHOT_CHUNK_BYTES_MAX,
-        "WAITING_MAX": replica.WAITING_MAX,
-        "QUEUED_BYTES_MAX": grpc_streams.QUEUED_BYTES_MAX,
-    }
-    real = {name: constants[name] if name.isupper() else getattr(GOOD, name) for name in written}
-    assert written == real
-    bounds = {
-        each.name
-        for each in fields(EmbeddedSettings)
-        if each.name.endswith(("_max", "_bytes")) and not each.name.startswith("snapshot_log")
-    }
-    assert bounds <= set(written)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.etcd import settings
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from kvorum.core.errors import InvalidArgumentError
 
@@ -72,14 +69,3 @@ def test_secrets_do_not_show() -> None:
     settings = replace(GOOD, tls=TLS, username="u", password="hidden")  # noqa: S106
     assert "hidden" not in repr(settings)
     assert "private" not in repr(settings)
-
-
-def test_the_document_of_limits_says_what_the_code_says() -> None:
-    text = (Path(__file__).parents[4] / "docs/limits.md").read_text(encoding="utf-8")
-    section = text.partition("\n## Consensus on etcd\n")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+) \|", section, re.MULTILINE)
-    written = {name: float(value.replace(",", "")) for name, value in rows}
-    assert len(written) == 16
-    assert written == {
-        name: getattr(settings if name.isupper() else GOOD, name) for name in written
-    }

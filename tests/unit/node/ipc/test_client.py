@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,7 +15,6 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import slot_of
-from kvorum.node import data_launcher
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     ApplyNamespace,
@@ -36,7 +33,7 @@ from kvorum.node.engine.events import (
     Snapshot,
     WriteItem,
 )
-from kvorum.node.ipc import client, codec, server
+from kvorum.node.ipc import client, server
 from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
 from tests.unit.node.ipc.connected import Connected, connected
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
@@ -275,14 +272,3 @@ async def test_effects_that_are_not_taken_are_let_go_oldest_first_and_counted(
         assert one.lost == [2]
         assert one.server.lost == 2
         assert [e.key for e in one.effects if isinstance(e, Replicate)] == [key(3), key(4), key(5)]
-
-
-def test_the_bounds_are_those_of_the_documentation() -> None:
-    text = (Path(__file__).parents[4] / "docs" / "limits.md").read_text(encoding="utf-8")
-    section = text.partition("## Between a node's two processes")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", section, re.MULTILINE)
-    modules = (client, codec, data_launcher, server)
-    for name, value in rows:
-        [found] = {getattr(module, name) for module in modules if hasattr(module, name)}
-        assert found == int(value.replace(",", "")), name
-    assert len(rows) == 10

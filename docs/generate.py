@@ -1,0 +1,180 @@
+"""Fills the generated sections of the reference pages from the code.
+
+A section lies between `<!-- generated: NAME -->` and `<!-- end -->`, where NAME is a key of
+`SECTIONS`. Run `make docs` after changing a setting, flag or limit.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import enum
+import importlib
+import inspect
+import re
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+import click
+
+from kvorum.cli.commands.node import descriptions
+from kvorum.cli.errors import MEANING
+from kvorum.cli.main import COMMANDS
+from kvorum.client import ClientSettings, NamespacePolicy
+from kvorum.client.engines.settings import GeneratorSettings
+from kvorum.node.config import NodeConfig
+from kvorum.offload import OffloadSettings
+
+ROOT: Final = Path(__file__).parents[1]
+PAGES: Final = [ROOT / f"docs/reference/{name}.md" for name in ("cli", "configuration", "limits")]
+_SECTION: Final = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_EVERY_COMMAND: Final = {"--json", "--debug"}
+
+
+def table(header: str, rows: Iterable[Iterable[object]]) -> str:
+    """Return a Markdown table; `header` has the column names separated by commas."""
+    columns = header.split(", ")
+    lines = [
+        "| " + " | ".join(" ".join(str(cell).split()).replace("|", r"\|") for cell in row) + " |"
+        for row in (columns, *rows)
+    ]
+    return "\n".join([lines[0], "|---" * len(columns) + "|", *lines[1:]]) + "\n"
+
+
+def format_value(value: object) -> str:
+    """Format a default or a limit."""
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if value is dataclasses.MISSING:
+        return "required"
+    if isinstance(value, int) and not isinstance(value, bool):
+        return f"{value:,}"
+    return f"{value:g}" if isinstance(value, float) else f"`{value!r}`"
+
+
+def settings(cls: type) -> str:
+    """Return the table of a settings dataclass, from the `Attributes:` of its docstring."""
+    described = descriptions(cls)
+    rows = []
+    for field in dataclasses.fields(cls):
+        default = field.default
+        if field.default_factory is not dataclasses.MISSING:
+            default = field.default_factory()
+        shown = "" if dataclasses.is_dataclass(default) else format_value(default)
+        rows.append((f"`{field.name}`", shown, described[field.name]))
+    return table("Setting, Default, Description", rows)
+
+
+def leaf_commands() -> Iterator[tuple[str, click.Command]]:
+    """Yield every runnable command with its full name."""
+    for name, (module, _) in COMMANDS.items():
+        command = importlib.import_module(module).command
+        if isinstance(command, click.Group):
+            yield from ((f"{name} {sub}", leaf) for sub, leaf in command.commands.items())
+        else:
+            yield name, command
+
+
+def flags(command: click.Command) -> dict[str, str]:
+    """Return the help of each flag, except those that are documented once for all commands."""
+    context = click.Context(command)
+    node_settings = {field.name for field in dataclasses.fields(NodeConfig)}
+    found = {}
+    for option in command.params:
+        if not isinstance(option, click.Option) or _EVERY_COMMAND & set(option.opts):
+            continue
+        record = option.get_help_record(context)
+        if record and not (command.name == "node" and option.name in node_settings):
+            flag, text = record
+            if option.envvar and str(option.envvar) not in text:
+                text += f" [{option.envvar}]"
+            found[f"`{flag}`"] = text
+    return found
+
+
+def connection_flags() -> dict[str, str]:
+    """Return the flags that all commands that connect to a cluster share."""
+    commands = dict(leaf_commands())
+    return dict(
+        item for item in flags(commands["get"]).items() if item in flags(commands["status"]).items()
+    )
+
+
+def commands() -> str:
+    """Return a section for each command, with its usage, description and flags."""
+    shared = connection_flags()
+    sections = []
+    for name, command in leaf_commands():
+        usage = " ".join(command.collect_usage_pieces(click.Context(command)))
+        text = inspect.cleandoc(command.help or "").replace("\b\n", "")
+        own = flags(command)
+        if shared.items() <= own.items():
+            own = {flag: line for flag, line in own.items() if flag not in shared}
+            text += "\nTakes the [connection flags](#connection-flags)."
+        sections.append(f"### `kvorum {name}`\n\n    kvorum {name} {usage}\n\n{text}\n")
+        if own:
+            sections.append(table("Flag, Description", own.items()))
+    return "\n".join(sections)
+
+
+def constants(path: Path) -> Iterator[tuple[str, object, str]]:
+    """Yield name, value and docstring of each public constant that a source file defines."""
+    module = ".".join(path.relative_to(ROOT).with_suffix("").parts[1:])
+    body = ast.parse(path.read_text(encoding="utf-8")).body
+    for node, following in pairwise([*body, ast.Pass()]):
+        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+            name = node.target.id
+            if name.endswith("_MAX") or (module == "kvorum.core.limits" and name.isupper()):
+                text = following.value if isinstance(following, ast.Expr) else None
+                doc = str(text.value) if isinstance(text, ast.Constant) else ""
+                if not name.startswith("_"):
+                    yield name, getattr(importlib.import_module(module), name), doc
+
+
+def api_limits() -> str:
+    """Return the table of `kvorum.core.limits`."""
+    found = constants(ROOT / "core/kvorum/core/limits.py")
+    return table("Name, Value, Description", ((f"`{n}`", format_value(v), d) for n, v, d in found))
+
+
+def component_limits() -> str:
+    """Return a table of the `*_MAX` constants of each component."""
+    sections = []
+    for name in ("client", "node", "consensus", "placement"):
+        package = ROOT / name / "kvorum" / name
+        rows = [
+            (f"`{path.relative_to(package)}`", f"`{constant}`", format_value(value), doc)
+            for path in sorted(package.rglob("*.py"))
+            for constant, value, doc in constants(path)
+        ]
+        sections.append(f"### `kvorum.{name}`\n\n" + table("Module, Name, Value, Notes", rows))
+    return "\n".join(sections)
+
+
+SECTIONS: Final[dict[str, Callable[[], str]]] = {
+    "exit codes": lambda: table(
+        "Code, Name, Meaning", ((code.value, code.name, text) for code, text in MEANING.items())
+    ),
+    "connection flags": lambda: table("Flag, Description", connection_flags().items()),
+    "commands": commands,
+    "node": lambda: settings(NodeConfig),
+    "client": lambda: settings(ClientSettings),
+    "namespace": lambda: settings(NamespacePolicy),
+    "generator": lambda: settings(GeneratorSettings),
+    "offload": lambda: settings(OffloadSettings),
+    "api limits": api_limits,
+    "component limits": component_limits,
+}
+
+
+def render(page: Path) -> str:
+    """Return the text of `page` with its generated sections up to date."""
+    text = page.read_text(encoding="utf-8")
+    return _SECTION.sub(lambda match: match[1] + SECTIONS[match[2]]() + match[3], text)
+
+
+if __name__ == "__main__":
+    for page in PAGES:
+        page.write_text(render(page), encoding="utf-8")
