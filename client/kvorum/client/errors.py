@@ -54,7 +54,7 @@ def parse_miss_reason(number: int) -> MissReason | None:
 
 def grpc_write_error(error: KvorumError, cause: BaseException | None, node: str) -> KvorumError:
     """Return `error` if the write certainly had no effect, else an `OutcomeUnknownError`."""
-    if _is_definite(error, cause):
+    if had_no_effect(error, cause):
         return error
     if isinstance(error, OutcomeUnknownError):
         return error
@@ -68,7 +68,8 @@ def bulk_write_error(error: KvorumError, node: str, *, is_node_error: bool) -> K
     return OutcomeUnknownError(f"write outcome at {node} is unknown: {error}")
 
 
-def _is_definite(error: KvorumError, cause: BaseException | None) -> bool:
+def had_no_effect(error: KvorumError, cause: BaseException | None) -> bool:
+    """Return whether a gRPC write that failed with `cause` certainly had no effect."""
     if not isinstance(cause, grpc.aio.AioRpcError):
         return False
     if any(key == DETAILS_KEY for key, _ in cause.trailing_metadata() or ()):

@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 
 from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.errors import had_no_effect
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
@@ -32,7 +33,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import named_slot
 from kvorum.placement import Member
 from kvorum.v1 import named_pb2, named_pb2_grpc
-from kvorum.v1.status import DETAILS_KEY, from_rpc_error
+from kvorum.v1.status import from_rpc_error
 from kvorum.v1.stream_status import verdict
 
 NAME_BYTES_MAX: Final = 512
@@ -356,7 +357,7 @@ class NamedValueOps:
                     return await attempt(member, max(share_s, 0.001))
                 except grpc.aio.AioRpcError as error:
                     last = from_rpc_error(error, member.name)
-                    if writes and not _had_no_effect(error, last):
+                    if writes and not had_no_effect(last, error):
                         raise OutcomeUnknownError(f"write outcome unknown: {last}") from error
                 except asyncio.CancelledError as error:
                     raise_if_cancelled()
@@ -372,16 +373,6 @@ class NamedValueOps:
             # Every replica failed: back off, so as not to add to an overload.
             wait_s = max(backoff.next_s(), last.retry_after_s or 0.0)
             await asyncio.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
-
-
-def _had_no_effect(error: grpc.aio.AioRpcError, found: KvorumError) -> bool:
-    """Return whether a failed write certainly had no effect."""
-    if isinstance(found, (OutcomeUnknownError, DeadlineError)):
-        return False
-    if any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
-        return True
-    details = error.details() or ""
-    return error.code() is grpc.StatusCode.UNAVAILABLE and "Connection refused" in details
 
 
 def _replicas(meta: ClusterMetadata, name: str) -> tuple[Member, ...]:

@@ -16,9 +16,10 @@ from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
 from kvorum.core.checksum import crc32c
-from kvorum.core.errors import DeadlineError
+from kvorum.core.errors import DeadlineError, InternalError, OutcomeUnknownError
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import named_pb2
+from kvorum.v1.status import abort
 from tests.unit.client import virtual
 
 MEMBERS = tuple(
@@ -138,3 +139,25 @@ def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> Non
         return ""
 
     assert virtual.run(first_change()) == "name"
+
+
+def test_a_write_that_ends_in_an_internal_error_has_an_unknown_outcome():
+    """The handler may have failed after the commit."""
+
+    trailing = []
+
+    async def raise_status(code, details):
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing), details)
+
+    async def fail(_request, **_):
+        context = SimpleNamespace(abort=raise_status, set_trailing_metadata=trailing.extend)
+        await abort(context, InternalError("handler failed"))
+
+    link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=fail))
+    ops = NamedValueOps(SimpleNamespace(link=lambda _: link, metadata=()))
+    cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
+    meta = SimpleNamespace(
+        map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True
+    )
+    with pytest.raises(OutcomeUnknownError, match="handler failed"):
+        asyncio.run(ops.delete(meta, "name", 0, time.monotonic() + 10.0))
