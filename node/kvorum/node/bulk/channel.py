@@ -23,7 +23,7 @@ from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from kvorum.v1.bulk.tls_records import burst
 
 _NONE_IN_FLIGHT: Final = 0
-_HUNG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
+_POLL_HANGUP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
 _HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
@@ -256,7 +256,7 @@ class SocketWatcher:
             return
         self._check_at_s = now_s + _HANGUP_CHECK_S
         poll = select.poll()
-        poll.register(self._fd, _HUNG_UP)
+        poll.register(self._fd, _POLL_HANGUP)
         if poll.poll(0):
             raise ConnectionResetError("peer closed the connection")
 
@@ -314,7 +314,7 @@ class Inbox:
     def free_space(self) -> memoryview:
         """Return the buffer's free space, which is never empty."""
         if self._end == len(self._buffer):
-            self._make_room()
+            self._ensure_space()
         return self._buffer[self._end :]
 
     def advance(self, count: int) -> None:
@@ -355,7 +355,7 @@ class Inbox:
             if len(self._buffer) > BUFFER_BYTES:
                 self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
-    def _make_room(self) -> None:
+    def _ensure_space(self) -> None:
         """Move the unconsumed bytes to a new buffer that fits the current body."""
         left = self._buffer[self._start : self._end]
         wanted = self._header.body_bytes if self._header is not None else bulk.HEADER_BYTES

@@ -260,16 +260,16 @@ def report(
         batch = yield from read.begin(index, 1, _BYTES)
         part = batch.parts[0]
         try:
-            is_wrong = not part.miss and not (yield from _verify(context, part))
-            if is_wrong:
+            is_corrupt = not part.miss and not (yield from _verify(context, part))
+            if is_corrupt:
                 context.counters.reports_confirmed += 1
                 event = CorruptPart(ns.namespace, item.key, item.part, part.group, part.offset)
-                is_wrong = context.driver.tell(event)
+                is_corrupt = context.driver.tell(event)
         finally:
             if batch.grant_id:
                 context.end_read(batch.grant_id, batch.granted)
         context.counters.reports += 1
-        dropped.append(is_wrong)
+        dropped.append(is_corrupt)
     body = bulk.pack_verdicts(dropped)
     yield OutgoingFrame(
         reply(context.role, bulk.Opcode.REPORT, request_id, body, count=len(dropped))

@@ -39,7 +39,7 @@ Response: TypeAlias = "bytes | OutgoingFrame | Job | BatchPutReceiver | SinglePu
 
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
 
-_ELSEWHERE: Final = int(Miss.STALE_EPOCH)
+_NOT_OWNED: Final = int(Miss.STALE_EPOCH)
 _PING_BYTES_MAX: Final = 64
 _NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # twice as fast as calling the class
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
@@ -281,16 +281,14 @@ class RequestHandler:
 
     def _put(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        storing = _parse_put(header, body)
+        put = _parse_put(header, body)
         if header.flags & bulk.TRAILER:
-            bulk.check_payload(header, storing.size + _trailer_bytes(storing))
-            return SinglePutReceiver(self._context, ns, storing, has_trailer=True)
-        bulk.check_payload(header, storing.size)
+            bulk.check_payload(header, put.size + _trailer_bytes(put))
+            return SinglePutReceiver(self._context, ns, put, has_trailer=True)
+        bulk.check_payload(header, put.size)
         if header.count == 1:
-            return SinglePutReceiver(self._context, ns, storing)
-        return BatchPutReceiver(
-            BatchWrite(self._context, ns, storing), storing.size, self._context.scratch
-        )
+            return SinglePutReceiver(self._context, ns, put)
+        return BatchPutReceiver(BatchWrite(self._context, ns, put), put.size, self._context.scratch)
 
     def _stage(self, header: bulk.Header, body: memoryview) -> Response:
         size = bulk.parse_stage(body)
@@ -304,19 +302,19 @@ class RequestHandler:
 
     def _commit(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        storing = _parse_put(header, body)
+        put = _parse_put(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
                 "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
             )
         context, number = self._context, header.request_id
         if self._forwarder is not None and self._is_strong(ns):
-            return forward_commit(context, self._forwarder, self._staging, ns, storing, header)
+            return forward_commit(context, self._forwarder, self._staging, ns, put, header)
         if header.count == 1 and self.may_begin():
-            answer = commit_one(context, self._staging, ns, storing, number)
+            answer = commit_one(context, self._staging, ns, put, number)
             if answer is not None:
                 return answer
-        return commit(context, self._staging, BatchWrite(context, ns, storing), number)
+        return commit(context, self._staging, BatchWrite(context, ns, put), number)
 
     def _is_strong(self, ns: NamespaceHandle) -> bool:
         record = self._context.driver.engine.namespace(ns.namespace)
@@ -350,7 +348,7 @@ def _states(
     return [
         _NEW_STATE((miss or 0, shard, parts, size_bytes, group))
         if ours
-        else _NEW_STATE((_ELSEWHERE, shard, 0, 0, 0))
+        else _NEW_STATE((_NOT_OWNED, shard, 0, 0, 0))
         for (miss, size_bytes, parts, group), shard, ours in zip(
             found.blocks, shards, owned, strict=True
         )
@@ -362,17 +360,17 @@ def _parse_put(header: bulk.Header, body: memoryview) -> bulk.Storing:
     return bulk.parse_put(header, body) if one is None else one
 
 
-def _trailer_bytes(storing: bulk.Storing) -> int:
+def _trailer_bytes(put: bulk.Storing) -> int:
     """Return the size of the checksum trailer of a PUT.
 
     Raises:
         InvalidArgumentError: the PUT is not one single-part block. Parts of larger blocks are
             deduplicated by checksum before their payload arrives.
     """
-    first = storing.items[0]
-    if len(storing.items) > 1 or first.parts > 1:
+    first = put.items[0]
+    if len(put.items) > 1 or first.parts > 1:
         raise InvalidArgumentError(
-            f"TRAILER is not allowed for {len(storing.items)} items of {first.parts}-part blocks",
+            f"TRAILER is not allowed for {len(put.items)} items of {first.parts}-part blocks",
             field="header.flags",
             limit="one item of a single-part block",
         )

@@ -525,12 +525,12 @@ class BatchPutReceiver:
             self._ranges.extend(ranges)
             self._sums = self._write.new_sums()
         views: list[memoryview] = []
-        for stretch in self._ranges:
-            if isinstance(stretch, int):
-                views.append(self._scratch[: min(stretch, size)])
+        for destination in self._ranges:
+            if isinstance(destination, int):
+                views.append(self._scratch[: min(destination, size)])
                 break  # the scratch buffer may be shorter than the gap
-            length = len(stretch)
-            views.append(stretch if length <= size else stretch[:size])
+            length = len(destination)
+            views.append(destination if length <= size else destination[:size])
             size -= length
             if size <= 0 or len(views) == VIEWS_MAX:
                 break

@@ -273,11 +273,11 @@ class BulkServer:
         """Stop accepting briefly, because the listener would stay readable and spin the loop."""
         context.loop.remove_reader(listener.fileno())
 
-        def go_on() -> None:
+        def resume() -> None:
             if listener in self._listeners:
                 context.loop.add_reader(listener.fileno(), self._accept, listener)
 
-        context.loop.call_later(SWEEP_S, go_on)
+        context.loop.call_later(SWEEP_S, resume)
 
     def _set_up(self, context: ServerContext, connection: socket.socket) -> None:
         limit = self._settings.connections_max

@@ -53,7 +53,7 @@ class Sessions:
         """
         session = self._sessions.get(digest)
         if session is None:
-            self._make_room(tenant)
+            self._ensure_space(tenant)
             self._sessions[digest] = Session(tenant, expires_ms)
             self._of_tenant[tenant] += 1
         elif session.tenant != tenant:
@@ -72,7 +72,7 @@ class Sessions:
         session = self._sessions.get(hashlib.sha256(token).digest())
         return None if session is None or self._now_ms() >= session.expires_ms else session
 
-    def _make_room(self, tenant: str) -> None:
+    def _ensure_space(self, tenant: str) -> None:
         """Drop expired sessions if at a limit, and raise if that is not enough."""
         if self._of_tenant[tenant] >= self._tenant_max or len(self._sessions) >= self._max:
             now_ms = self._now_ms()

@@ -131,9 +131,9 @@ def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes
     if board is None or not frame_bytes or not is_short:
         return b""
     locations, checksums = [], []
-    for offset, _, its_sizes, its_checksums, _, its_codec in spans:
-        if its_codec != codec or (its_sizes is not sizes and its_sizes != sizes):
+    for offset, _, span_sizes, span_checksums, _, span_codec in spans:
+        if span_codec != codec or (span_sizes is not sizes and span_sizes != sizes):
             return b""
         locations.append(board.entry(offset))
-        checksums.append(its_checksums)
+        checksums.append(span_checksums)
     return bulk.pack_places((codec, frames, frame_bytes), locations, checksums)

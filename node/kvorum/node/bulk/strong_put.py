@@ -73,9 +73,9 @@ class StrongPutForwarder:
                 limit=f"{staging.size} bytes",
             )
         if len(self._waiting) >= FORWARDED_MAX:
-            raise _too_many(f"{FORWARDED_MAX} writes")
+            raise _overloaded(f"{FORWARDED_MAX} writes")
         if self._bytes + size > bytes_max:
-            raise _too_many(f"{bytes_max} bytes")
+            raise _overloaded(f"{bytes_max} bytes")
         if not staging.number:
             self._send_descriptor(staging)
         self._stores += 1
@@ -104,7 +104,7 @@ class StrongPutForwarder:
         try:
             socket.send_fds(self._fd_socket, [AREA.pack(number)], [descriptor])
         except BlockingIOError as error:
-            raise _too_many(f"{FORWARDED_MAX} writes") from error
+            raise _overloaded(f"{FORWARDED_MAX} writes") from error
         finally:
             # The receiver gets its own duplicate.
             os.close(descriptor)
@@ -141,7 +141,7 @@ def forward_commit(
     yield OutgoingFrame(reply(context.role, _COMMIT, header.request_id, body, count=len(results)))
 
 
-def _too_many(limit: str) -> OverloadedError:
+def _overloaded(limit: str) -> OverloadedError:
     return OverloadedError(
         "too many strong-tier writes in progress",
         field="bulk.handed",

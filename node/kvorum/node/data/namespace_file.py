@@ -19,7 +19,7 @@ from kvorum.node.tiers.errors import disk_error
 
 _LOG: Final = logging.getLogger(__name__)
 _MAGIC: Final = b"KVN1"
-_SHAPE: Final = Codec(tuple[NamespaceRecord, ...])
+_CODEC: Final = Codec(tuple[NamespaceRecord, ...])
 
 
 class NamespaceFile:
@@ -35,7 +35,7 @@ class NamespaceFile:
             body = read_checksummed(self._path, _MAGIC)
             if body is None:
                 return ()
-            records: tuple[NamespaceRecord, ...] = _SHAPE.decode(body)
+            records: tuple[NamespaceRecord, ...] = _CODEC.decode(body)
         except (OSError, InternalError) as error:
             _LOG.warning("cannot read saved namespaces: %s", error)
             return ()
@@ -48,7 +48,7 @@ class NamespaceFile:
         if wanted == self._saved:
             return
         try:
-            write_checksummed(self._path, _MAGIC, _SHAPE.encode(wanted))
+            write_checksummed(self._path, _MAGIC, _CODEC.encode(wanted))
         except OSError as error:
             raise disk_error(error, "save the namespaces") from error
         self._saved = wanted

@@ -142,9 +142,9 @@ class DataProcess:
             await asyncio.wait((port.closed, ticking), return_when=asyncio.FIRST_COMPLETED)
         finally:
             ticking.cancel()
-        if ticking.done() and not ticking.cancelled() and (defect := ticking.exception()):
-            _LOG.critical("data process failed", exc_info=defect)
-            raise defect
+        if ticking.done() and not ticking.cancelled() and (failure := ticking.exception()):
+            _LOG.critical("data process failed", exc_info=failure)
+            raise failure
 
     async def _start(self) -> Endpoints:
         """Start the components and return the bulk plane's addresses."""

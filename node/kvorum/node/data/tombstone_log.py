@@ -208,8 +208,8 @@ def _number(path: Path) -> int:
 
 
 def _merge(into: dict[int, int], times: Mapping[int, int]) -> None:
-    for slot, hybrid in times.items():
-        into[slot] = max(hybrid, into.get(slot, 0))
+    for slot, hlc in times.items():
+        into[slot] = max(hlc, into.get(slot, 0))
 
 
 def _namespace_digest(record: NamespaceRecord) -> bytes:

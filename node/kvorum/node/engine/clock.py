@@ -55,9 +55,9 @@ class Clock:
         """The largest HLC timestamp that is accepted now."""
         return (self.now_ms + self.skew_ms + self._ahead_ms_max + 1 << COUNTER_BITS) - 1
 
-    def advance_past(self, hybrid: int) -> None:
+    def advance_past(self, hlc: int) -> None:
         """Advance the HLC past a timestamp from local storage, without checking it."""
-        self._last = max(self._last, hybrid)
+        self._last = max(self._last, hlc)
 
     def adjust(self, skew_ms: int, *, is_sure: bool) -> bool:
         """Set the skew; return whether the HLC was too far ahead and was reset.
@@ -70,18 +70,18 @@ class Clock:
         self._last = self.now_ms + skew_ms << COUNTER_BITS
         return True
 
-    def observe(self, hybrid: int) -> None:
+    def observe(self, hlc: int) -> None:
         """Advance the HLC past a peer's timestamp.
 
         Raises:
             InvalidArgumentError: the timestamp is too far ahead; accepting it would spread the
                 peer's clock error to this node.
         """
-        ahead_ms = (hybrid >> COUNTER_BITS) - self.now_ms - self.skew_ms
-        if hybrid <= 0 or ahead_ms > self._ahead_ms_max:
+        ahead_ms = (hlc >> COUNTER_BITS) - self.now_ms - self.skew_ms
+        if hlc <= 0 or ahead_ms > self._ahead_ms_max:
             raise InvalidArgumentError(
-                f"peer timestamp {hybrid} is {ahead_ms} ms ahead of the local clock",
+                f"peer timestamp {hlc} is {ahead_ms} ms ahead of the local clock",
                 field="clock",
                 limit=f"1 to {self._ahead_ms_max} ms ahead",
             )
-        self._last = max(self._last, hybrid)
+        self._last = max(self._last, hlc)

@@ -84,7 +84,7 @@ class Tiers:
     ) -> None:
         self._driver = driver
         self._settings = settings
-        self._store = SegmentStore(segments, driver.clock.now_ms, self._lose)
+        self._store = SegmentStore(segments, driver.clock.now_ms, self._on_lost)
         self._promoter = Promoter(driver, self._store, settings)
         self._demoter = Demoter(driver, self._store, settings)
         self._remote = None if remote is None else remote(self._store)
@@ -194,7 +194,7 @@ class Tiers:
             await self._remote.close()
         await self._store.close()
 
-    def _lose(self, handles: Sequence[int]) -> None:
+    def _on_lost(self, handles: Sequence[int]) -> None:
         self._driver.tell(ForgetCold(handles))
 
     async def _run(self) -> None:

@@ -166,7 +166,7 @@ class WarmTier:
         self._now_s = now_s
         self._pressure = MemoryPressure(self._settings)
         self._records: tuple[NamespaceRecord, ...] = ()
-        self._spaces: dict[NamespaceId, _NamespaceState] = {}
+        self._namespaces: dict[NamespaceId, _NamespaceState] = {}
         self._encoder: Any = None
         self._offload = offload
         self._compressor: Any = None
@@ -197,11 +197,11 @@ class WarmTier:
         """Run one round if the arena is full enough; return the number of blocks encoded."""
         self._refresh_namespaces()
         now_s = self._now_s()
-        worth = [name for name, one in self._spaces.items() if one.gain.is_enabled(now_s)]
-        if not worth or not self._is_under_pressure():
+        enabled = [name for name, one in self._namespaces.items() if one.gain.is_enabled(now_s)]
+        if not enabled or not self._is_under_pressure():
             return 0
         settings = self._settings
-        event = BeginRecode(worth, settings.round_bytes_max, settings.round_blocks_max)
+        event = BeginRecode(enabled, settings.round_bytes_max, settings.round_blocks_max)
         left = list(self._driver.tell(event))
         recoded = 0
         try:
@@ -222,7 +222,7 @@ class WarmTier:
         if records == self._records:
             return
         self._records = records
-        known, self._spaces = self._spaces, {}
+        known, self._namespaces = self._namespaces, {}
         for record in records:
             if record.deleted or record.policy.codec not in _POLICIES:
                 continue
@@ -238,7 +238,7 @@ class WarmTier:
                     if old is not None and old.shape == shape
                     else SavingsTracker(self._settings)
                 )
-                self._spaces[record.id] = _NamespaceState(shape, gain)
+                self._namespaces[record.id] = _NamespaceState(shape, gain)
 
     def _is_under_pressure(self) -> bool:
         status = self._driver.engine.status()
@@ -251,7 +251,7 @@ class WarmTier:
             self._pool = ThreadPoolExecutor(1, thread_name_prefix="warm")
         views = [([self._driver.view(e) for e in one.extents], one.extents) for one in blocks]
         loop = asyncio.get_running_loop()
-        shape = self._spaces[space].shape
+        shape = self._namespaces[space].shape
         made: list[EncodedBlock | KvorumError] = await loop.run_in_executor(
             self._pool, self._encoder.encode_blocks, shape, views, self._compressor or None
         )
@@ -259,7 +259,7 @@ class WarmTier:
 
     def _commit(self, one: Recodable, made: EncodedBlock | KvorumError) -> int:
         """Commit an encoded block if it saves enough; return 1 if so, else 0."""
-        counters, gain = self.counters, self._spaces[one.namespace].gain
+        counters, gain = self.counters, self._namespaces[one.namespace].gain
         raw_bytes = sum(extent.size for extent in one.extents)
         if isinstance(made, KvorumError):
             self._driver.tell(AbortRecode(one.id, is_futile=True))

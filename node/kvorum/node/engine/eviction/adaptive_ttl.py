@@ -156,11 +156,11 @@ class AdaptiveTtl:
     def _predictor(self, namespace: Namespace) -> TtlPredictor:
         known = self.namespaces.get(namespace.number)
         if known is None:
-            self._forget_gone()
+            self._drop_deleted()
             known = self.namespaces[namespace.number] = namespace, TtlPredictor()
         return known[1]
 
-    def _forget_gone(self) -> None:
+    def _drop_deleted(self) -> None:
         if len(self.namespaces) >= _NAMESPACES_MIN:
             for number in [n for n, (one, _) in self.namespaces.items() if one.deleted]:
                 del self.namespaces[number]

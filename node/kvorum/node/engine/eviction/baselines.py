@@ -124,8 +124,8 @@ class LruK(OrderedPolicy):
         self, now_ms: int, ns_id: int, parent_row: int, rows: Sequence[int], keys: Sequence[int]
     ) -> None:
         """Record new rows."""
-        is_longer = parent_row >= 0 and self.usage.last_child[parent_row] < 0
-        before = self._before[parent_row] if is_longer else 0
+        extends_chain = parent_row >= 0 and self.usage.last_child[parent_row] < 0
+        before = self._before[parent_row] if extends_chain else 0
         super().store(now_ms, ns_id, parent_row, rows, keys)
         self._reach(len(self.usage.stamp))
         for row in rows:

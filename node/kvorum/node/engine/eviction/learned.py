@@ -250,8 +250,8 @@ class CandidatePool:
             while places:
                 _, used_ms, row = places[0]
                 # The row may have been dropped and reused by another namespace.
-                is_there = self._at[row] >= 0 and self._used_ms[row] == used_ms
-                if is_there and (ns_id is None or self._ns_id[row] == ns_id):
+                is_current = self._at[row] >= 0 and self._used_ms[row] == used_ms
+                if is_current and (ns_id is None or self._ns_id[row] == ns_id):
                     return row
                 heappop(places)
         self._refill(queue, self._sample(ns_id, queue), now_ms)

@@ -121,7 +121,7 @@ class UsageTree:
         """Attach the root `row` below `parent_row`; detach it with `NO_ROW`."""
         if parent_row == NO_ROW:
             for one in reversed(self.chain(row)):
-                self._pass_up(one)
+                self._propagate(one)
             if self.last_child[self.parent_row[row]] == row:
                 self.last_child[self.parent_row[row]] = NO_ROW
         else:
@@ -152,11 +152,11 @@ class UsageTree:
         parent_row = self.parent_row[row]
         if parent_row == NO_ROW:
             return
-        self._pass_up(row)
+        self._propagate(row)
         if self.last_child[parent_row] == row:
             self.last_child[parent_row] = NO_ROW
 
-    def _pass_up(self, row: int) -> None:
+    def _propagate(self, row: int) -> None:
         parent_row = self.parent_row[row]
         if self.stamp[row] > self.stamp[parent_row]:
             self.stamp[parent_row] = self.stamp[row]

@@ -51,7 +51,7 @@ _RARE_FACTOR: Final = 0.1
 _KIND_WEIGHT: Final = 20.0
 _LEVEL_WEIGHT: Final = 20.0
 _CELL_WEIGHT: Final = 1000.0
-_THINKING_MS: Final = 300_000
+_THINK_TIME_MS: Final = 300_000
 NO_PACE: Final = 0
 """Pace of a conversation with no gap between uses yet."""
 # Pace is in units of 256 ms; gaps are capped at 17 minutes.
@@ -155,7 +155,7 @@ class Feature:
     """
 
     level: Ints
-    memory_ms: int = _THINKING_MS
+    memory_ms: int = _THINK_TIME_MS
     by_age: bool = False
 
     def spread(self, factor: Floats) -> Floats:
@@ -265,7 +265,7 @@ def _falling(hazard: Floats) -> Floats:
     """
     scale = np.sqrt(np.array(STARTS_MS[1:], np.float64)) / WIDTHS_MS
     speed = hazard * scale
-    late = age_bin(_THINKING_MS)
+    late = age_bin(_THINK_TIME_MS)
     np.minimum.accumulate(speed[..., late:], axis=-1, out=speed[..., late:])
     falling: Floats = speed / scale
     return falling
@@ -384,7 +384,7 @@ class ReuseSampler:
     def enter(self, key: int, state: int, since_ms: int, now_ms: int) -> None:
         """Open an observation of a row in `state` that was last used at `since_ms`."""
         if not self._free:
-            self._make_room(now_ms)
+            self._replenish_slots(now_ms)
         if key & self._mask:
             return
         if key in self._slots:
@@ -462,7 +462,7 @@ class ReuseSampler:
         ended_ms[ended], is_returned[returned] = _FREE, False
         self._free += ended.tolist()
 
-    def _make_room(self, now_ms: int) -> None:
+    def _replenish_slots(self, now_ms: int) -> None:
         """Free or allocate slots, lowering the sampling rate if the sample is full."""
         step = min(_SLOTS_STEP, self._sample_max // 2)
         while len(self._slots) > self._sample_max - step:

@@ -125,7 +125,7 @@ class AdminHandler:
         return self._history.reason(namespace, self._rows.parent[self._rows.root_of(row)])
 
     def _delete(self, namespace: Namespace, key: bytes, slot: int) -> int:
-        hybrid = self._clock.tick()
+        hlc = self._clock.tick()
         row = self._store.find(namespace, key)
         targets = self._store.orphans_of(namespace, key) if row is None else (row,)
         gone: list[tuple[bytes, int]] = []
@@ -133,18 +133,16 @@ class AdminHandler:
             gone += self._store.subtree_keys(one)
             self._store.drop(one, Miss.INVALIDATED)
         # Write a tombstone even if the block is absent here: a peer may have it.
-        self._add_tombstone(namespace, key, slot, hybrid)
-        for name, its_slot in gone:
+        self._add_tombstone(namespace, key, slot, hlc)
+        for name, child_slot in gone:
             if name != key:
-                self._add_tombstone(namespace, name, its_slot, hybrid)
+                self._add_tombstone(namespace, name, child_slot, hlc)
         return len(gone)
 
-    def _add_tombstone(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
-        self._tombstones.record(namespace, key, slot, hybrid)
+    def _add_tombstone(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
+        self._tombstones.record(namespace, key, slot, hlc)
         record = namespace.record
-        self._effects.append(
-            ReplicateTombstone(record.id, key, slot, record.policy.replicas, hybrid)
-        )
+        self._effects.append(ReplicateTombstone(record.id, key, slot, record.policy.replicas, hlc))
 
     def _describe(self, namespace: Namespace, key: bytes) -> BlockInfo:
         row = self._store.find(namespace, key)

@@ -39,7 +39,7 @@ from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.table import LIVE, NO_ROW, OVERWRITE
 from kvorum.node.engine.state import State
 
-_ROOM_PERCENT: Final = 90
+_REPAIR_USAGE_PERCENT: Final = 90
 """Arena usage up to which a node accepts repair of missing blocks."""
 
 
@@ -57,12 +57,12 @@ class MigrationHandler:
     def list_tombstones(self, event: ListTombstones) -> tuple[ReplicateTombstone, ...]:
         """Return the tombstones of some slots."""
         found = []
-        for number, key, slot, hybrid in self._tombstones.of_slots(frozenset(event.slots)):
+        for number, key, slot, hlc in self._tombstones.of_slots(frozenset(event.slots)):
             namespace = self._namespaces.with_number(number)
             if namespace is not None:
                 record = namespace.record
                 replicas = record.policy.replicas
-                found.append(ReplicateTombstone(record.id, key, slot, replicas, hybrid))
+                found.append(ReplicateTombstone(record.id, key, slot, replicas, hlc))
         return tuple(found)
 
     def drop_blocks(self, event: DropBlocks) -> int:
@@ -139,10 +139,10 @@ class AntiEntropyHandler:
         return NamespaceDigest(
             tuple(namespace.sums.buckets),
             len(namespace.rows),
-            used <= _ROOM_PERCENT * self._capacity_bytes,
+            used <= _REPAIR_USAGE_PERCENT * self._capacity_bytes,
         )
 
-    def outline(self, event: GetSketch) -> bytes:
+    def sketch(self, event: GetSketch) -> bytes:
         """Return a sketch of some slots."""
         sketch = Sketch(event.width)
         sketch.add(self._find(self._namespaces.get(event.namespace), event.slots)[1])
@@ -173,7 +173,7 @@ class AntiEntropyHandler:
     def page(self, event: ListBlocks) -> Page:
         """Return the next blocks of some slots, in the order of their rows."""
         namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
-        rows = event.start + self._among(namespace, event.slots, slice(event.start, end))
+        rows = event.start + self._select(namespace, event.slots, slice(event.start, end))
         if len(rows) > CLAIMS_MAX:
             rows, end = rows[:CLAIMS_MAX], int(rows[CLAIMS_MAX])
         return Page(
@@ -201,7 +201,7 @@ class AntiEntropyHandler:
                     found.better.append(at)
         return found
 
-    def _among(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
+    def _select(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
         """Return the offsets within `rows` of the blocks in `slots`."""
         table = self._rows
         selected = slot_mask(slots)[table.all_slot[rows]]
@@ -214,7 +214,7 @@ class AntiEntropyHandler:
     ) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
         """Return the rows and hashes of the blocks in `slots`, at most `COMPARED_MAX`."""
         table = self._rows
-        rows = self._among(namespace, slots, slice(None))
+        rows = self._select(namespace, slots, slice(None))
         if len(rows) > COMPARED_MAX:
             raise TooLargeError(
                 f"too many blocks to compare: {len(rows)} in {len(slots)} slots",

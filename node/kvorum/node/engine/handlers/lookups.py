@@ -79,7 +79,7 @@ class LookupHandler:
         if event.mode > _PEEK:
             return self._record_path(namespace, event)
         if namespace.digest != event.fingerprint_digest:
-            views = self._other_fingerprint(event)
+            views = self._fingerprint_misses(event)
             self._count(namespace, 0, views, event.owned)
             return LookupReply(0, tuple(views), None)
         found: list[int | None] = list(map(namespace.rows.get, event.keys))
@@ -131,15 +131,15 @@ class LookupHandler:
         """Count an access to blocks and lease them."""
         namespace = self._namespaces.get(event.namespace)
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
-        is_other = namespace.digest != event.fingerprint_digest
+        is_mismatch = namespace.digest != event.fingerprint_digest
         misses: list[Miss | None] = []
         found: list[int] = []
         for key in event.keys:
-            row = None if is_other else self._store.find(namespace, key)
+            row = None if is_mismatch else self._store.find(namespace, key)
             if row is not None:
                 misses.append(None)
                 found.append(row)
-            elif is_other:
+            elif is_mismatch:
                 misses.append(Miss.FINGERPRINT)
             else:
                 misses.append(self._history.reason(namespace, key))
@@ -235,7 +235,7 @@ class LookupHandler:
             self._slot_reads.add(self._rows.slot[row])
 
     @staticmethod
-    def _other_fingerprint(event: Lookup) -> list[BlockView]:
+    def _fingerprint_misses(event: Lookup) -> list[BlockView]:
         other = _ABSENT[Miss.FINGERPRINT]
         return [other if owned else _NOT_OWNED for owned in event.owned]
 

@@ -247,13 +247,13 @@ class ClockSkewHandler:
     def _restamp_deletes(self, count_max: int) -> int:
         found = self._tombstones.beyond(self._clock.limit, count_max)
         for number, key, slot in found:
-            hybrid = self._clock.tick()
+            hlc = self._clock.tick()
             namespace = self._namespaces.with_number(number)
-            self._tombstones.restamp(number, key, hybrid)
+            self._tombstones.restamp(number, key, hlc)
             if namespace is not None:
                 record = namespace.record
                 self._effects.append(
-                    ReplicateTombstone(record.id, key, slot, record.policy.replicas, hybrid)
+                    ReplicateTombstone(record.id, key, slot, record.policy.replicas, hlc)
                 )
         return len(found)
 
@@ -263,7 +263,7 @@ class ClockSkewHandler:
         found: list[int] = np.nonzero(is_ahead)[0][:count_max].tolist()
         for row in found:
             namespace = self._namespaces.numbered(rows.ns_id[row])
-            rows.clock[row] = hybrid = self._clock.tick()
+            rows.clock[row] = hlc = self._clock.tick()
             if not namespace.deleted:
                 record, size = namespace.record, self._parts.size_bytes(rows.run[row])
                 overwrite = bool(rows.flags[row] & OVERWRITE)
@@ -273,7 +273,7 @@ class ClockSkewHandler:
                         rows.key[row],
                         rows.slot[row],
                         record.policy.replicas,
-                        hybrid,
+                        hlc,
                         size,
                         overwrite,
                     )

@@ -90,7 +90,7 @@ class ColdTierHandler:
     def __len__(self) -> int:
         return len(self._grants)
 
-    def demotable(self, event: BeginDemote) -> DemotionBatch:
+    def begin_demote(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
         rows = self._rows
         chosen: dict[int, None] = {}
@@ -273,7 +273,7 @@ class ColdRestoreHandler:
         ):
             return [False] * count
         if not self._are_vectorizable(namespace, rows):
-            return self._restore_singly(rows)
+            return self._restore_each(rows)
         answers = self._wanted(namespace, rows)
         wanted = rows if all(answers) else rows.selected(answers)
         if not wanted.keys:
@@ -284,14 +284,14 @@ class ColdRestoreHandler:
         try:
             self._reservations.check_index(index_cost)
         except KvorumError:  # restore as many as fit
-            return self._restore_singly(rows)
+            return self._restore_each(rows)
         self._clock.advance_past(max(wanted.clocks))
         self._add(namespace, wanted, frames)
         self._store.index_bytes += index_cost
         self._counters.restored_blocks += len(wanted.keys)
         return answers
 
-    def _restore_singly(self, rows: ColdRows) -> list[bool]:
+    def _restore_each(self, rows: ColdRows) -> list[bool]:
         answers = [False] * len(rows.keys)
         for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
             try:
@@ -522,8 +522,8 @@ class RecodeHandler:
             if rows.ns_id[leaf] not in spaces:
                 continue
             for row in rows.ancestry(leaf):
-                is_out = rows.flags[row] & (COLD | HAS_COPY | NO_RECODE) or rows.readers[row]
-                if not is_out and not any(
+                is_excluded = rows.flags[row] & (COLD | HAS_COPY | NO_RECODE) or rows.readers[row]
+                if not is_excluded and not any(
                     runs.codec[part] for part in self._parts.runs_of(rows.run[row])
                 ):
                     found[row] = None

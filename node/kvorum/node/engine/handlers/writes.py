@@ -269,12 +269,12 @@ class WriteHandler:
         item: WriteItem,
         row: int | None,
         payload: Payload,
-        settle: Callable[[int], None] | None = None,
+        track: Callable[[int], None] | None = None,
     ) -> None:
         if row is None:
             self._counters.stored_blocks += 1
             place = (item.parent, item.index, item.slot)
-            row = self._store.add(namespace, item.key, place, payload, track=settle)
+            row = self._store.add(namespace, item.key, place, payload, track=track)
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)

@@ -259,9 +259,9 @@ class PartTable:
             runs.state[one], runs.size[one] = OFFLOADED, 0
             for column in (runs.length, runs.crc, runs.codec, runs.shape):
                 column[one] = column[run]
-            for beside in (runs.packed, runs.crcs):
-                if run in beside:
-                    beside[one] = beside[run]
+            for side_table in (runs.packed, runs.crcs):
+                if run in side_table:
+                    side_table[one] = side_table[run]
             away.append(one)
         made = self.join(away, runs.owner[first])
         self._inherit(made, first)
@@ -314,7 +314,7 @@ class PartTable:
             after = runs.next[first]
             if runs.state[first] == OFFLOADED:
                 runs.state[first] = UNUSED
-                runs.give(first)
+                runs.release(first)
             else:
                 self.allocator.free(first)
             first = after

@@ -57,58 +57,58 @@ class Tombstones:
     def __len__(self) -> int:
         return len(self._known)
 
-    def record(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
-        """Record a delete at HLC timestamp `hybrid`; the latest delete wins."""
-        self._note(namespace.tag + key, slot, hybrid, self._clock.now_ms)
+    def record(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
+        """Record a delete at HLC timestamp `hlc`; the latest delete wins."""
+        self._insert(namespace.tag + key, slot, hlc, self._clock.now_ms)
 
-    def record_remote(self, namespace: Namespace, key: bytes, slot: int, hybrid: int) -> None:
+    def record_remote(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
         """Record a peer's delete and emit `PersistTombstone` if it is new."""
-        if hybrid > self.latest(namespace, key):
-            self._effects.append(PersistTombstone(namespace.record.id, key, slot, hybrid))
-        self.record(namespace, key, slot, hybrid)
+        if hlc > self.latest(namespace, key):
+            self._effects.append(PersistTombstone(namespace.record.id, key, slot, hlc))
+        self.record(namespace, key, slot, hlc)
 
     def restore(self, namespace: Namespace, event: RestoreTombstones) -> None:
         """Load persisted tombstones and watermarks."""
-        for slot, hybrid in event.forgotten:
-            self._forget(slot, hybrid)
+        for slot, hlc in event.forgotten:
+            self._forget(slot, hlc)
         for one in event.tombstones:
             self._clock.advance_past(one.clock)
-            self._note(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)
+            self._insert(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)
 
     def beyond(self, limit: int, count_max: int) -> list[tuple[int, bytes, int]]:
         """Clamp watermarks to `limit`; return (namespace number, key, slot) of later deletes."""
-        for slot, hybrid in enumerate(self._forgotten):
-            if hybrid > limit:
+        for slot, hlc in enumerate(self._forgotten):
+            if hlc > limit:
                 self._forgotten[slot] = limit
         found = (
             (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot)
-            for name, (hybrid, _, slot) in self._known.items()
-            if hybrid > limit
+            for name, (hlc, _, slot) in self._known.items()
+            if hlc > limit
         )
         return list(islice(found, count_max))
 
     def of_slots(self, slots: Collection[int]) -> list[tuple[int, bytes, int, int]]:
         """Return (namespace number, key, slot, HLC timestamp) of the deletes in `slots`."""
         return [
-            (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot, hybrid)
-            for name, (hybrid, _, slot) in self._known.items()
+            (int.from_bytes(name[:_TAG_BYTES], "little"), name[_TAG_BYTES:], slot, hlc)
+            for name, (hlc, _, slot) in self._known.items()
             if slot in slots
         ]
 
-    def restamp(self, number: int, key: bytes, hybrid: int) -> None:
+    def restamp(self, number: int, key: bytes, hlc: int) -> None:
         """Change the timestamp of a tombstone."""
         name = number.to_bytes(_TAG_BYTES, "little") + key
         _, noted_ms, slot = self._known[name]
-        self._known[name] = hybrid, noted_ms, slot
+        self._known[name] = hlc, noted_ms, slot
 
     def latest(self, namespace: Namespace, key: bytes) -> int:
         """Return the HLC timestamp of the block's tombstone; 0 if it has none."""
         known = self._known.get(namespace.tag + key)
         return 0 if known is None else known[0]
 
-    def may_cover(self, slot: int, hybrid: int) -> bool:
-        """Whether a discarded tombstone may cover a write to `slot` at `hybrid`."""
-        return hybrid <= self._forgotten[slot]
+    def may_cover(self, slot: int, hlc: int) -> bool:
+        """Whether a discarded tombstone may cover a write to `slot` at `hlc`."""
+        return hlc <= self._forgotten[slot]
 
     def expire(self, count_max: int) -> int:
         """Discard at most `count_max` expired tombstones; return how many."""
@@ -121,9 +121,9 @@ class Tombstones:
             count += 1
         return count
 
-    def _note(self, name: bytes, slot: int, hybrid: int, noted_ms: int) -> None:
+    def _insert(self, name: bytes, slot: int, hlc: int, noted_ms: int) -> None:
         known = self._known.get(name)
-        latest = hybrid if known is None else max(hybrid, known[0])
+        latest = hlc if known is None else max(hlc, known[0])
         self._known[name] = (latest, noted_ms, slot)
         self._known.move_to_end(name)
         if len(self._known) > self._tombstones_max:
@@ -131,8 +131,8 @@ class Tombstones:
             self.overflowed += 1
 
     def _forget_oldest(self) -> None:
-        _, (hybrid, _, slot) = self._known.popitem(last=False)
-        self._forget(slot, hybrid)
+        _, (hlc, _, slot) = self._known.popitem(last=False)
+        self._forget(slot, hlc)
 
-    def _forget(self, slot: int, hybrid: int) -> None:
-        self._forgotten[slot] = max(self._forgotten[slot], hybrid)
+    def _forget(self, slot: int, hlc: int) -> None:
+        self._forgotten[slot] = max(self._forgotten[slot], hlc)

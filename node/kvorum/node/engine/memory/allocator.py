@@ -105,7 +105,7 @@ class RunTable(ColumnTable):
         self.packed: dict[int, bytes] = {}
         self.crcs: dict[int, bytes] = {}
 
-    def give(self, row: int) -> None:
+    def release(self, row: int) -> None:
         """Free a row."""
         self.strip(row)
         super().release(row)
@@ -174,7 +174,7 @@ class Allocator:
         lowest = runs.acquire()
         runs.start[lowest], runs.size[lowest] = 0, granules
         runs.below[lowest] = runs.above[lowest] = NO_ROW
-        self._put(lowest)
+        self._list(lowest)
 
     @property
     def used_bytes(self) -> int:
@@ -211,7 +211,7 @@ class Allocator:
         run = self._find(size)
         if run == NO_ROW:
             return None
-        self._take(run)
+        self._unlist(run)
         if self.runs.size[run] > size:
             self._split(run, size)
         self._used += size
@@ -231,7 +231,7 @@ class Allocator:
             half = len(sizes) // 2
             first = self.allocate_many(sizes[:half])
             return first if len(first) < half else first + self.allocate_many(sizes[half:])
-        self._take(run)
+        self._unlist(run)
         if self.runs.size[run] > total:
             self._split(run, total)
         self._used += total
@@ -258,14 +258,14 @@ class Allocator:
         runs.strip(run)
         above = runs.above[run]
         if above != NO_ROW and runs.state[above] == FREE:
-            self._take(above)
+            self._unlist(above)
             self._absorb(run, above)
         below = runs.below[run]
         if below != NO_ROW and runs.state[below] == FREE:
-            self._take(below)
+            self._unlist(below)
             self._absorb(below, run)
             run = below
-        self._put(run)
+        self._list(run)
         return size * GRANULE_BYTES
 
     def neighbours(self, run: int) -> tuple[int, int]:
@@ -298,7 +298,7 @@ class Allocator:
             runs.below[above] = rest
         runs.above[run] = rest
         runs.size[run] = size
-        self._put(rest)
+        self._list(rest)
 
     def _cut(self, run: int, sizes: Sequence[int]) -> list[int]:
         """Split an unlisted run into allocated runs whose `sizes` fill it exactly."""
@@ -340,7 +340,7 @@ class Allocator:
             run = runs.older[run]
         return run if run != NO_ROW and runs.size[run] >= size else NO_ROW
 
-    def _put(self, run: int) -> None:
+    def _list(self, run: int) -> None:
         runs = self.runs
         index = _class_holding(runs.size[run])
         head = self._heads[index]
@@ -353,7 +353,7 @@ class Allocator:
         self._levels |= 1 << level
         self._splits[level] |= 1 << split
 
-    def _take(self, run: int) -> None:
+    def _unlist(self, run: int) -> None:
         """Remove a run from its free list and mark it allocated."""
         runs = self.runs
         runs.state[run] = LIVE
@@ -379,4 +379,4 @@ class Allocator:
         if beyond != NO_ROW:
             runs.below[beyond] = run
         runs.state[above] = UNUSED
-        runs.give(above)
+        runs.release(above)

@@ -42,14 +42,14 @@ from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.settings import EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
-_PASSED_MAX: Final = 8
+_SKIPPED_MAX: Final = 8
 _PLAIN: Final = LIVE | CANDIDATE | TRACKED | REACHABLE
 _BELOW: Final = 0
 _ABOVE: Final = 1
 _RECLAIM_STEP: Final = 64
 # About one millisecond of evictions.
 _STEP_BLOCKS: Final = 64
-_PREPARED_MAX: Final = 4
+_EVICT_AHEAD_FACTOR: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,9 +109,11 @@ class Quotas:
         if own:
             found.append(Quota("namespace", "namespace.policy.quota_bytes", own, (namespace,)))
         if self._tenants and (limit := self._tenants.get(tenant)):
-            all_its = [one for one in self._namespaces.live() if one.record.id.tenant == tenant]
-            all_its.sort(key=lambda one: one.used_bytes, reverse=True)
-            found.append(Quota("tenant", "tenant.quota_bytes", limit, tuple(all_its)))
+            tenant_namespaces = [
+                one for one in self._namespaces.live() if one.record.id.tenant == tenant
+            ]
+            tenant_namespaces.sort(key=lambda one: one.used_bytes, reverse=True)
+            found.append(Quota("tenant", "tenant.quota_bytes", limit, tuple(tenant_namespaces)))
         return found
 
 
@@ -128,7 +130,7 @@ def copied_first(
         if is_kept:
             retention.hold(row)
             passed.append(row)
-            if len(passed) <= _PASSED_MAX:
+            if len(passed) <= _SKIPPED_MAX:
                 continue
         chosen = passed[0] if is_kept else row
         for one in passed:
@@ -357,8 +359,8 @@ class Reservations:
         average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
         short = need if is_one else need - allocator.free_bytes
         # Give up if other writes keep taking the freed memory; the write then evicts for itself.
-        is_lost = freed > _PREPARED_MAX * need or not self._may_fit(need)
-        if is_lost or short <= _STEP_BLOCKS * average:
+        is_hopeless = freed > _EVICT_AHEAD_FACTOR * need or not self._may_fit(need)
+        if is_hopeless or short <= _STEP_BLOCKS * average:
             return None
         if self._sweeper.reclaim(_RECLAIM_STEP):
             return freed
@@ -499,8 +501,8 @@ class Reservations:
 
     def _may_fit(self, need: int) -> bool:
         """Whether eviction could free `need` bytes; avoids emptying the cache for nothing."""
-        stays = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
-        return self._settings.capacity_bytes - stays >= need
+        unevictable = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
+        return self._settings.capacity_bytes - unevictable >= need
 
     def _evict_for(self, victim: int, need: int, *, contiguous: bool) -> int | None:
         """Evict `victim`; return a run of `need` bytes if one fits now.
@@ -510,13 +512,15 @@ class Reservations:
         """
         start = self._store.rows.run[victim]
         ends = (
-            [self._beyond(start, side, victim) for side in (_BELOW, _ABOVE)] if contiguous else []
+            [self._next_foreign_run(start, side, victim) for side in (_BELOW, _ABOVE)]
+            if contiguous
+            else []
         )
         self._evict(victim)
         run = self._allocator.allocate(need)
         for side in (_ABOVE, _BELOW) if contiguous else ():
             while run is None and (neighbour := self._free_owner(ends[side])) != NO_ROW:
-                ends[side] = self._beyond(ends[side], side, neighbour)
+                ends[side] = self._next_foreign_run(ends[side], side, neighbour)
                 self._evict(neighbour)
                 run = self._allocator.allocate(need)
         return run
@@ -526,7 +530,7 @@ class Reservations:
         owner = NO_ROW if run == NO_ROW else self._parts.runs.owner[run]
         return owner if owner != NO_ROW and self._retention.is_evictable(owner) else NO_ROW
 
-    def _beyond(self, run: int, side: int, owner: int) -> int:
+    def _next_foreign_run(self, run: int, side: int, owner: int) -> int:
         """Return the nearest allocated run on one side that does not belong to `owner`."""
         while run != NO_ROW and self._parts.runs.owner[run] == owner:
             run = self._allocator.neighbours(run)[side]

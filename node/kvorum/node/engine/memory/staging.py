@@ -111,7 +111,7 @@ class StagingArea:
             self._reservations.release(group.namespace, (run,))
             return False
         if old is not None:
-            self._empty(group)
+            self._release_parts(group)
         group.parts[part] = run
         return old is not None
 
@@ -128,7 +128,7 @@ class StagingArea:
 
     def end(self, group: StagedGroup) -> None:
         """Release a group's committed parts, and remove it unless a part is still open."""
-        self._empty(group)
+        self._release_parts(group)
         if group.open:
             return
         groups = self._blocks[group.namespace, group.item.key]
@@ -172,7 +172,7 @@ class StagingArea:
                 self.end(group)
         return count
 
-    def _empty(self, group: StagedGroup) -> None:
+    def _release_parts(self, group: StagedGroup) -> None:
         self._reservations.release(group.namespace, group.parts.values())
         group.parts.clear()
 

@@ -141,10 +141,10 @@ class Catalog:
         """Yield the closed segments."""
         return (one for one in self.segments.values() if one.closed)
 
-    def least_valuable(self, besides: int = 0) -> Segment | None:
+    def least_valuable(self, exclude: int = 0) -> Segment | None:
         """Return the closed segment to evict first: an empty one, else the least recently read."""
         return min(
-            (one for one in self.closed() if one.number != besides),
+            (one for one in self.closed() if one.number != exclude),
             key=lambda one: (one.pending or one.live_granules > 0, one.used_ms, one.number),
             default=None,
         )
@@ -274,7 +274,7 @@ class SegmentRetention:
 
     def evict(self) -> bool:
         """Remove the least valuable segment; return whether there was one."""
-        victim = self.catalog.least_valuable(besides=self.compacting)
+        victim = self.catalog.least_valuable(exclude=self.compacting)
         if victim is not None:
             self.remove_segment(victim.number)
         return victim is not None

@@ -56,7 +56,7 @@ class Promoter:
         deadline_s = asyncio.get_running_loop().time() + self._settings.promote_s_max
         waiting: set[asyncio.Task[None]] = set()
         grants: list[PromoteGrant] = []
-        size = under_way = 0
+        size = in_flight = 0
         for key in keys:
             running = self._running.get((namespace, key))
             if running is not None:
@@ -70,11 +70,11 @@ class Promoter:
             size += sum(extent.size for extent in grant.extents)
             if size >= _READ_BYTES:
                 waiting.add(self._start(namespace, grants))
-                under_way += size
+                in_flight += size
                 grants, size = [], 0
-            if under_way >= _WAVE_BYTES:  # stay below the engine's staging limit
+            if in_flight >= _WAVE_BYTES:  # stay below the engine's staging limit
                 await self._wait(waiting, deadline_s)
-                waiting, under_way = set(), 0
+                waiting, in_flight = set(), 0
         if grants:
             waiting.add(self._start(namespace, grants))
         await self._wait(waiting, deadline_s)

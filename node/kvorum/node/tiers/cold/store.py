@@ -409,7 +409,7 @@ class SegmentStore:
     ) -> list[_ReadItem]:
         """Read the records; return those that moved and need a retry."""
         wanted: list[ReadRequest] = []
-        going: list[_ReadItem] = []
+        issued: list[_ReadItem] = []
         for position, item in request:
             place = self.catalog.find(item[0])
             if place is None:
@@ -420,12 +420,12 @@ class SegmentStore:
             if is_use:
                 self.catalog.segments[place.segment].used_ms = self._now_ms()
             wanted.append(ReadRequest(place, pack_record(item[1], item[0])[0], item[2]))
-            going.append((position, item))
+            issued.append((position, item))
         if not wanted:
             return []
         moved = []
         outcomes = await self._threads.run(read_records, self._retention.disk, wanted)
-        for (position, item), one, outcome in zip(going, wanted, outcomes, strict=True):
+        for (position, item), one, outcome in zip(issued, wanted, outcomes, strict=True):
             if isinstance(outcome, OSError):
                 answers[position] = disk_error(outcome, "read a record")
                 if not is_last and self.catalog.find(item[0]) != one.place:
