@@ -70,8 +70,8 @@ def vectors() -> list[dict[str, Any]]:
 
 def _session() -> list[dict[str, Any]]:
     auth = bulk.Auth(b"\7" * 32, bytes(range(1, 33)))
-    welcome = bulk.Welcome(300_000, 32, 64, 4_096, 1 << 29, 1 << 26, 1 << 26, "kvorum-a-0", "a")
-    opening = bulk.Opening(KEY, "prompts")
+    welcome = bulk.AuthResult(300_000, 32, 64, 4_096, 1 << 29, 1 << 26, 1 << 26, "kvorum-a-0", "a")
+    opening = bulk.OpenArgs(KEY, "prompts")
     ends = bulk.REPLY | bulk.LAST
     return [
         frame("auth", bulk.Opcode.AUTH, bulk.pack_auth(*auth), auth),
@@ -90,8 +90,8 @@ def _session() -> list[dict[str, Any]]:
 def _reads() -> list[dict[str, Any]]:
     ends = bulk.REPLY | bulk.LAST
     state = bulk.BlockState(0, 0, 1, 65_536, 99)
-    found = bulk.Found(1, 5_000, 1_700_000_005_000, [state, bulk.BlockState(2, 0, 0, 0, 0)])
-    both, layout = bulk.Found(2, 0, 0, [state, state._replace(group=100)]), (0, 2, 11)
+    found = bulk.LookupResult(1, 5_000, 1_700_000_005_000, [state, bulk.BlockState(2, 0, 0, 0, 0)])
+    both, layout = bulk.LookupResult(2, 0, 0, [state, state._replace(group=100)]), (0, 2, 11)
     sums = [checksums(text, 11, 11) for text in (b"first frame" * 2, b"other frame" * 2)]
     places = bulk.pack_places(layout, [(4_097, 3, 8_192), (4_100, 1, 0)], sums)
     items = [bulk.GetItem(KEY, 0, 99, 0), bulk.GetItem(PARENT, 1, 0, 16_383, 2, 5)]
@@ -144,7 +144,7 @@ def _reads() -> list[dict[str, Any]]:
             "get",
             bulk.Opcode.GET,
             bulk.pack_read(items, 7),
-            bulk.Reading(7, 0, items),
+            bulk.ReadArgs(7, 0, items),
             handle=1,
             count=2,
         ),
@@ -155,7 +155,7 @@ def _reads() -> list[dict[str, Any]]:
             "view",
             bulk.Opcode.VIEW,
             bulk.pack_read(items[:1], 0, 10_000),
-            bulk.Reading(0, 10_000, items[:1]),
+            bulk.ReadArgs(0, 10_000, items[:1]),
             handle=1,
             count=1,
         ),
@@ -171,7 +171,7 @@ def _reads() -> list[dict[str, Any]]:
             "report",
             bulk.Opcode.REPORT,
             bulk.pack_read(items),
-            bulk.Reading(0, 0, items),
+            bulk.ReadArgs(0, 0, items),
             handle=1,
             count=2,
         ),
@@ -209,7 +209,7 @@ def _writes() -> list[dict[str, Any]]:
             "put",
             bulk.Opcode.PUT,
             bulk.pack_put(items, "engine-1"),
-            bulk.Storing(bulk.IF_ABSENT, "engine-1", items, 27),
+            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", items, 27),
             data,
             handle=1,
             count=2,
@@ -218,7 +218,7 @@ def _writes() -> list[dict[str, Any]]:
             "put if group",
             bulk.Opcode.PUT,
             bulk.pack_put(chosen, "engine-1", bulk.IF_GROUP),
-            bulk.Storing(bulk.IF_GROUP, "engine-1", chosen, 12),
+            bulk.PutArgs(bulk.IF_GROUP, "engine-1", chosen, 12),
             data[:12],
             handle=1,
             count=1,
@@ -227,7 +227,7 @@ def _writes() -> list[dict[str, Any]]:
             "put with a trailer",
             bulk.Opcode.PUT,
             bulk.pack_put(blank, "engine-1"),
-            bulk.Storing(bulk.IF_ABSENT, "engine-1", blank, 12),
+            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", blank, 12),
             data[:12] + items[0].frame_crc32c,
             flags=bulk.TRAILER,
             handle=1,
@@ -253,7 +253,7 @@ def _writes() -> list[dict[str, Any]]:
             "commit",
             bulk.Opcode.COMMIT,
             bulk.pack_put(staged, "engine-1"),
-            bulk.Storing(bulk.IF_ABSENT, "engine-1", staged, 12),
+            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", staged, 12),
             handle=1,
             count=1,
         ),

@@ -21,7 +21,7 @@ _PREEMPTED_S: Final = 100e-6
 """A longer gap between two checks means that the thread was preempted."""
 
 
-class Polling:
+class PollBudget:
     """Allows polls of up to `span_s` seconds (0 disables them) while a time budget lasts.
 
     An unsuccessful poll spends budget and a successful one earns it, so a client of a nearby node
@@ -48,7 +48,7 @@ class Polling:
         self._began_s = self._checked_s = now_s
         return span_s > 0
 
-    def goes_on(self, now_s: float) -> bool:
+    def should_continue(self, now_s: float) -> bool:
         """Return whether to keep polling after a check found no data."""
         if now_s - self._checked_s > _PREEMPTED_S:
             self._budget_s, self._refilled_s = 0.0, now_s
@@ -60,7 +60,7 @@ class Polling:
         self._refilled_s = now_s
         return False
 
-    def came(self) -> None:
+    def record_arrival(self) -> None:
         """Record that data arrived during a poll."""
         self._budget_s = min(
             self._budget_s + _CREDIT_SPANS * self._span_s, _BUDGET_SPANS_MAX * self._span_s

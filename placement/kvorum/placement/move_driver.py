@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from kvorum.placement.moves import (
     ACTIVE_MAX,
     COPYING,
-    HURRIED,
+    FREEZE_ACTIONS,
     Action,
     Batch,
     Fence,
@@ -23,9 +23,9 @@ from kvorum.placement.moves import (
     next_action,
 )
 
-HURRY_MS: Final = 150
+FREEZE_MS: Final = 150
 """Time from FREEZE to the switch, after which writes resume and the attempt fails."""
-HURRY_MS_MAX: Final = 2_400
+FREEZE_MS_MAX: Final = 2_400
 """The limit grows fourfold per failed attempt up to this, so that a busy cluster can finish."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 5_000
@@ -130,7 +130,7 @@ class _Task:
             self.last, self.is_done = todo, is_done
         if todo in _URGENT:
             pause_ms = min(pause_ms, RETRY_MS_MIN)
-        if todo in HURRIED and not is_done:
+        if todo in FREEZE_ACTIONS and not is_done:
             pause_ms = 0  # resume writes at once; back off after that
             self.failed_freezes += 1
         elif todo is Action.RESUME and is_done and self.failed_freezes:
@@ -139,7 +139,7 @@ class _Task:
 
 
 @dataclass(slots=True)
-class Driver:
+class MoveDriver:
     """Drives the batches of a plan, a few at a time.
 
     Args:
@@ -152,7 +152,7 @@ class Driver:
     _tasks: dict[int, _Task] = field(default_factory=dict)
     _serial: int = 0
 
-    def see(self, entries: Iterable[Entry]) -> None:
+    def sync(self, entries: Iterable[Entry]) -> None:
         """Update from all of the control group's batches; stale steps are ignored."""
         known = list(entries)
         for number in self._tasks.keys() - {entry.number for entry in known}:
@@ -215,9 +215,9 @@ class Driver:
         deadline_ms = None
         if todo is Action.FREEZE:
             task.frozen_ms = now_ms
-        if todo in HURRIED:
+        if todo in FREEZE_ACTIONS:
             deadline_ms = task.frozen_ms + min(
-                HURRY_MS * 4 ** min(task.failed_freezes, 4), HURRY_MS_MAX
+                FREEZE_MS * 4 ** min(task.failed_freezes, 4), FREEZE_MS_MAX
             )
         return Order(
             number,

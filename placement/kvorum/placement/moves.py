@@ -113,7 +113,7 @@ ACTIONS: Final[Mapping[MoveStep, tuple[Action, ...]]] = {
 }
 """The actions of each step, in order."""
 
-HURRIED: Final = frozenset({Action.FREEZE, Action.COMPLETE})
+FREEZE_ACTIONS: Final = frozenset({Action.FREEZE, Action.COMPLETE})
 """Actions that run while writes are frozen. A failure restarts the step, which unfreezes them."""
 
 
@@ -168,7 +168,7 @@ def next_action(
     actions = ACTIONS[step]
     position = 0 if last is None else actions.index(last) + 1
     if not is_done and last is not None:
-        position = 0 if last in HURRIED else position - 1
+        position = 0 if last in FREEZE_ACTIONS else position - 1
     if position < len(actions):
         return actions[position]
     return _AFTER.get(step)

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 @contextmanager
-def verdict(call: grpc.aio.Call) -> Iterator[None]:
+def prefer_server_status(call: grpc.aio.Call) -> Iterator[None]:
     """Make a failed call raise an `AioRpcError` with the server's original status."""
     statuses: list[grpc.aio.AioRpcError] = []
 

@@ -299,7 +299,7 @@ async def open_pipe(
     *,
     incarnation: int = 7,
     receiver: int = 0,
-    goes_on: bool = False,
+    should_continue: bool = False,
 ) -> object:
     """Open a pipe as a member, say nothing, and return the first answer or the error.
 
@@ -309,7 +309,7 @@ async def open_pipe(
     call = frames.replicate_frames(peer.channel)(metadata=peer.metadata, timeout=CALL_S)
     try:
         await call.write(Frame(opening(file, incarnation, receiver)))
-        if goes_on:
+        if should_continue:
             await call.write(Frame(replication_pb2.ReplicateRequest()))
         return await call.read()
     except grpc.aio.AioRpcError as error:
@@ -397,7 +397,7 @@ async def test_a_pipe_is_fenced_by_incarnations() -> None:
         Caller(node.address, token=file.peer_token) as peer,
     ):
         await peer.call(peer.replication.Hello, hello(file))
-        answer = await open_pipe(peer, file, receiver=1_000, goes_on=True)
+        answer = await open_pipe(peer, file, receiver=1_000, should_continue=True)
         assert isinstance(answer, replication_pb2.ReplicateResponse)
         for wrong in (
             await open_pipe(peer, file, receiver=999),

@@ -9,10 +9,10 @@ import pytest
 from kvorum.core import limits
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.move_driver import (
-    HURRY_MS,
+    FREEZE_MS,
     RETRY_MS_MAX,
     RETRY_MS_MIN,
-    Driver,
+    MoveDriver,
     Order,
     Progress,
     progress,
@@ -29,9 +29,9 @@ class Entry(NamedTuple):
     changed_ms: int = 0
 
 
-def driver(*entries: Entry) -> Driver:
-    made = Driver(7, FAST)
-    made.see(entries)
+def driver(*entries: Entry) -> MoveDriver:
+    made = MoveDriver(7, FAST)
+    made.sync(entries)
     return made
 
 
@@ -40,7 +40,7 @@ def only(orders: list[Order]) -> Order:
     return order
 
 
-def reach(made: Driver, todo: Action | MoveStep, now_ms: int = 0) -> Order:
+def reach(made: MoveDriver, todo: Action | MoveStep, now_ms: int = 0) -> Order:
     """Do all that is ordered until something is, and return that."""
     while (order := only(made.orders(now_ms))).todo is not todo:
         made.report(order, now_ms, is_done=True)
@@ -99,13 +99,13 @@ def test_what_fails_is_tried_again_more_and_more_rarely() -> None:
 def test_writes_go_on_if_the_switch_is_not_reached_in_time(todo: Action) -> None:
     made = driver(Entry(1, Batch(0, 1, (1,)), MoveStep.VERIFY))
     order = reach(made, todo)
-    assert order.deadline_ms == HURRY_MS
-    made.report(order, HURRY_MS + 1, is_done=True)
-    again = only(made.orders(HURRY_MS + 1))
+    assert order.deadline_ms == FREEZE_MS
+    made.report(order, FREEZE_MS + 1, is_done=True)
+    again = only(made.orders(FREEZE_MS + 1))
     assert again.todo is Action.RESUME
     assert again.fence > order.fence
-    made.report(again, HURRY_MS + 1, is_done=True)
-    assert made.orders(HURRY_MS + 1) == []  # writes have a rest from it
+    made.report(again, FREEZE_MS + 1, is_done=True)
+    assert made.orders(FREEZE_MS + 1) == []  # writes have a rest from it
 
 
 def test_a_switch_whose_outcome_is_not_known_is_asked_for_until_it_is() -> None:
@@ -124,12 +124,12 @@ def test_a_cancelled_batch_has_its_orders_called_back() -> None:
     made = driver(planned)
     order = reach(made, Action.COMPARE)
     assert made.is_wanted(order)
-    made.see([planned._replace(step=MoveStep.CANCEL)])
+    made.sync([planned._replace(step=MoveStep.CANCEL)])
     assert not made.is_wanted(order)
     made.report(order, 0, is_done=True)
     withdrawal = only(made.orders(0))
     assert (withdrawal.todo, withdrawal.fence > order.fence) == (Action.WITHDRAW, True)
-    made.see([planned])
+    made.sync([planned])
     assert made.is_wanted(withdrawal)
 
 

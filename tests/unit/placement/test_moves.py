@@ -15,7 +15,7 @@ from kvorum.placement.moves import (
     ACTIVE_MAX,
     BATCH_SLOTS_MAX,
     COPYING,
-    HURRIED,
+    FREEZE_ACTIONS,
     NEXT,
     SWITCHED,
     batches,
@@ -62,7 +62,7 @@ def test_what_failed_is_done_again_and_writes_never_wait_for_it(
     step: MoveStep, action: Action
 ) -> None:
     again = next_action(step, action, is_done=False)
-    assert again is (Action.RESUME if action in HURRIED else action)
+    assert again is (Action.RESUME if action in FREEZE_ACTIONS else action)
 
 
 def test_whoever_takes_over_lets_writes_go_on_before_anything_slow() -> None:

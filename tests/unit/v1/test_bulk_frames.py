@@ -136,7 +136,7 @@ def test_a_lookup_comes_back(keys: list[bytes], lease_ms: int) -> None:
     )
 )  # fmt: skip
 def test_what_was_found_comes_back(states: list[bulk.BlockState]) -> None:
-    found = bulk.Found(len(states), 5, 7, states)
+    found = bulk.LookupResult(len(states), 5, 7, states)
     flags = bulk.DESCRIBE if states else 0
     header, body = framed(bulk.pack_found(found), len(states), flags)
     assert bulk.parse_found(header, body) == found
@@ -200,7 +200,7 @@ def test_the_small_frames_come_back() -> None:
     auth = bulk.Auth(b"t" * 32, b"d" * 32)
     assert bulk.parse_auth(bulk.pack_auth(*auth)) == auth
     assert bulk.parse_auth(bulk.pack_auth(b"t" * 32)).map_digest == b""
-    welcome = bulk.Welcome(1, 2, 3, 4, 2**40, 6, 7, "node-1", "zone-a")
+    welcome = bulk.AuthResult(1, 2, 3, 4, 2**40, 6, 7, "node-1", "zone-a")
     assert bulk.parse_welcome(bulk.pack_welcome(welcome)) == welcome
     assert bulk.parse_open(bulk.pack_open(b"f" * 64, "name")) == (b"f" * 64, "name")
     assert bulk.parse_stage(bulk.pack_stage(2**40)) == 2**40
@@ -283,7 +283,7 @@ PARSERS: dict[str, Callable[[bulk.Header, memoryview], Any]] = {
 }
 BODIES = [
     bulk.pack_auth(b"t" * 32),
-    bulk.pack_welcome(bulk.Welcome(1, 2, 3, 4, 5, 6, 7, "n", "z")),
+    bulk.pack_welcome(bulk.AuthResult(1, 2, 3, 4, 5, 6, 7, "n", "z")),
     bulk.pack_open(b"f" * 64, "name"),
     bulk.pack_lookup([b"k" * 64] * 2),
     bulk.pack_read([bulk.GetItem(b"k" * 64)] * 2),

@@ -129,7 +129,7 @@ def test_a_lookup_is_what_the_parsers_say(count: int) -> None:
     data = bulk.pack_frame(
         bulk.Opcode.LOOKUP, 9, body, flags=4, epoch=5, incarnation=6, handle=7, count=count
     )
-    assert fast_requests.usual_lookup(memoryview(data)) == asked(data) is not None
+    assert fast_requests.parse_lookup_fast(memoryview(data)) == asked(data) is not None
 
 
 def test_a_lookup_with_a_wrong_bit_is_left_to_the_parsers() -> None:
@@ -138,18 +138,18 @@ def test_a_lookup_with_a_wrong_bit_is_left_to_the_parsers() -> None:
     for bit in range(8 * len(data)):
         wrong = bytearray(data)
         wrong[bit >> 3] ^= 1 << (bit & 7)
-        assert fast_requests.usual_lookup(memoryview(bytes(wrong))) is None
+        assert fast_requests.parse_lookup_fast(memoryview(bytes(wrong))) is None
     for other in (data[:-1], data + b"x", data[:64], b"", data + data):
-        assert fast_requests.usual_lookup(memoryview(other)) is None
+        assert fast_requests.parse_lookup_fast(memoryview(other)) is None
 
 
 def test_a_lookup_of_another_kind_is_left_to_the_parsers() -> None:
     body = bulk.pack_lookup([KEY], 7)
     for fields in ({"flags": 1}, {"payload_bytes": 1}, {"count": 2}):
         data = bulk.pack_frame(bulk.Opcode.LOOKUP, 9, body, **({"count": 1} | fields))
-        assert fast_requests.usual_lookup(memoryview(data)) is None
+        assert fast_requests.parse_lookup_fast(memoryview(data)) is None
     data = bulk.pack_frame(bulk.Opcode.LOOKUP, 9, bulk.pack_lookup([KEY], 1 << 31), count=1)
-    assert fast_requests.usual_lookup(memoryview(data)) is None
+    assert fast_requests.parse_lookup_fast(memoryview(data)) is None
 
 
 def test_what_is_remembered_of_writers_is_bounded_in_bytes() -> None:
@@ -171,12 +171,12 @@ def test_a_get_of_one_is_what_the_parsers_say() -> None:
     good = bulk.GetItem(KEY, 1, 2, 3)
     data = frame(good)
     reading = bulk.parse_read(bulk.parse_header(data), data[bulk.HEADER_BYTES :])
-    assert fast_requests.usual_get(memoryview(data)) == (9, 5, 6, 7, reading)
+    assert fast_requests.parse_get_fast(memoryview(data)) == (9, 5, 6, 7, reading)
     for bit in range(8 * len(data)):
         wrong = bytearray(data)
         wrong[bit >> 3] ^= 1 << (bit & 7)
-        assert fast_requests.usual_get(memoryview(bytes(wrong))) is None
+        assert fast_requests.parse_get_fast(memoryview(bytes(wrong))) is None
     others = [frame(good, flags=1), frame(good, count=2), frame(good, payload_bytes=1)]
     others += [frame(good._replace(slot=limits.SLOTS)), frame(good._replace(frame_end=1))]
     others += [data[:-1], data + b"x", b""]
-    assert not any(fast_requests.usual_get(memoryview(other)) for other in others)
+    assert not any(fast_requests.parse_get_fast(memoryview(other)) for other in others)

@@ -2,7 +2,7 @@
 
 Method: the server, in threads of its own, refuses after the first message. The second is more than
 it has room for, and the caller's event loop is held up until the refusal is there: it learns of
-both at once, in any order. Without `verdict`, a third to a half of the refusals are lost.
+both at once, in any order. Without `prefer_server_status`, up to half of the refusals are lost.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from google.rpc import status_pb2
 
 from kvorum.core.errors import OverloadedError
 from kvorum.v1.status import DETAILS_KEY, from_rpc_error, to_detail
-from kvorum.v1.stream_status import verdict
+from kvorum.v1.stream_status import prefer_server_status
 
 CALLS = 20
 SIZE = 3_000_000
@@ -65,7 +65,7 @@ async def test_a_refusal_in_mid_write_keeps_its_type(address: str) -> None:
 
 async def send(call: grpc.aio.StreamUnaryCall[bytes, bytes]) -> None:
     """Send until the call is over."""
-    with verdict(call):
+    with prefer_server_status(call):
         await call.write(b"first")
         writing = asyncio.ensure_future(call.write(bytes(SIZE)))
         await asyncio.sleep(0)

@@ -34,7 +34,7 @@ from kvorum.core.keys import named_slot
 from kvorum.placement import Member
 from kvorum.v1 import named_pb2, named_pb2_grpc
 from kvorum.v1.status import from_rpc_error
-from kvorum.v1.stream_status import verdict
+from kvorum.v1.stream_status import prefer_server_status
 
 NAME_BYTES_MAX: Final = 512
 VALUE_BYTES_MAX: Final = 64 << 20
@@ -154,7 +154,7 @@ class NamedValueOps:
             stream = self._stub(member).PutNamed(
                 pieces(), timeout=timeout_s, metadata=self._rpc.metadata
             )
-            with verdict(stream):
+            with prefer_server_status(stream):
                 response = await stream
             return NamedWrite(response.applied, response.version)
 

@@ -33,7 +33,7 @@ from kvorum.v1 import bulk, cache_pb2
 from kvorum.v1.bulk import PutResult
 from kvorum.v1.frames import Frame
 from kvorum.v1.status import from_detail, from_rpc_error
-from kvorum.v1.stream_status import verdict
+from kvorum.v1.stream_status import prefer_server_status
 
 _RESPONSE_STALLS: Final = 2
 
@@ -275,7 +275,7 @@ async def _send(
         timeout=max(state.deadline - time.monotonic(), CALL_S_MIN), metadata=rpc.metadata
     )
     try:
-        with verdict(call):
+        with prefer_server_status(call):
             try:
                 await _write_all(call, frames, state.stall_s)
             finally:  # once the last message is sent, the node may commit even if the call fails

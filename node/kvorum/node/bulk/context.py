@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
-from kvorum.core.busy_poll import Polling
+from kvorum.core.busy_poll import PollBudget
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
 from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
@@ -38,21 +38,21 @@ class BusyPoller:
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object], poll_s: float) -> None:
         self._call_soon = call_soon
-        self._polling = Polling(poll_s)
+        self._polling = PollBudget(poll_s)
         self._active = False
 
     def on_request(self) -> None:
         """Record a handled request and start or extend polling."""
         polling = self._polling
         if self._active:
-            polling.came()
+            polling.record_arrival()
         begins = polling.begin(_now())
         if begins and not self._active:
             self._active = True
             self._call_soon(self._poll)
 
     def _poll(self) -> None:
-        if self._polling.goes_on(_now()):
+        if self._polling.should_continue(_now()):
             self._call_soon(self._poll)
         else:
             self._active = False

@@ -89,7 +89,7 @@ class FastPath:
 
     def _read(self, frame: memoryview) -> OutgoingFrame | None:
         """Return the response to a single-part GET, or None to fall back."""
-        requested = fast_requests.usual_get(frame)
+        requested = fast_requests.parse_get_fast(frame)
         if requested is None:
             return None
         request_id, epoch, incarnation, handle, reading = requested
@@ -98,7 +98,7 @@ class FastPath:
 
     def _lookup(self, frame: memoryview) -> bytes | None:
         """Return the response to a LOOKUP, or None to fall back."""
-        requested = fast_requests.usual_lookup(frame)
+        requested = fast_requests.parse_lookup_fast(frame)
         if requested is None:
             return None
         flags, request_id, epoch, incarnation, handle, keys, lease_ms = requested

@@ -59,7 +59,7 @@ _NEW_BATCH: Final = partial(tuple.__new__, GrantedParts)
 class BatchRead:
     """Obtains read grants for the items of one GET, VIEW or REPORT."""
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, request: bulk.Reading) -> None:
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs) -> None:
         self.items = request.items
         self._context = context
         self._ns = ns
@@ -177,7 +177,9 @@ def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
     return bulk.Part(0, span.codec, span.group, offset, sum(sizes), sizes, checksums)
 
 
-def get(context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int) -> Job:
+def get(
+    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
+) -> Job:
     """Serve GET in frames of up to 64 items and about 8 MiB, each with its own grant."""
     read = BatchRead(context, ns, request)
     start, total = 0, len(read.items)
@@ -200,7 +202,7 @@ def get(context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, requ
 
 
 def begin_one(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading
+    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs
 ) -> GrantedParts | None:
     """Fast path of `BatchRead.begin` for one whole part; raises as it does.
 
@@ -235,7 +237,7 @@ def begin_one(
 
 
 def get_one(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int
+    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
 ) -> OutgoingFrame | None:
     """Return the response to a single-part GET, or None if `begin_one` does not apply."""
     batch = begin_one(context, ns, request)
@@ -250,7 +252,7 @@ def get_one(
 
 
 def report(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.Reading, request_id: int
+    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
 ) -> Job:
     """Serve REPORT: verify each whole part and drop those that are corrupt."""
     whole = [item._replace(frame_begin=0, frame_end=0) for item in request.items]

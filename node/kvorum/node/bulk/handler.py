@@ -142,7 +142,7 @@ class RequestHandler:
             context.tenants.enter(session.tenant)
         self.session = session
         board = context.board if self.views is not None else None
-        welcome = bulk.Welcome(
+        welcome = bulk.AuthResult(
             session_ms=max(session.expires_ms - context.driver.clock.now_ms(), 0),
             requests_max=settings.requests_max,
             handles_max=settings.handles_max,
@@ -224,7 +224,7 @@ class RequestHandler:
         if until_ms:
             left_ms = max(until_ms - driver.clock.now_ms(), 0)
         states = _states(found, shards, owned) if describe else []
-        packed_body = bulk.pack_found(bulk.Found(found.present, left_ms, until_ms, states))
+        packed_body = bulk.pack_found(bulk.LookupResult(found.present, left_ms, until_ms, states))
         locations = pack_locations(self._context.board, found.spans) if found.spans else b""
         if locations:
             packed_body, describe = packed_body + locations, describe | bulk.LOCATE
@@ -355,12 +355,12 @@ def _states(
     ]
 
 
-def _parse_put(header: bulk.Header, body: memoryview) -> bulk.Storing:
+def _parse_put(header: bulk.Header, body: memoryview) -> bulk.PutArgs:
     one = fast_requests.put_one(body) if header.count == 1 else None
     return bulk.parse_put(header, body) if one is None else one
 
 
-def _trailer_bytes(put: bulk.Storing) -> int:
+def _trailer_bytes(put: bulk.PutArgs) -> int:
     """Return the size of the checksum trailer of a PUT.
 
     Raises:

@@ -59,7 +59,7 @@ class BatchWrite:
         views: the arena buffer of each accepted item in the open window, by item index.
     """
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.Storing) -> None:
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.PutArgs) -> None:
         self.items = put.items
         self.views: dict[int, memoryview] = {}
         self._context = context
@@ -320,7 +320,7 @@ class SinglePutReceiver:
         self,
         context: ServerContext,
         ns: NamespaceHandle,
-        put: bulk.Storing,
+        put: bulk.PutArgs,
         *,
         has_trailer: bool = False,
     ) -> None:

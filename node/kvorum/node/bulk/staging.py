@@ -117,7 +117,7 @@ def commit_one(
     context: ServerContext,
     staging: StagingBuffer,
     ns: NamespaceHandle,
-    put: bulk.Storing,
+    put: bulk.PutArgs,
     request_id: int,
 ) -> bytes | None:
     """Serve a single-item COMMIT inline; None if it is too large or needs `EvictAhead`."""

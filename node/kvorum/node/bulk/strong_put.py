@@ -55,7 +55,7 @@ class StrongPutForwarder:
         self,
         staging: StagingBuffer,
         ns: NamespaceHandle,
-        put: bulk.Storing,
+        put: bulk.PutArgs,
         left_s: float,
         bytes_max: int,
     ) -> _Results:
@@ -126,7 +126,7 @@ def forward_commit(
     forwarder: StrongPutForwarder,
     staging: StagingBuffer,
     ns: NamespaceHandle,
-    put: bulk.Storing,
+    put: bulk.PutArgs,
     header: bulk.Header,
 ) -> Job:
     """Serve a strong-tier COMMIT by forwarding it."""

@@ -105,7 +105,7 @@ def view_one(
     context: ServerContext,
     views: ViewLeases,
     ns: NamespaceHandle,
-    request: bulk.Reading,
+    request: bulk.ReadArgs,
     request_id: int,
 ) -> bytes | None:
     """Return the response to a single-part VIEW, or None if `begin_one` does not apply."""
@@ -123,7 +123,7 @@ def view(
     context: ServerContext,
     views: ViewLeases,
     ns: NamespaceHandle,
-    request: bulk.Reading,
+    request: bulk.ReadArgs,
     request_id: int,
 ) -> Job:
     """Serve VIEW in frames of up to 256 locations, each frame with its own lease."""

@@ -35,7 +35,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
-from kvorum.placement.move_driver import Driver, Order, Progress, progress
+from kvorum.placement.move_driver import MoveDriver, Order, Progress, progress
 from kvorum.placement.moves import batches
 
 LEASE_NAME: Final = "moves"
@@ -200,13 +200,13 @@ class MigrationCoordinator:
 
     async def _drive(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
         await control.barrier(_BARRIER_S)
-        driver, wake = Driver(lease.token, rate_limit_of(control.machine)), asyncio.Event()
+        driver, wake = MoveDriver(lease.token, rate_limit_of(control.machine)), asyncio.Event()
         running: dict[asyncio.Task[bool], Order] = {}
         unsubscribe = control.subscribe(lambda _: wake.set())
         try:
             while any(control.machine.moves.active()) and not self._lifecycle.draining:
                 wake.clear()
-                driver.see(control.machine.moves.table.records())
+                driver.sync(control.machine.moves.table.records())
                 driver.bytes_per_s = rate_limit_of(control.machine)
                 _collect(driver, running)
                 for order in driver.orders(_now_ms()):
@@ -276,7 +276,7 @@ class MigrationCoordinator:
             _LOG.info("migration delayed: batch=%d todo=%s", order.number, text)
 
 
-def _collect(driver: Driver, running: dict[asyncio.Task[bool], Order]) -> None:
+def _collect(driver: MoveDriver, running: dict[asyncio.Task[bool], Order]) -> None:
     """Report finished tasks to the driver and cancel those whose order was withdrawn."""
     for task, order in list(running.items()):
         if task.done():

@@ -8,7 +8,7 @@ import sys
 from dataclasses import asdict
 
 from kvorum.offload import registry
-from kvorum.offload.conformance.case import Ending
+from kvorum.offload.conformance.case import CaseOutcome
 from kvorum.offload.conformance.suite import run
 
 
@@ -19,7 +19,7 @@ def main() -> int:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
     outcomes = run(registry.factory(arguments.name))
-    passed = all(outcome.ending is Ending.PASSED for outcome in outcomes)
+    passed = all(outcome.ending is CaseOutcome.PASSED for outcome in outcomes)
     if arguments.json:
         value = {"engine": arguments.name, "passed": passed, "cases": list(map(asdict, outcomes))}
         sys.stdout.write(json.dumps(value) + "\n")

@@ -19,7 +19,7 @@ class ConformanceError(AssertionError):
     """An engine violates the `OffloadEngine` contract."""
 
 
-class Ending(enum.StrEnum):
+class CaseOutcome(enum.StrEnum):
     """Whether a case passed."""
 
     PASSED = "passed"
@@ -31,7 +31,7 @@ class Outcome:
     """The result of one case; `detail` describes a failure."""
 
     case: str
-    ending: Ending
+    ending: CaseOutcome
     detail: str = ""
 
 

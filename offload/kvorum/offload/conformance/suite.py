@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.offload.conformance import lifecycle_cases, result_cases
-from kvorum.offload.conformance.case import Case, Ending, Factory, Outcome
+from kvorum.offload.conformance.case import Case, CaseOutcome, Factory, Outcome
 
 CASES: Final = tuple(
     Case(check.__name__, check)
@@ -38,5 +38,5 @@ def _run(case: Case, factory: Factory) -> Outcome:
     try:
         case.run(factory)
     except Exception as error:  # noqa: BLE001  # any error fails the case
-        return Outcome(case.name, Ending.FAILED, f"{type(error).__name__}: {error}")
-    return Outcome(case.name, Ending.PASSED)
+        return Outcome(case.name, CaseOutcome.FAILED, f"{type(error).__name__}: {error}")
+    return Outcome(case.name, CaseOutcome.PASSED)

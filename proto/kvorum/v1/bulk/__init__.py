@@ -10,7 +10,12 @@ little-endian. See docs/reference/wire.md and `tests/vectors/wire.json`.
 """
 
 from kvorum.v1.bulk.errors import pack_error, parse_error
-from kvorum.v1.bulk.fast_responses import answer_bytes, usual_found, usual_parts, usual_results
+from kvorum.v1.bulk.fast_responses import (
+    answer_bytes,
+    parse_lookup_result_fast,
+    parse_parts_fast,
+    parse_results_fast,
+)
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     FATAL,
@@ -36,12 +41,12 @@ from kvorum.v1.bulk.header import (
 )
 from kvorum.v1.bulk.reads import (
     BlockState,
-    Found,
     GetItem,
+    LookupResult,
     Part,
     Parts,
-    Reading,
-    Same,
+    ReadArgs,
+    UniformParts,
     pack_found,
     pack_lookup,
     pack_parts,
@@ -51,15 +56,15 @@ from kvorum.v1.bulk.reads import (
     parse_lookup,
     parse_parts,
     parse_read,
-    parse_same,
+    parse_uniform_parts,
     parse_verdicts,
 )
 from kvorum.v1.bulk.session import (
     ARENA_HEAD_BYTES,
     Auth,
-    Opening,
+    AuthResult,
+    OpenArgs,
     ViewLease,
-    Welcome,
     pack_auth,
     pack_open,
     pack_release,
@@ -73,7 +78,7 @@ from kvorum.v1.bulk.session import (
 )
 from kvorum.v1.bulk.shm_locations import (
     PLACES_BYTES_MAX,
-    Places,
+    Locations,
     pack_places,
     parse_places,
     places_bytes,
@@ -83,14 +88,27 @@ from kvorum.v1.bulk.writes import (
     IF_GROUP,
     OVERWRITE,
     REFUSED,
+    PutArgs,
     PutItem,
     PutResult,
-    Storing,
     pack_put,
     pack_results,
     parse_put,
     parse_results,
 )
+
+# Names of release 0.1.0.
+Found = LookupResult
+Opening = OpenArgs
+Places = Locations
+Reading = ReadArgs
+Same = UniformParts
+Storing = PutArgs
+Welcome = AuthResult
+parse_same = parse_uniform_parts
+usual_found = parse_lookup_result_fast
+usual_parts = parse_parts_fast
+usual_results = parse_results_fast
 
 __all__ = [
     "ARENA_HEAD_BYTES",
@@ -113,21 +131,28 @@ __all__ = [
     "TRAILER",
     "VERSION",
     "Auth",
+    "AuthResult",
     "BlockState",
     "Flag",
     "Found",
     "GetItem",
     "Header",
+    "Locations",
+    "LookupResult",
     "Opcode",
+    "OpenArgs",
     "Opening",
     "Part",
     "Parts",
     "Places",
+    "PutArgs",
     "PutItem",
     "PutResult",
+    "ReadArgs",
     "Reading",
     "Same",
     "Storing",
+    "UniformParts",
     "ViewLease",
     "Welcome",
     "answer_bytes",
@@ -154,15 +179,19 @@ __all__ = [
     "parse_found",
     "parse_header",
     "parse_lookup",
+    "parse_lookup_result_fast",
     "parse_open",
     "parse_parts",
+    "parse_parts_fast",
     "parse_places",
     "parse_put",
     "parse_read",
     "parse_release",
     "parse_results",
+    "parse_results_fast",
     "parse_same",
     "parse_stage",
+    "parse_uniform_parts",
     "parse_verdicts",
     "parse_welcome",
     "places_bytes",

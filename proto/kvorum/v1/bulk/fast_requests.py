@@ -22,21 +22,21 @@ from kvorum.v1.bulk.header import (
     Octets,
     Opcode,
 )
-from kvorum.v1.bulk.reads import LEASE_MS_MAX, GetItem, Part, Reading
+from kvorum.v1.bulk.reads import LEASE_MS_MAX, GetItem, Part, ReadArgs
 from kvorum.v1.bulk.writes import (
     IF_ABSENT,
     IF_GROUP,
     INDEX_MAX,
+    PutArgs,
     PutItem,
     PutResult,
-    Storing,
     pack_results,
 )
 
-Asked: TypeAlias = "tuple[int, int, int, int, int, tuple[bytes, ...], int]"
+ParsedLookup: TypeAlias = "tuple[int, int, int, int, int, tuple[bytes, ...], int]"
 """Flags, request id, epoch, incarnation, handle, keys, and the lease in milliseconds."""
 
-Got: TypeAlias = "tuple[int, int, int, int, Reading]"
+ParsedGet: TypeAlias = "tuple[int, int, int, int, ReadArgs]"
 """Request id, epoch, incarnation, handle, and the items to read."""
 
 _HEADER: Final = "<4sBBHQQQIIIIQII"
@@ -60,7 +60,7 @@ _WRITER_BYTES_MAX: Final = 4 * limits.NAME_CHARS_MAX
 _NEW: Final = tuple.__new__  # `_make` without its length check
 
 
-def usual_lookup(frame: memoryview) -> Asked | None:
+def parse_lookup_fast(frame: memoryview) -> ParsedLookup | None:
     """Parse a `frame` that is exactly one LOOKUP; see `parse_header` and `parse_lookup`."""
     size = len(frame)
     if size < _LOOKUP.size:
@@ -90,7 +90,7 @@ def usual_lookup(frame: memoryview) -> Asked | None:
     return flags, number, epoch, incarnation, handle, keys, lease_ms
 
 
-def usual_get(frame: memoryview) -> Got | None:
+def parse_get_fast(frame: memoryview) -> ParsedGet | None:
     """Parse a `frame` that is exactly one single-item GET; see `read_one`."""
     if len(frame) != _GET.size:
         return None
@@ -116,10 +116,10 @@ def usual_get(frame: memoryview) -> Got | None:
     ):
         return None
     item = _NEW(GetItem, (key, part, group, slot, 0, 0))
-    return number, epoch, incarnation, handle, _NEW(Reading, (lease, view_ms, [item]))
+    return number, epoch, incarnation, handle, _NEW(ReadArgs, (lease, view_ms, [item]))
 
 
-def read_one(body: Octets) -> Reading | None:
+def read_one(body: Octets) -> ReadArgs | None:
     """Return a GET, VIEW or REPORT of one item; see `parse_read`."""
     if len(body) != _READ.size:
         return None
@@ -127,10 +127,10 @@ def read_one(body: Octets) -> Reading | None:
     if view_ms > LEASE_MS_MAX or part >= limits.PARTS_MAX or slot >= limits.SLOTS or begin or end:
         return None
     item = _NEW(GetItem, (key, part, group, slot, 0, 0))
-    return _NEW(Reading, (incarnation, view_ms, [item]))
+    return _NEW(ReadArgs, (incarnation, view_ms, [item]))
 
 
-def put_one(body: Octets) -> Storing | None:
+def put_one(body: Octets) -> PutArgs | None:
     """Return a PUT or COMMIT of one item whose frames are of one size; see `parse_put`."""
     start = _PUT.size
     if len(body) <= start:
@@ -161,7 +161,7 @@ def put_one(body: Octets) -> Storing | None:
         PutItem,
         (key, parent, index, slot, part, parts, sizes, checksums, if_group, codec, at, size),
     )
-    return _NEW(Storing, (condition, writer, [item], size))
+    return _NEW(PutArgs, (condition, writer, [item], size))
 
 
 def pack_present(

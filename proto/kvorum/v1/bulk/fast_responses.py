@@ -28,7 +28,7 @@ from kvorum.v1.bulk.header import (
     VERSION,
     Opcode,
 )
-from kvorum.v1.bulk.reads import BlockState, Found, Same
+from kvorum.v1.bulk.reads import BlockState, LookupResult, UniformParts
 from kvorum.v1.bulk.writes import REFUSED, PutResult
 
 _HEADER: Final = "<4sBBHQQQIIIIQII"
@@ -56,9 +56,9 @@ def answer_bytes(count: int, frames: int) -> int:
     return _PARTS_AT + count * (_PART.size + CRC_BYTES * frames)
 
 
-def usual_found(
+def parse_lookup_result_fast(
     data: memoryview, size: int, request_id: int, incarnation: int, count: int
-) -> Found | None:
+) -> LookupResult | None:
     """Parse the response to a LOOKUP with DESCRIBE."""
     end = _FOUND.size + count * _STATE.size
     if size < end:
@@ -87,12 +87,12 @@ def usual_found(
     else:
         states = [_NEW(BlockState, state) for state in _STATE.iter_unpack(data[_FOUND.size : end])]
     places = bytes(data[end:size]) if size > end else b""
-    return _NEW(Found, (present, lease_ms, expires, states, places))
+    return _NEW(LookupResult, (present, lease_ms, expires, states, places))
 
 
-def usual_parts(
+def parse_parts_fast(
     data: memoryview, size: int, opcode: int, request_id: int, incarnation: int, count: int
-) -> Same | None:
+) -> UniformParts | None:
     """Parse a single-frame GET or VIEW response in which all items have the same layout."""
     start = _PARTS_AT + count * _PART.size
     if size <= start or count > limits.BATCH_ITEMS_MAX:
@@ -133,7 +133,7 @@ def usual_parts(
         return None
     checksums = bytes(data[start:size])
     return _NEW(
-        Same,
+        UniformParts,
         (
             first, slot, generation, lease_ms, expires, codec, frames, frame_bytes, groups,
             offsets, checksums,
@@ -141,7 +141,7 @@ def usual_parts(
     )  # fmt: skip
 
 
-def usual_results(
+def parse_results_fast(
     data: memoryview, size: int, opcode: int, request_id: int, incarnation: int, count: int
 ) -> list[PutResult] | None:
     """Parse a PUT or COMMIT response without refused items."""

@@ -43,7 +43,7 @@ class BlockState(NamedTuple):
     group: int
 
 
-class Found(NamedTuple):
+class LookupResult(NamedTuple):
     """A LOOKUP response.
 
     Attributes:
@@ -75,7 +75,7 @@ class GetItem(NamedTuple):
     frame_end: int = 0
 
 
-class Reading(NamedTuple):
+class ReadArgs(NamedTuple):
     """A GET, VIEW or REPORT request.
 
     Attributes:
@@ -131,7 +131,7 @@ class Parts(NamedTuple):
     parts: list[Part]
 
 
-class Same(NamedTuple):
+class UniformParts(NamedTuple):
     """A `Parts` frame in columns, for items that are all present and have the same layout.
 
     Attributes:
@@ -191,7 +191,7 @@ def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
     return tuple([data[at : at + size] for at in range(_LOOKUP.size, len(data), size)]), lease_ms
 
 
-def pack_found(found: Found) -> bytes:
+def pack_found(found: LookupResult) -> bytes:
     """Pack a LOOKUP response; with states, the frame needs DESCRIBE and `count`."""
     head = _FOUND.pack(found.present, found.lease_ms, found.lease_expires_unix_ms)
     if not found.states:
@@ -199,7 +199,7 @@ def pack_found(found: Found) -> bytes:
     return b"".join([head, *[_STATE.pack(*state) for state in found.states]])
 
 
-def parse_found(header: Header, body: Octets) -> Found:
+def parse_found(header: Header, body: Octets) -> LookupResult:
     """Parse a LOOKUP response.
 
     Raises:
@@ -213,7 +213,7 @@ def parse_found(header: Header, body: Octets) -> Found:
     states = [_NEW(BlockState, state) for state in _STATE.iter_unpack(body[_FOUND.size : end])]
     if present > (count or limits.LOOKUP_BLOCKS_MAX):
         check_range(present, 0, count or limits.LOOKUP_BLOCKS_MAX, "present_blocks")
-    return _NEW(Found, (present, lease_ms, expires, states, places))
+    return _NEW(LookupResult, (present, lease_ms, expires, states, places))
 
 
 def pack_read(
@@ -229,7 +229,7 @@ def pack_read(
     return b"".join([_READ.pack(lease_incarnation, view_ms, 0), *packed])
 
 
-def parse_read(header: Header, body: Octets) -> Reading:
+def parse_read(header: Header, body: Octets) -> ReadArgs:
     """Parse a GET, VIEW or REPORT.
 
     Raises:
@@ -251,7 +251,7 @@ def parse_read(header: Header, body: Octets) -> Reading:
             or 0 < end <= begin
         ):
             _refuse(items)
-    return Reading(lease_incarnation, view_ms, items)
+    return ReadArgs(lease_incarnation, view_ms, items)
 
 
 def pack_parts(answer: Parts) -> bytes:
@@ -305,7 +305,7 @@ def parse_parts(header: Header, body: Octets) -> Parts:
     return Parts(first, slot, generation, lease_ms, expires, parts)
 
 
-def parse_same(header: Header, body: bytes) -> Same | None:
+def parse_uniform_parts(header: Header, body: bytes) -> UniformParts | None:
     """Parse a response frame whose items have the same layout; None for any other frame."""
     count = header.count
     start = _PARTS.size + count * _PART.size
@@ -322,7 +322,7 @@ def parse_same(header: Header, body: bytes) -> Same | None:
     head = _PARTS.unpack_from(body)
     if (header.payload_bytes or not head[2]) and header.payload_bytes != count * total:
         return None
-    return _NEW(Same, (*head, codec, frames, size, *columns[4:], body[start:]))
+    return _NEW(UniformParts, (*head, codec, frames, size, *columns[4:], body[start:]))
 
 
 def pack_verdicts(dropped: Sequence[bool]) -> bytes:

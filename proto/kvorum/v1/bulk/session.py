@@ -34,7 +34,7 @@ class Auth(NamedTuple):
     map_digest: bytes
 
 
-class Welcome(NamedTuple):
+class AuthResult(NamedTuple):
     """The AUTH response: the connection's limits.
 
     Attributes:
@@ -60,7 +60,7 @@ class Welcome(NamedTuple):
     zone: str
 
 
-class Opening(NamedTuple):
+class OpenArgs(NamedTuple):
     """An OPEN request: a namespace's 64-byte fingerprint digest and its name."""
 
     fingerprint_digest: bytes
@@ -90,13 +90,13 @@ def parse_auth(body: Octets) -> Auth:
     return Auth(token, digest if any(digest) else b"")
 
 
-def pack_welcome(welcome: Welcome) -> bytes:
+def pack_welcome(welcome: AuthResult) -> bytes:
     """Pack the AUTH response."""
     node, zone = welcome.node.encode(), welcome.zone.encode()
     return b"".join((_WELCOME.pack(*welcome[:-2], len(node), len(zone)), node, zone))
 
 
-def parse_welcome(body: Octets) -> Welcome:
+def parse_welcome(body: Octets) -> AuthResult:
     """Parse the AUTH response.
 
     Raises:
@@ -108,7 +108,7 @@ def parse_welcome(body: Octets) -> Welcome:
     check_length(body, _WELCOME.size + node_bytes + zone_bytes)
     texts = bytes(body[_WELCOME.size :])
     node, zone = _text(texts[:node_bytes]), _text(texts[node_bytes:])
-    return Welcome._make((*numbers, check_name(node, "node"), check_name(zone, "zone")))
+    return AuthResult._make((*numbers, check_name(node, "node"), check_name(zone, "zone")))
 
 
 def pack_open(fingerprint_digest: bytes, name: str) -> bytes:
@@ -117,7 +117,7 @@ def pack_open(fingerprint_digest: bytes, name: str) -> bytes:
     return b"".join((_OPEN.pack(fingerprint_digest, len(text), 0), text))
 
 
-def parse_open(body: Octets) -> Opening:
+def parse_open(body: Octets) -> OpenArgs:
     """Return the body of OPEN.
 
     Raises:
@@ -134,7 +134,7 @@ def parse_open(body: Octets) -> Opening:
             field="namespace.fingerprint_digest",
             limit=f"{limits.KEY_BYTES} bytes",
         )
-    return Opening(digest, check_name(_text(bytes(body[_OPEN.size :])), "namespace.name"))
+    return OpenArgs(digest, check_name(_text(bytes(body[_OPEN.size :])), "namespace.name"))
 
 
 def pack_stage(size_bytes: int) -> bytes:

@@ -23,7 +23,7 @@ _ONE: Final = struct.Struct(_HEAD.format + _PLACE.format.removeprefix("<"))
 _NEW: Final = tuple.__new__  # `_make` without its length check
 
 
-class Places(NamedTuple):
+class Locations(NamedTuple):
     """Locations of single-part blocks with one layout.
 
     Attributes:
@@ -66,7 +66,7 @@ def places_bytes(count: int, frames: int) -> int:
     return _HEAD.size + count * (_PLACE.size + CRC_BYTES * frames)
 
 
-def parse_places(data: Octets, count: int) -> Places | None:
+def parse_places(data: Octets, count: int) -> Locations | None:
     """Parse the locations of `count` (at least 1) blocks; None if they are malformed."""
     if len(data) < _HEAD.size:
         return None
@@ -80,4 +80,4 @@ def parse_places(data: Octets, count: int) -> Places | None:
         columns = (slot,), (generation,), (offset,)
     else:
         columns = tuple(zip(*_PLACE.iter_unpack(data[_HEAD.size : end]), strict=True))
-    return _NEW(Places, (codec, frames, frame_bytes, *columns, bytes(data[end:])))
+    return _NEW(Locations, (codec, frames, frame_bytes, *columns, bytes(data[end:])))

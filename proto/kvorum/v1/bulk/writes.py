@@ -62,7 +62,7 @@ class PutItem(NamedTuple):
     size: int = 0
 
 
-class Storing(NamedTuple):
+class PutArgs(NamedTuple):
     """A PUT or COMMIT request.
 
     Attributes:
@@ -120,7 +120,7 @@ def pack_put(items: Sequence[PutItem], writer: str, condition: int = IF_ABSENT) 
     return b"".join([head, *records, *sizes, *checksums, name])
 
 
-def parse_put(header: Header, body: Octets) -> Storing:
+def parse_put(header: Header, body: Octets) -> PutArgs:
     """Parse a PUT or COMMIT. The caller compares `size` with the payload.
 
     Raises:
@@ -148,7 +148,7 @@ def parse_put(header: Header, body: Octets) -> Storing:
         ) in zip(records, shapes, strict=True)
     ]
     _check_items(items, condition)
-    return Storing(condition, writer, items, sum([shape[0] for shape in shapes]))
+    return PutArgs(condition, writer, items, sum([shape[0] for shape in shapes]))
 
 
 def pack_results(results: Sequence[PutResult]) -> bytes:

@@ -119,7 +119,7 @@ class Client:
         assert reply.header.flags & bulk.REPLY
         return reply
 
-    def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> bulk.Welcome:
+    def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> bulk.AuthResult:
         """Show the session and open the namespace."""
         reply = self.ask(bulk.Opcode.AUTH, bulk.pack_auth(token, DIGEST))
         self.files = reply.files
@@ -160,7 +160,7 @@ class Client:
         reply = self.ask(bulk.Opcode.VIEW, body, count=len(items))
         return bulk.parse_parts(reply.header, reply.body)
 
-    def lookup(self, *keys: bytes, lease_ms: int = 0) -> bulk.Found:
+    def lookup(self, *keys: bytes, lease_ms: int = 0) -> bulk.LookupResult:
         body = bulk.pack_lookup(keys, lease_ms)
         reply = self.ask(bulk.Opcode.LOOKUP, body, count=len(keys), flags=bulk.DESCRIBE)
         return bulk.parse_found(reply.header, reply.body)

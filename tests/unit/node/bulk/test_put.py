@@ -41,7 +41,7 @@ def made(rig: Rig, one: bulk.PutItem) -> tuple[SinglePutReceiver, BatchPutReceiv
     """Return both ways to store an item in the same place."""
     context = rig.server._context
     assert context is not None
-    space, storing = NamespaceHandle(SPACE, OPAQUE.digest()), bulk.Storing(1, "w", [one], one.size)
+    space, storing = NamespaceHandle(SPACE, OPAQUE.digest()), bulk.PutArgs(1, "w", [one], one.size)
     general = BatchPutReceiver(BatchWrite(context, space, storing), one.size, context.scratch)
     return SinglePutReceiver(context, space, storing), general
 
@@ -119,7 +119,7 @@ async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: 
             sent = bytearray(DATA[:60] + one.frame_crc32c)
             if flaw is not None:
                 sent[flaw] ^= 1
-            storing = bulk.Storing(1, "w", [blank(one)], one.size)
+            storing = bulk.PutArgs(1, "w", [blank(one)], one.size)
             store = SinglePutReceiver(
                 context, NamespaceHandle(SPACE, OPAQUE.digest()), storing, has_trailer=True
             )

@@ -39,7 +39,7 @@ class Board:
         return self._arena[known.offset : known.offset + len(known.data)] == known.data
 
 
-def located(client: Client, *keys: bytes) -> bulk.Found:
+def located(client: Client, *keys: bytes) -> bulk.LookupResult:
     """Look blocks up, and ask where they lie."""
     flags = bulk.DESCRIBE | bulk.LOCATE
     reply = client.ask(bulk.Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=flags)

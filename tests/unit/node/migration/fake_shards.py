@@ -24,7 +24,7 @@ from kvorum.node.groups.housekeeping import ownership_of
 from kvorum.node.migration.strong import StrongMigrator
 from kvorum.node.service.migration import PassageService
 from kvorum.placement import Action, Batch, MoveStep
-from kvorum.placement.move_driver import Driver, Order
+from kvorum.placement.move_driver import MoveDriver, Order
 from kvorum.v1 import strong_pb2
 from tests.unit.consensus.machines.moving import Mover as ControlLog
 from tests.unit.consensus.machines.proposing import NAMESPACE, block, key_of, restored, versioned
@@ -170,7 +170,7 @@ class World:
         """Drive the move to its end through all faults."""
         while not self.entry.is_over:
             driver, now_ms = self._driver, self._now_ms
-            driver.see(self.control.entries)
+            driver.sync(self.control.entries)
             orders = driver.orders(now_ms)
             if not orders:
                 self._now_ms = driver.wake_ms() or now_ms
@@ -199,7 +199,7 @@ class World:
     def _take_over(self) -> None:
         """Begin as a node that knows nothing but the control group's state."""
         _, token = self.control.acquire("driver", lease="moves")
-        self._driver = Driver(token, bytes_per_s=1 << 50)
+        self._driver = MoveDriver(token, bytes_per_s=1 << 50)
         groups = SimpleNamespace(control=self.control)  # a log has its machine, as a replica does
         self._mover = StrongMigrator(self, cast("Any", groups))
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.offload import FallbackEngine, OffloadSettings, SoftwareEngine
 from kvorum.offload.conformance import CASES, Case, run
-from kvorum.offload.conformance.case import Ending, Factory
+from kvorum.offload.conformance.case import CaseOutcome, Factory
 from kvorum.offload.isal import IsalEngine
 from tests.unit.offload import engines
 
@@ -20,7 +20,7 @@ def test_conformance(case: Case, factory: Factory) -> None:
 
 
 def failures(factory: Factory) -> set[str]:
-    return {each.case for each in run(factory) if each.ending is Ending.FAILED}
+    return {each.case for each in run(factory) if each.ending is CaseOutcome.FAILED}
 
 
 def test_an_engine_that_lies_fails_where_answers_are_compared() -> None:

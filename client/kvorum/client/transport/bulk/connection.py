@@ -35,12 +35,12 @@ from kvorum.v1.bulk import (
     QUIET,
     REPLY,
     TRAILER,
-    Found,
+    AuthResult,
     Header,
+    LookupResult,
     Opcode,
-    Same,
+    UniformParts,
     ViewLease,
-    Welcome,
     answer_bytes,
     check_body,
     pack_auth,
@@ -52,10 +52,10 @@ from kvorum.v1.bulk import (
     parse_error,
     parse_found,
     parse_header,
+    parse_lookup_result_fast,
+    parse_parts_fast,
     parse_stage,
     parse_welcome,
-    usual_found,
-    usual_parts,
 )
 
 T = TypeVar("T")
@@ -97,7 +97,7 @@ class Connection:
         handles: handles of open namespaces, by name and fingerprint digest.
     """
 
-    welcome: Welcome
+    welcome: AuthResult
 
     def __init__(self, stream: SocketStream, endpoint: Endpoint, map_digest: bytes) -> None:
         self.node = stream.peer
@@ -391,7 +391,7 @@ class Connection:
         body: bytes,
         deadline: float,
         wait_s: float,
-    ) -> Same | None:
+    ) -> UniformParts | None:
         """Send a GET or VIEW of `count` items and wait up to `wait_s` for the response to start.
 
         Fast path: if one frame describes all items and they are uniform, return it without its
@@ -405,7 +405,7 @@ class Connection:
         got = self.received = self.stream.request(frame, into, wait_s)
         if not got:
             self.fail(DeadlineError(f"no response from {self.node} within {wait_s:g} s"))
-        same = usual_parts(into, got, opcode, self.request_id, self.incarnation, count)
+        same = parse_parts_fast(into, got, opcode, self.request_id, self.incarnation, count)
         if same is None:
             self.unread()
         return same
@@ -532,7 +532,7 @@ class Connection:
         shared.lookups_since_read += 1
         return _LOCATED if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX else DESCRIBE
 
-    def receive_lookup(self, count: int, timeouts: Timeouts, wait_s: float) -> Found | None:
+    def receive_lookup(self, count: int, timeouts: Timeouts, wait_s: float) -> LookupResult | None:
         """Receive the lookup response for `count` blocks; None if it takes longer than `wait_s`.
 
         The connection stays usable after a timeout: the late response is discarded.
@@ -541,7 +541,7 @@ class Connection:
         if not got:
             self.mark_late()
             return None
-        found = usual_found(self.buffer, got, self.request_id, self.incarnation, count)
+        found = parse_lookup_result_fast(self.buffer, got, self.request_id, self.incarnation, count)
         if found is not None:
             return found
         self.unread()

@@ -31,7 +31,7 @@ from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError, UnauthenticatedError
 from kvorum.core.keys import Chain
 from kvorum.placement import Member
-from kvorum.v1.bulk import Found, PutResult
+from kvorum.v1.bulk import LookupResult, PutResult
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ _ITEM_BYTES: Final = 256
 _FIRST_BYTES: Final = 1 << 20
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
-_NO_RESPONSE: Final = Found(0, 0, 0, [])
+_NO_RESPONSE: Final = LookupResult(0, 0, 0, [])
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
@@ -88,7 +88,7 @@ def is_node_error(
 class RawLookupResponse(NamedTuple):
     """A bulk lookup response as parsed, with the shared memory that its locations refer to."""
 
-    found: Found
+    found: LookupResult
     incarnation: int
     transport: str
     shared: SharedMemory | None = None

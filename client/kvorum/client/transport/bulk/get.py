@@ -39,11 +39,11 @@ from kvorum.v1.bulk import (
     Opcode,
     Part,
     Parts,
-    Same,
+    UniformParts,
     ViewLease,
     pack_read,
     parse_parts,
-    parse_same,
+    parse_uniform_parts,
 )
 from kvorum.v1.bulk.frame_sizes import CRC_BYTES, repeated
 
@@ -56,7 +56,7 @@ _GET: Final = int(Opcode.GET)
 _VIEW: Final = int(Opcode.VIEW)
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
-_Uniform: TypeAlias = tuple[Same, list[memoryview]]
+_Uniform: TypeAlias = tuple[UniformParts, list[memoryview]]
 
 VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of shared memory."""
@@ -67,7 +67,7 @@ _from_bytes: Final = int.from_bytes
 
 def read_responses(
     conn: Connection, request: int, opcode: Opcode, count: int, timeouts: Timeouts
-) -> Iterator[Parts | Same]:
+) -> Iterator[Parts | UniformParts]:
     """Yield the response frames of a GET or VIEW, checking that each item appears once.
 
     The caller must consume a frame's payload before taking the next frame.
@@ -79,7 +79,7 @@ def read_responses(
         body_hint = _HEAD_BYTES + _ITEM_BYTES * min(count - at, _FRAME_ITEMS)
         header, body = conn.receive(request, opcode, timeouts, body_hint)
         last = bool(header.flags & LAST)
-        parts = parse_same(header, body) or conn.parse_body(parse_parts, header, body)
+        parts = parse_uniform_parts(header, body) or conn.parse_body(parse_parts, header, body)
         first, end = parts.first, parts.first + header.count
         if missing is None and first == at and end <= count:
             at = end
@@ -109,7 +109,7 @@ def read_responses(
 
 def view_responses(
     conn: Connection, request: int, count: int, timeouts: Timeouts
-) -> Iterator[Parts | Same]:
+) -> Iterator[Parts | UniformParts]:
     """Yield the response frames of a VIEW, checking that they point into shared memory."""
     for parts in read_responses(conn, request, Opcode.VIEW, count, timeouts):
         if conn.shared is None or not conn.shared.contains(parts):
@@ -155,7 +155,7 @@ class ExclusiveWrite(NamedTuple):
     done: Callable[[int, int], None]
 
 
-def _uniform_sums(same: Same) -> FrameSums:
+def _uniform_sums(same: UniformParts) -> FrameSums:
     return FrameSums((same.frame_bytes,) * (same.frames * len(same.groups)))
 
 
@@ -281,10 +281,10 @@ class BulkGet:
         for parts in read_responses(self._conn, request_id, Opcode.GET, count, self._timeouts):
             self._record_progress()
             runs = self._runs(parts)
-            if isinstance(parts, Same) and runs is not None:
+            if isinstance(parts, UniformParts) and runs is not None:
                 self._receive_uniform(parts, runs)
             else:
-                self._receive(parts.parts() if isinstance(parts, Same) else parts)
+                self._receive(parts.parts() if isinstance(parts, UniformParts) else parts)
 
     def _view_in_batches(self, shared: SharedMemory) -> None:
         """Stay below the node's limit on open views: each request releases the previous one."""
@@ -321,18 +321,18 @@ class BulkGet:
                 if parts.generation:
                     leases.append(ViewLease(parts.slot, parts.generation))
                 runs = self._runs(parts)
-                if isinstance(parts, Same) and runs is not None:
+                if isinstance(parts, UniformParts) and runs is not None:
                     self._copy_uniform(parts, runs, shared)
                 else:
-                    self._copy(parts.parts() if isinstance(parts, Same) else parts, shared)
+                    self._copy(parts.parts() if isinstance(parts, UniformParts) else parts, shared)
         finally:
             conn.pending_releases.extend(leases)
 
-    def _runs(self, same: Parts | Same) -> list[memoryview] | None:
+    def _runs(self, same: Parts | UniformParts) -> list[memoryview] | None:
         """Return the buffers for a uniform frame; None if it must be handled item by item."""
         request = self._request
         whole, sizes = request.whole, request.frame_sizes
-        if whole is None or not isinstance(same, Same) or same.codec:
+        if whole is None or not isinstance(same, UniformParts) or same.codec:
             return None
         if sizes is not None and sizes != repeated(same.frame_bytes, same.frames):
             return None
@@ -344,7 +344,7 @@ class BulkGet:
         except ChecksumError:
             return None
 
-    def _receive_uniform(self, same: Same, runs: list[memoryview]) -> None:
+    def _receive_uniform(self, same: UniformParts, runs: list[memoryview]) -> None:
         conn, timeouts = self._conn, self._timeouts
         if len(runs) == 1 and not conn.buffered and same.frame_bytes <= CHUNK_BYTES:
             bad = check_run(runs[0], same.frame_bytes, same.checksums, self._receive_piece)
@@ -361,7 +361,9 @@ class BulkGet:
         self._conn.stream.receive(piece, self._timeouts)
         self.progress_at = _now()
 
-    def _copy_uniform(self, same: Same, runs: list[memoryview], shared: SharedMemory) -> None:
+    def _copy_uniform(
+        self, same: UniformParts, runs: list[memoryview], shared: SharedMemory
+    ) -> None:
         """Copy a uniform frame out of shared memory; valid only if the lease holds afterwards."""
         sums = _uniform_sums(same)
         pieces = shared.pieces(same.offsets, same.frames * same.frame_bytes)
@@ -377,7 +379,7 @@ class BulkGet:
         for at in range(same.first, same.first + len(same.groups)):
             self._request.done(at, MissReason.TIMEOUT)
 
-    def _finish_uniform(self, same: Same, bad: Sequence[int]) -> None:
+    def _finish_uniform(self, same: UniformParts, bad: Sequence[int]) -> None:
         request, count = self._request, len(same.groups)
         self.payload_bytes += count * same.frames * same.frame_bytes
         if request.whole is not None:
@@ -611,7 +613,7 @@ def _send_request(
     return [_NEW(ViewLease, (same.slot, same.generation))], arrays
 
 
-def _matches_request(same: Same, request: ViewRequest, groups: tuple[int, ...]) -> bool:
+def _matches_request(same: UniformParts, request: ViewRequest, groups: tuple[int, ...]) -> bool:
     """Return whether uniform items are raw and have the expected groups and frame sizes."""
     sizes = request.frame_sizes
     if same.codec or same.groups != groups:
@@ -619,7 +621,7 @@ def _matches_request(same: Same, request: ViewRequest, groups: tuple[int, ...]) 
     return sizes is None or sizes == repeated(same.frame_bytes, same.frames)
 
 
-def _uniform_blocks(arena: Array, same: Same, *, verify: bool) -> list[Array] | None:
+def _uniform_blocks(arena: Array, same: UniformParts, *, verify: bool) -> list[Array] | None:
     """Return the bytes of uniform items; None on a checksum mismatch."""
     size = same.frames * same.frame_bytes
     arrays = [arena[offset : offset + size] for offset in same.offsets]
@@ -635,7 +637,7 @@ def _uniform_blocks(arena: Array, same: Same, *, verify: bool) -> list[Array] | 
 def _add_frame(
     response: ViewResponse,
     arrays: dict[int, Array],
-    parts: Parts | Same,
+    parts: Parts | UniformParts,
     request: ViewRequest,
     items: GetItems,
 ) -> None:
@@ -643,7 +645,7 @@ def _add_frame(
     lease = ViewLease(parts.slot, parts.generation)
     if parts.generation:
         response.leases.append(lease)
-    if isinstance(parts, Same):
+    if isinstance(parts, UniformParts):
         begin, end = parts.first, parts.first + len(parts.groups)
         if _matches_request(parts, request, items.groups[begin:end]):
             uniform = _uniform_blocks(response.shared.arena, parts, verify=request.verify)

@@ -27,7 +27,7 @@ from kvorum.v1.bulk import (
     PutResult,
     pack_put,
     parse_results,
-    usual_results,
+    parse_results_fast,
 )
 
 BATCH_BYTES: Final = 4 << 20
@@ -63,7 +63,7 @@ def put_single(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[Pu
     buffer = conn.buffer
     got = conn.received = conn.stream.receive_any(buffer, timeouts)
     request_id, incarnation = conn.request_id, conn.incarnation
-    results = usual_results(buffer, got, opcode, request_id, incarnation, count)
+    results = parse_results_fast(buffer, got, opcode, request_id, incarnation, count)
     if results is None:
         conn.unread()
         results = _PutPipeline(conn, None, timeouts, {request_id: (Opcode(opcode), count)}).finish()

@@ -20,7 +20,15 @@ from kvorum.client.transport.bulk.checksums import corrupt_frames, paired
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, InternalError
 from kvorum.v1 import memfd
-from kvorum.v1.bulk import ARENA_HEAD_BYTES, Parts, Places, Same, ViewLease, Welcome, parse_places
+from kvorum.v1.bulk import (
+    ARENA_HEAD_BYTES,
+    AuthResult,
+    Locations,
+    Parts,
+    UniformParts,
+    ViewLease,
+    parse_places,
+)
 from kvorum.v1.bulk.frame_sizes import repeated
 
 DESCRIPTORS: Final = 2
@@ -34,7 +42,7 @@ class SharedMemory:
     `InternalError` if they are too small or not sealed against shrinking.
     """
 
-    def __init__(self, welcome: Welcome, incarnation: int, descriptors: Sequence[int]) -> None:
+    def __init__(self, welcome: AuthResult, incarnation: int, descriptors: Sequence[int]) -> None:
         if len(descriptors) != DESCRIPTORS:
             raise InternalError(
                 f"{welcome.node} sent {len(descriptors)} descriptors",
@@ -63,17 +71,17 @@ class SharedMemory:
         ends.append(end)
         return [self._bytes[at:end] for at, end in zip(begins, ends, strict=True)]
 
-    def contains(self, parts: Parts | Same) -> bool:
+    def contains(self, parts: Parts | UniformParts) -> bool:
         """Return whether the parts and their lease slot are within bounds."""
         size = self.arena.nbytes
-        if isinstance(parts, Same):
+        if isinstance(parts, UniformParts):
             if max(parts.offsets) + parts.frames * parts.frame_bytes > size:
                 return False
         elif any(part.offset + part.size > size for part in parts.parts):
             return False
         return not parts.generation or parts.slot < len(self._board)
 
-    def contains_places(self, places: Places) -> bool:
+    def contains_places(self, places: Locations) -> bool:
         """Return whether the locations and their lease slots are within bounds."""
         end = max(places.offsets) + places.frames * places.frame_bytes
         return end <= self.arena.nbytes and max(places.slots) < len(self._board)
@@ -128,7 +136,7 @@ class ShmLocations:
         self.shared = shared
         self._packed = packed
         self._count = count
-        self._places: Places | None = None
+        self._places: Locations | None = None
 
     def __len__(self) -> int:
         return self._count
@@ -179,7 +187,7 @@ class ShmLocations:
                 return None
         return arrays
 
-    def _raw_places(self, sizes: Sequence[int] | None) -> Places | None:
+    def _raw_places(self, sizes: Sequence[int] | None) -> Locations | None:
         """Return the locations if the blocks are raw, of these frame sizes and still leased."""
         places, self.shared.lookups_since_read = self._places, 0
         if places is None:
@@ -190,5 +198,5 @@ class ShmLocations:
         is_wanted = sizes is None or sizes == repeated(places.frame_bytes, places.frames)
         return places if is_wanted and not places.codec and self._leases_valid(places) else None
 
-    def _leases_valid(self, places: Places) -> bool:
+    def _leases_valid(self, places: Locations) -> bool:
         return self.shared.valid(zip(places.slots, places.generations, strict=True))

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from kvorum.core.busy_poll import Polling
+from kvorum.core.busy_poll import PollBudget
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.v1.bulk.tls_records import burst
 
@@ -41,7 +41,7 @@ _FRESH_S: Final = 0.001
 _FIRST_S: Final = 1.0
 
 
-def busy_poll(polling: Polling, receive: Callable[[int], int], deadline: float) -> int | None:
+def busy_poll(polling: PollBudget, receive: Callable[[int], int], deadline: float) -> int | None:
     """Spin on a non-blocking `receive(flags)` to avoid wake-up latency.
 
     Returns the number of bytes received, 0 at EOF, or None if nothing arrived while polling.
@@ -54,12 +54,12 @@ def busy_poll(polling: Polling, receive: Callable[[int], int], deadline: float) 
         try:
             got = receive(_DONT_WAIT)
         except BlockingIOError:
-            if not polling.goes_on(_now()):
+            if not polling.should_continue(_now()):
                 return None
             missed = True
         else:
             if missed:
-                polling.came()
+                polling.record_arrival()
             return got
 
 
@@ -87,7 +87,7 @@ class SocketStream:
         self.open = True
         self._sock = sock
         self._is_tls = isinstance(sock, ssl.SSLSocket)
-        self._polling = Polling(0.0 if self._is_tls else poll_s)
+        self._polling = PollBudget(0.0 if self._is_tls else poll_s)
         self._aborted = False
         self._fresh_until = 0.0
         self._socket_timeouts = {_RCV: 0.0, _SND: 0.0}

@@ -33,16 +33,18 @@ from kvorum.v1 import bulk, memfd
 from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, timeouts
 
 KEYS = (bytes(64), bytes([1]) * 64)
-FOUND = bulk.Found(2, 1_000, 5, [bulk.BlockState(0, 0, 1, 10, 3), bulk.BlockState(1, 0, 0, 0, 0)])
+FOUND = bulk.LookupResult(
+    2, 1_000, 5, [bulk.BlockState(0, 0, 1, 10, 3), bulk.BlockState(1, 0, 0, 0, 0)]
+)
 
 
-def told(peer: Peer, found: bulk.Found = FOUND) -> None:
+def told(peer: Peer, found: bulk.LookupResult = FOUND) -> None:
     asked = peer.take()
     flags = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
     peer.answer(asked, bulk.pack_found(found), flags=flags, count=len(found.states))
 
 
-def view_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.Found | None:
+def view_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.LookupResult | None:
     """Ask which of two blocks are present, and wait so long for the answer."""
     wait = timeouts()
     conn.send_plain_lookup(1, KEYS, lease_ms, wait.deadline)
@@ -60,7 +62,7 @@ def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
     def script(peer: Peer) -> None:
         first, _, _ = peer.take()
         later.wait(5.0)
-        body = bulk.pack_found(bulk.Found(0, 0, 0, []))
+        body = bulk.pack_found(bulk.LookupResult(0, 0, 0, []))
         peer.answer((first, b"", b""), body)
         told(peer)
 
@@ -84,7 +86,7 @@ def test_a_node_that_owes_too_many_answers_loses_the_channel() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_a_lookup_that_describes_other_blocks_ends_the_channel(count: int) -> None:
-    found = bulk.Found(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
+    found = bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
     with playing(lambda peer: told(peer, found)) as conn:
         with pytest.raises(ChecksumError):
             view_blocks(conn, 0, 5.0)
@@ -125,7 +127,7 @@ def test_a_namespace_is_opened_once() -> None:
     with playing(script) as conn:
         digest = bytes([3]) * 64
         assert [conn.handle("ns", digest, timeouts()) for _ in range(3)] == [9, 9, 9]
-    assert opened == [bulk.Opening(bytes([3]) * 64, "ns")]
+    assert opened == [bulk.OpenArgs(bytes([3]) * 64, "ns")]
 
 
 def test_giving_up_ends_the_wait_of_another_thread() -> None:
@@ -209,12 +211,12 @@ def test_a_store_that_is_refused_before_its_end_says_why() -> None:
 # ------------------------------------------------------------ welcome and shared memory
 
 
-def welcome(**changes: object) -> bulk.Welcome:
+def welcome(**changes: object) -> bulk.AuthResult:
     fields: dict[str, object] = {
         "session_ms": 1, "requests_max": 1, "handles_max": 1, "board_slots": 4,
         "arena_bytes": 4_096, "stage_bytes_max": 0, "part_bytes_max": 1, "node": NODE, "zone": "a",
     }  # fmt: skip
-    return bulk.Welcome(**(fields | changes))  # type: ignore[arg-type]
+    return bulk.AuthResult(**(fields | changes))  # type: ignore[arg-type]
 
 
 def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:

@@ -192,7 +192,7 @@ def test_a_late_answer_costs_no_channel(pool: ConnectionPool, door: Doorman, beh
     assert first.receive_lookup(1, timeouts(), 0.01) is None
     pool.release(first)
     (peer,) = door.peers
-    peer.answer(peer.take(), bulk.pack_found(bulk.Found(0, 0, 0, [])))
+    peer.answer(peer.take(), bulk.pack_found(bulk.LookupResult(0, 0, 0, [])))
     peer.socket.sendall(behind)
     second = taken(pool)
     pool.release(second)

@@ -33,7 +33,7 @@ class Memory:
     shared: SharedMemory
     arena: memoryview
     board: memoryview
-    places: bulk.Places
+    places: bulk.Locations
 
     @property
     def located(self) -> ShmLocations:
@@ -47,7 +47,7 @@ def memory() -> Iterator[Memory]:
     arena_fd, file = shared_file("arena", bulk.ARENA_HEAD_BYTES + (2 << 20), writable=True)
     arena = file[bulk.ARENA_HEAD_BYTES :]
     board_fd, board = shared_file("board", 64, writable=True)
-    welcome = bulk.Welcome(1, 1, 1, 16, 2 << 20, 0, 1, "n", "z")
+    welcome = bulk.AuthResult(1, 1, 1, 16, 2 << 20, 0, 1, "n", "z")
     shared = SharedMemory(welcome, 1, (arena_fd, board_fd))
     os.close(arena_fd)
     os.close(board_fd)
@@ -55,7 +55,9 @@ def memory() -> Iterator[Memory]:
     for slot, (offset, data) in enumerate(zip(OFFSETS, DATA, strict=True)):
         arena[offset : offset + SIZE], words[slot] = data, slot + 1
     sums = b"".join(struct.pack("<I", crc32c(data)) for data in DATA)
-    yield Memory(shared, arena, words, bulk.Places(0, 1, SIZE, (0, 1, 2), (1, 2, 3), OFFSETS, sums))
+    yield Memory(
+        shared, arena, words, bulk.Locations(0, 1, SIZE, (0, 1, 2), (1, 2, 3), OFFSETS, sums)
+    )
 
 
 class Room(PackedDestination):
@@ -129,7 +131,7 @@ def test_a_hit_that_is_sent_to_another_process_has_no_places() -> None:
 
 def test_places_are_asked_for_while_somebody_reads() -> None:
     """Goal: who only looks blocks up does not pay for places, and who reads again gets them."""
-    found = bulk.pack_found(bulk.Found(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)]))
+    found = bulk.pack_found(bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)]))
     flags: list[int] = []
 
     def script(peer: Peer) -> None:

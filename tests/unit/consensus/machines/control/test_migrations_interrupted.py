@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from kvorum.consensus.machines import Outcome
 from kvorum.consensus.machines.control.commands import LeaseGuard
 from kvorum.placement import MoveStep
-from kvorum.placement.move_driver import Driver, Order
+from kvorum.placement.move_driver import MoveDriver, Order
 from tests.unit.consensus.machines.moving import SLOT, World
 
 POINTS_MAX = 300
@@ -78,11 +78,11 @@ class Run:
     def _take_over(self) -> None:
         """Begin as a driver that knows nothing but the log."""
         _, token = self.world.log.acquire("driver", lease="moves")
-        self._driver = Driver(token, bytes_per_s=1_000)
+        self._driver = MoveDriver(token, bytes_per_s=1_000)
 
     def _go_on(self) -> None:
         driver, now_ms = self._driver, self._now_ms
-        driver.see(self.world.log.entries)
+        driver.sync(self.world.log.entries)
         orders = driver.orders(now_ms)
         if not orders:
             self._now_ms = driver.wake_ms() or now_ms
