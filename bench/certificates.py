@@ -11,12 +11,12 @@ from kvorum.client import Tls
 
 
 class Certificates:
-    """One authority, and one certificate for whoever takes part.
+    """A test CA and one certificate that all nodes and clients share.
 
     Attributes:
-        paths: of the files `ca`, `cert` and `key`.
-        flags: what a node is started with.
-        tls: what a client is made with.
+        paths: the files `ca`, `cert` and `key`.
+        flags: TLS flags for a node.
+        tls: TLS settings for a client.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -32,7 +32,7 @@ class Certificates:
         )
 
     def context(self) -> ssl.SSLContext:
-        """Return what a socket of a client shows and expects."""
+        """Return an SSL context for a client socket."""
         context = ssl.create_default_context(cafile=self.paths["ca"])
         context.load_cert_chain(self.paths["cert"], self.paths["key"])
         return context

@@ -29,7 +29,7 @@ _ROOT = bytes(limits.KEY_BYTES)
 
 
 class ClusterScore(NamedTuple):
-    """Prefix-hit token ratio, and the share of the blocks held at the end that a lookup reaches."""
+    """Prefix-hit token ratio, and the share of finally cached blocks that a lookup can reach."""
 
     token_hit_ratio: float
     reachable_ratio: float
@@ -60,7 +60,7 @@ class Cluster:
             self._send(node, events.ApplyNamespace(record))
 
     def request(self, keys: Sequence[bytes], now_ms: int) -> int:
-        """Look a prompt up and store what is missing; return the blocks that were a hit."""
+        """Look up a prompt and store its missing blocks; return the number of blocks hit."""
         self._now_ms = now_ms
         is_long = len(keys) > self._segment_blocks
         present = self._lookup(keys, len(keys), LookupMode.PEEK if is_long else LookupMode.USE)
@@ -74,7 +74,7 @@ class Cluster:
         return hits
 
     def held(self, keys: Sequence[bytes], nodes: Sequence[str] = ()) -> set[bytes]:
-        """Return those of `keys` that one of `nodes` holds; by default any node."""
+        """Return the `keys` cached on any of `nodes` (default: all nodes)."""
         found: set[bytes] = set()
         for node in nodes or self._engines:
             for begin in range(0, len(keys), limits.BATCH_ITEMS_MAX):
@@ -148,7 +148,7 @@ class Cluster:
 
 
 def replay(trace: Trace, capacity: int, policy: str, shards: int, warm: int = 0) -> ClusterScore:
-    """Replay a trace; the first `warm` requests do not count."""
+    """Replay a trace; the first `warm` requests are not scored."""
     cluster = Cluster(shards, capacity, policy, trace.block_tokens)
     parents, tokens = trace.parent.tolist(), trace.input_tokens.tolist()
     keys = [hashlib.sha512(b"%d" % block).digest() for block in range(len(parents))]

@@ -1,7 +1,7 @@
-"""What `bench.codecs` takes deltas against: KV that is the same up to the middle of its tokens.
+"""The base tensor for the `delta` codec in `bench.codecs`.
 
-So it is where two prompts share a block's beginning and go on differently, as behind a date or a
-name that a template fills in.
+It models two prompts that diverge in the middle of a block, such as after a date or a name that a
+template fills in.
 """
 
 from __future__ import annotations
@@ -12,6 +12,6 @@ import numpy as np
 
 
 def base_of(kv: Any) -> Any:
-    """Return the base for KV [..., tokens, head_size]: other tokens stand in its second half."""
+    """Return a copy of KV [..., tokens, head_size] with different tokens in its second half."""
     half = kv.shape[-2] // 2
     return np.concatenate([kv[..., :half, :], kv[..., : kv.shape[-2] - half, :]], axis=-2)

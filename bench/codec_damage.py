@@ -1,8 +1,8 @@
-"""What a codec does to a model's answers: the damage columns of `bench.codecs`.
+"""Measures a codec's effect on model output, for the quality columns of `bench.codecs`.
 
-A prefix is read once. Its KV goes through the codec, block by block and layer by layer, and the
-model goes on from both: from what it had and from what came back. Compared are the distributions
-over the next token along a continuation that is given, and what the model itself would say.
+A prefix is prefilled once, and its KV is encoded and decoded per block and layer. The model then
+continues from both the original and the decoded KV. The next-token distributions along a fixed
+continuation are compared, as is the greedy output.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ _CALIBRATION_TOKENS: Final = 384
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
-    """What a codec did to one text.
+class QualityLoss:
+    """The effect of one codec on one text.
 
     Attributes:
         kl_mean: mean Kullback-Leibler divergence of the next token, in nats.
         top1_agreement: share of positions with the same most likely token.
-        perplexity_change: of the continuation, as a share.
-        greedy_equal: how many of the first tokens of the model's own answer are equal; all
-            `GREEDY_TOKENS` for a codec that gives the same bits back.
+        perplexity_change: relative change in the continuation's perplexity.
+        greedy_equal: length of the common prefix of the greedy outputs; `GREEDY_TOKENS` for a
+            lossless codec.
     """
 
     kl_mean: float
@@ -46,8 +46,8 @@ class Damage:
     greedy_equal: int
 
 
-class Judge:
-    """A model that has read the texts."""
+class QualityEvaluator:
+    """Holds the model, and the reference KV and output for each text."""
 
     def __init__(self) -> None:
         quiet_libraries()
@@ -62,34 +62,36 @@ class Judge:
             name for name, ids in self._tokens.items() if len(ids) < PREFIX_TOKENS + FORCED_TOKENS
         ]
         if short:
-            raise RuntimeError(f"texts that are too short: {short}")
-        self._prefixes = {name: self._read(ids) for name, ids in self._tokens.items()}
-        self._expected = {name: self._go_on(name, kv) for name, kv in self._prefixes.items()}
+            raise RuntimeError(
+                f"texts {short} have fewer than {PREFIX_TOKENS + FORCED_TOKENS} tokens"
+            )
+        self._prefixes = {name: self._prefill(ids) for name, ids in self._tokens.items()}
+        self._expected = {name: self._continue(name, kv) for name, kv in self._prefixes.items()}
         self.calibration = self._calibrate()
 
     def kv(self, text: str) -> Any:
         """Return the KV of a text's prefix: [layers, 2, kv_heads, tokens, head_size]."""
         return self._prefixes[text]
 
-    def damage(self, text: str, codec: Codec) -> Damage:
-        """Judge a codec on a text."""
-        coded = self._through(codec, self._prefixes[text])
-        logits, greedy = self._go_on(text, coded)
+    def evaluate(self, text: str, codec: Codec) -> QualityLoss:
+        """Measure the quality loss of a codec on a text."""
+        coded = self._round_trip(codec, self._prefixes[text])
+        logits, greedy = self._continue(text, coded)
         expected_logits, expected_greedy = self._expected[text]
         expected, got = torch.log_softmax(expected_logits, -1), torch.log_softmax(logits, -1)
         kl = (expected.exp() * (expected - got)).sum(-1).mean()
         agreement = (expected.argmax(-1) == got.argmax(-1)).double().mean()
         following = torch.tensor(self._tokens[text][PREFIX_TOKENS + 1 :])
-        loss = [-told[:-1].gather(-1, following[:, None]).mean() for told in (expected, got)]
+        loss = [-output[:-1].gather(-1, following[:, None]).mean() for output in (expected, got)]
         equal = [a == b for a, b in zip(expected_greedy, greedy, strict=True)]
-        return Damage(
+        return QualityLoss(
             float(kl),
             float(agreement),
             float(torch.exp(loss[1] - loss[0])) - 1,
             equal.index(False) if False in equal else len(equal),
         )
 
-    def _through(self, codec: Codec, kv: Any) -> Any:
+    def _round_trip(self, codec: Codec, kv: Any) -> Any:
         out = np.empty_like(kv)
         shape = FrameShape(kv.shape[2], BLOCK_TOKENS, kv.shape[4], "float32")
         for start in range(0, PREFIX_TOKENS, BLOCK_TOKENS):
@@ -106,17 +108,17 @@ class Judge:
     def _forward(self, ids: Sequence[int], cache: Any) -> torch.Tensor:
         given = {cache_argument(self._model): cache}
         with torch.inference_mode():
-            told = self._model(input_ids=torch.tensor([list(ids)]), use_cache=True, **given)
-        logits: torch.Tensor = told.logits[0].double()
+            output = self._model(input_ids=torch.tensor([list(ids)]), use_cache=True, **given)
+        logits: torch.Tensor = output.logits[0].double()
         return logits
 
-    def _read(self, ids: Sequence[int]) -> Any:
+    def _prefill(self, ids: Sequence[int]) -> Any:
         cache = new_cache(self._model)
         self._forward(ids[:PREFIX_TOKENS], cache)
         pairs = [(keys[0].numpy(), values[0].numpy()) for keys, values in layers_of(cache)]
         return np.stack([np.stack(pair) for pair in pairs])
 
-    def _go_on(self, text: str, kv: Any) -> tuple[torch.Tensor, list[int]]:
+    def _continue(self, text: str, kv: Any) -> tuple[torch.Tensor, list[int]]:
         forced = self._tokens[text][PREFIX_TOKENS:]
         logits = self._forward(forced, self._cache(kv))
         cache, answer = self._cache(kv), [forced[0]]

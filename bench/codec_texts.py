@@ -1,6 +1,6 @@
-"""The three texts on which `bench.codecs` judges codecs: English, Python and Chinese.
+"""The English, Python and Chinese texts on which `bench.codecs` evaluates codecs.
 
-They were written for it, or taken from this repository as it was once, so that figures compare.
+They are fixed files, so that results stay comparable between versions.
 """
 
 from __future__ import annotations
@@ -18,5 +18,5 @@ def texts() -> dict[str, str]:
 
 
 def calibration_text() -> str:
-    """Return the sample for the calibration, which is none of the texts."""
+    """Return the calibration text, which is separate from the evaluation texts."""
     return (_HERE / "calibration.txt").read_text(encoding="utf-8")

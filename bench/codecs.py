@@ -1,12 +1,11 @@
-"""How much smaller codecs make KV, how fast, and what lossy ones do to a model's answers.
+"""Measures each codec's compression ratio, speed and effect on model output.
 
     python -m bench.codecs [--samples FOLDER] [--no-model] [--rounds N] [--json]
 
-Sizes and speeds are measured on samples of bf16 KV, [2, layers, heads, tokens, head_size] as uint16
-in .npy files whose names begin with the name of a text, or without a folder on what the demo's
-model computes for the texts, rounded to bf16. Speeds are raw bytes for each second of processor
-time on one core, the best of the rounds. The damage needs the demo's model. `delta` is against KV
-that is the same up to the middle of its tokens.
+Ratio and speed are measured on bf16 KV. Samples are .npy files of uint16 in the shape [2, layers,
+heads, tokens, head_size], whose names start with the name of a text. Without --samples, the demo
+model computes the KV. Speeds are raw bytes per CPU second on one core, best of all rounds. The
+quality columns need the demo model. The base for `delta` shares the first half of the tokens.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.codecs.floats import to_bfloat16
 
 if TYPE_CHECKING:
-    from bench.codec_damage import Judge
+    from bench.codec_damage import QualityEvaluator
 
 ROUNDS_DEFAULT: Final = 15
 _HEADS_SHARE: Final = 0.2
@@ -45,7 +44,7 @@ _CODECS: Final = {
 
 
 def samples_of(folder: Path) -> dict[str, Any]:
-    """Return samples as [layers, 2, heads, tokens, head_size], by the name of their text."""
+    """Load samples as [layers, 2, heads, tokens, head_size], keyed by text name."""
     found = {}
     for path in sorted(folder.glob("*.npy")):
         array = np.load(path)
@@ -89,21 +88,25 @@ def _best_ns(work: Callable[[], object], rounds: int) -> int:
     return best
 
 
-def rows(samples: dict[str, Any], judge: Judge | None, rounds: int) -> list[dict[str, Any]]:
+def rows(
+    samples: dict[str, Any], evaluator: QualityEvaluator | None, rounds: int
+) -> list[dict[str, Any]]:
     """Return one row for each codec and text."""
     found = []
     for text, kv in samples.items():
-        precise = judge.calibration.precise_heads if judge else _some_heads(len(kv), kv.shape[2])
+        precise = (
+            evaluator.calibration.precise_heads if evaluator else _some_heads(len(kv), kv.shape[2])
+        )
         for name, codec in _CODECS.items():
             row = {"codec": name, "text": text, **measure(name, kv, precise, rounds)}
-            if judge is not None:
-                row |= asdict(judge.damage(text, codec))
+            if evaluator is not None:
+                row |= asdict(evaluator.evaluate(text, codec))
             found.append(row)
     return found
 
 
 def _some_heads(layers: int, heads: int) -> list[tuple[int, ...]]:
-    """As many heads as a calibration would name, when there is no model to make one."""
+    """Pick as many precise heads as a calibration would, for runs without a model."""
     step = round(1 / _HEADS_SHARE)
     chosen = set(range(step - 1, layers * heads, step))
     return [
@@ -113,26 +116,26 @@ def _some_heads(layers: int, heads: int) -> list[tuple[int, ...]]:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure, and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(prog="python -m bench.codecs", description=__doc__)
-    parser.add_argument("--samples", type=Path, help="folder with samples of KV")
-    parser.add_argument("--no-model", action="store_true", help="leave the damage out")
+    parser.add_argument("--samples", type=Path, help="directory of KV samples")
+    parser.add_argument("--no-model", action="store_true", help="skip the quality columns")
     parser.add_argument("--rounds", type=int, default=ROUNDS_DEFAULT)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     given = parser.parse_args(arguments)
-    judge = None
+    evaluator = None
     if not given.no_model:
-        from bench.codec_damage import Judge  # noqa: PLC0415  # torch is heavy, and optional
+        from bench.codec_damage import QualityEvaluator  # noqa: PLC0415  # torch is heavy, and optional
 
-        judge = Judge()
+        evaluator = QualityEvaluator()
     if given.samples is not None:
         samples = samples_of(given.samples)
-    elif judge is not None:
+    elif evaluator is not None:
         names = ("en", "code", "zh")
-        samples = {name: to_bfloat16(judge.kv(name)[:, :, :, :128]) for name in names}
+        samples = {name: to_bfloat16(evaluator.kv(name)[:, :, :, :128]) for name in names}
     else:
         parser.error("--no-model needs --samples")
-    found = rows(samples, judge, given.rounds)
+    found = rows(samples, evaluator, given.rounds)
     if given.json:
         print(json.dumps({"rows": found}))
         return

@@ -1,10 +1,10 @@
-"""The cold tier on this machine: write and read rates, and how long a start takes.
+"""Measures the cold tier's write rate, read rate and startup time.
 
     python -m bench.cold --folder DIR [--gib 2] [--block-kib 1024] [--json]
 
-Fills segment files with blocks of one size, closes them, opens them again with an engine that takes
-every block in as cold, and reads every block back, each verified. Times of the process's CPU stand
-beside those of the clock: they tell more on a machine that has other work.
+Writes blocks of one size to segment files, reopens the files and restores their index into an
+engine, then reads and verifies every block. CPU time is reported next to wall time because it is
+more stable on a busy machine.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _SEGMENT: Final = blocks_per_segment(16)
 
 
 def blocks(count: int, size: int) -> list[tuple[ReplicaBlock, list[memoryview]]]:
-    """Return blocks that share one payload of random bytes, in 32 frames where it divides."""
+    """Return blocks that share one random payload, in 32 frames if the size is divisible by 32."""
     memory = memoryview(mmap.mmap(-1, size))
     memory[:] = random.randbytes(size)
     frames = _FRAMES if size % _FRAMES == 0 else 1
@@ -82,7 +82,7 @@ def blocks(count: int, size: int) -> list[tuple[ReplicaBlock, list[memoryview]]]
 
 
 def new_engine() -> Engine:
-    """Return an engine that knows the namespace."""
+    """Return an engine with the benchmark's namespace."""
     engine = Engine(EngineSettings(capacity_bytes=_GIB, index_bytes_max=_GIB))
     record = NamespaceRecord(NamespaceId("default", "bench"), FINGERPRINT, Policy(1), 1)
     engine.handle(ApplyNamespace(record), 1)
@@ -90,7 +90,7 @@ def new_engine() -> Engine:
 
 
 async def measure(directory: Path, size: int, total: int) -> dict[str, float]:
-    """Write, start, read; return the rates in GB/s and the start in seconds."""
+    """Write, restart and read; return rates in GB/s and the startup time in seconds."""
     settings = SegmentSettings(directory=directory, bytes_max=max(4 * total, 256 << 20))
     store = SegmentStore(settings, lambda: 1, lambda _: None)
     await store.start()
@@ -123,7 +123,7 @@ async def measure(directory: Path, size: int, total: int) -> dict[str, float]:
         for position, handle in enumerate(rows.handles)
     ]
     if len(found) != len(work):
-        raise SystemExit(f"{len(found)} of {len(work)} blocks came back")
+        raise SystemExit(f"restored {len(found)} blocks, expected {len(work)}")
 
     few = max(_READ_BYTES // size, 1)
     targets = [[memoryview(mmap.mmap(-1, size))] for _ in range(2 * few)]
@@ -132,7 +132,7 @@ async def measure(directory: Path, size: int, total: int) -> dict[str, float]:
         both = [(*one, into) for one, into in zip(found[start:], targets, strict=False)]
         answers = await asyncio.gather(store.read(both[:few]), store.read(both[few:]))
         if any(answer is not None for one in answers for answer in one):
-            raise SystemExit("a block did not come back")
+            raise SystemExit("failed to read a block back")
     read_s, read_cpu_s = time.perf_counter() - begun, time.process_time() - cpu
     is_direct = store.is_direct
     await store.close()
@@ -153,9 +153,9 @@ async def measure(directory: Path, size: int, total: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--folder", type=Path, help="where to write; a temporary folder if absent")
+    parser.add_argument("--folder", type=Path, help="parent directory for the segment files")
     parser.add_argument("--gib", type=float, default=2.0)
     parser.add_argument("--block-kib", type=int, default=1024)
     parser.add_argument("--json", action="store_true")

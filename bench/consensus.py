@@ -1,13 +1,13 @@
-"""Commits and linearizable reads of three replicas, beside three etcd in the same minutes.
+"""Compares commits and linearizable reads of three embedded replicas with a three-member etcd.
 
     python -m bench.consensus [--json] [--folder DIR] [--rounds 3] [--seconds 3] [--etcd PATH]
                               [--kills 0]
 
-All six are processes of this machine; all sync their logs and all speak mTLS. Commands have 308
-bytes, about a manifest's size. Ours is asked inside the leader's process, as a node asks it; etcd
-through one gRPC channel to its leader, raw, as nobody can ask it with less. Rounds interleave the
-two systems, and what is shown are medians over the rounds. With `--kills`, the leading replica is
-killed so often, and the time is taken until another one acknowledges a commit.
+All six are local processes that sync their logs and use mTLS. Commands are 308 bytes, about the
+size of a manifest. The embedded backend is called inside the leader's process, as in a node; etcd
+is called over one raw gRPC channel to its leader. Rounds interleave the systems, and results are
+medians over the rounds. --kills N kills the leader N times and measures the time until another
+replica acknowledges a commit.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ OPS: Final = ("commit", "read")
 _START_S: Final = 30.0
 
 
-class Member:
-    """A process of `bench.consensus_member`."""
+class MemberProcess:
+    """A `bench.consensus_member` subprocess."""
 
     def __init__(self, task: dict[str, object]) -> None:
         self._process = subprocess.Popen(
@@ -48,29 +48,29 @@ class Member:
 
     def _line(self) -> dict[str, Any]:
         if self._process.stdout is None:
-            raise RuntimeError("the member has no output")
+            raise RuntimeError("member process has no stdout pipe")
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError("the member ended")
+            raise RuntimeError("member process exited unexpectedly")
         found: dict[str, Any] = json.loads(line)
         return found
 
-    def ask(self, **order: object) -> dict[str, Any]:
-        """Give an order and return its result."""
+    def request(self, **command: object) -> dict[str, Any]:
+        """Send a command and return its result."""
         if self._process.stdin is None:
-            raise RuntimeError("the member has no input")
-        self._process.stdin.write(json.dumps(order) + "\n")
+            raise RuntimeError("member process has no stdin pipe")
+        self._process.stdin.write(json.dumps(command) + "\n")
         self._process.stdin.flush()
         return self._line()
 
-    def end(self) -> None:
-        """End the process."""
+    def kill(self) -> None:
+        """Kill the process and wait for it."""
         self._process.kill()
         self._process.wait()
 
 
-def certify(folder: Path) -> None:
-    """Write an authority and a certificate for each name."""
+def write_certificates(folder: Path) -> None:
+    """Write a CA and a certificate for each member."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(folder / "ca.pem"))
     for name in NAMES:
@@ -81,7 +81,7 @@ def certify(folder: Path) -> None:
 
 
 def ports(count: int) -> list[int]:
-    """Return ports that are free."""
+    """Return `count` free ports."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for each in sockets:
@@ -90,17 +90,17 @@ def ports(count: int) -> list[int]:
 
 
 class Group:
-    """Three replicas, each a process."""
+    """Three replica processes."""
 
     def __init__(self, folder: Path) -> None:
         free = zip(NAMES, ports(len(NAMES)), strict=True)
         self._folder = folder
         self._addresses = {name: f"127.0.0.1:{port}" for name, port in free}
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, MemberProcess] = {}
 
     def start(self, name: str) -> None:
-        """Start a replica, for the first time or again."""
-        self.members[name] = Member(
+        """Start or restart a replica."""
+        self.members[name] = MemberProcess(
             {
                 "system": "embedded",
                 "node": name,
@@ -111,36 +111,36 @@ class Group:
         )
 
     def leader(self) -> str:
-        """Return who leads, once somebody does."""
+        """Wait for a leader and return its name."""
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:
             for name, member in self.members.items():
-                if member.ask(op="status").get("leads"):
+                if member.request(op="status").get("leads"):
                     return name
             time.sleep(0.1)
-        raise RuntimeError("no leader came to be")
+        raise RuntimeError(f"no leader elected within {_START_S:.0f} s")
 
     def fail_over(self) -> float:
-        """Kill who leads; return the milliseconds until another one acknowledges a commit."""
+        """Kill the leader; return the milliseconds until another replica acknowledges a commit."""
         gone = self.leader()
-        self.members.pop(gone).end()
+        self.members.pop(gone).kill()
         begun = time.monotonic()
         while not any(
-            "error" not in member.ask(op="commit", outstanding=1, seconds=0.0)
+            "error" not in member.request(op="commit", outstanding=1, seconds=0.0)
             for member in self.members.values()
         ):
             time.sleep(0.005)
         took_ms = (time.monotonic() - begun) * 1000
         self.start(gone)
-        applied = self.members[self.leader()].ask(op="status")["applied"]
-        while self.members[gone].ask(op="status")["applied"] < applied:
+        applied = self.members[self.leader()].request(op="status")["applied"]
+        while self.members[gone].request(op="status")["applied"] < applied:
             time.sleep(0.05)
         return took_ms
 
-    def end(self) -> None:
-        """End all processes."""
+    def kill(self) -> None:
+        """Kill all replicas."""
         for member in self.members.values():
-            member.end()
+            member.kill()
 
 
 @contextmanager
@@ -152,12 +152,12 @@ def embedded(folder: Path) -> Iterator[Group]:
             group.start(name)
         yield group
     finally:
-        group.end()
+        group.kill()
 
 
 @contextmanager
-def etcd(folder: Path, program: str) -> Iterator[Member]:
-    """Run three etcd, and yield a client of the one that leads."""
+def etcd(folder: Path, program: str) -> Iterator[MemberProcess]:
+    """Run three etcd members and yield a client of the leader."""
     free = ports(2 * len(NAMES))
     peers = dict(zip(NAMES, free[:3], strict=True))
     clients = dict(zip(NAMES, free[3:], strict=True))
@@ -195,26 +195,26 @@ def etcd(folder: Path, program: str) -> Iterator[Member]:
         yield _client(stack, folder, clients)
 
 
-def _client(stack: ExitStack, folder: Path, clients: dict[str, int]) -> Member:
-    """Return a client of the etcd that answers reads fastest: the one that leads."""
+def _client(stack: ExitStack, folder: Path, clients: dict[str, int]) -> MemberProcess:
+    """Return a client of the etcd member that commits fastest, assumed to be the leader."""
     time.sleep(3.0)
     found = []
     for port in clients.values():
-        member = Member(
+        member = MemberProcess(
             {"system": "etcd", "address": f"127.0.0.1:{port}", "certificates": str(folder)}
         )
-        stack.callback(member.end)
-        result = member.ask(op="commit", outstanding=4, seconds=0.7)
+        stack.callback(member.kill)
+        result = member.request(op="commit", outstanding=4, seconds=0.7)
         found.append((result.get("p50_ms", 1e9), port, member))
     return min(found)[2]
 
 
 def run(options: argparse.Namespace) -> dict[str, object]:
-    """Measure, and return the rows."""
+    """Run all rounds and return the results."""
     folder = Path(tempfile.mkdtemp(prefix="bench-consensus-", dir=options.folder))
     results: dict[tuple[str, str, int], list[dict[str, Any]]] = {}
     try:
-        certify(folder)
+        write_certificates(folder)
         with ExitStack() as stack:
             group = stack.enter_context(embedded(folder))
             systems = {"embedded": group.members[group.leader()]}
@@ -224,7 +224,7 @@ def run(options: argparse.Namespace) -> dict[str, object]:
                 for op in OPS:
                     for outstanding in OUTSTANDING:
                         for name, member in systems.items():
-                            result = member.ask(
+                            result = member.request(
                                 op=op, outstanding=outstanding, seconds=options.seconds
                             )
                             results.setdefault((name, op, outstanding), []).append(result)
@@ -252,14 +252,16 @@ def run(options: argparse.Namespace) -> dict[str, object]:
 
 
 def main() -> None:
-    """Measure, and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", action="store_true", help="one object instead of a table")
-    parser.add_argument("--folder", default=None, help="where logs are kept; a real disk")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--folder", default=None, help="directory for the logs; use a real disk")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
-    parser.add_argument("--kills", type=int, default=0, help="of the leading replica")
-    parser.add_argument("--etcd", default=shutil.which("etcd") or "", help="its program")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each measurement")
+    parser.add_argument("--kills", type=int, default=0, help="number of times to kill the leader")
+    parser.add_argument(
+        "--etcd", default=shutil.which("etcd") or "", help="path of the etcd binary"
+    )
     options = parser.parse_args()
     found = run(options)
     if options.json:

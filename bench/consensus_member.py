@@ -1,9 +1,9 @@
-"""One replica, or one client of etcd, in a process of its own; told what to do on standard input.
+"""Subprocess of `bench.consensus`: one replica or one etcd client, driven over stdin.
 
-    python -m bench.consensus_member '<JSON of a Task>'
+    python -m bench.consensus_member '<task as JSON>'
 
-Each line in is `{"op": "commit" | "read" | "status", "outstanding": n, "seconds": s}`, each line
-out its result. `bench.consensus` starts these.
+Each input line is `{"op": "commit" | "read" | "status", "outstanding": n, "seconds": s}`, and each
+output line is its result.
 """
 
 from __future__ import annotations
@@ -32,70 +32,70 @@ from kvorum.v1 import raft_pb2_grpc
 VALUE_BYTES: Final = 300
 KEYS: Final = 10_000
 _DEADLINE_S: Final = 10.0
-Do = Callable[[str], Awaitable[object]]
-_kept: list[object] = []
-"""A server that nobody holds any more stops."""
+Operation = Callable[[str], Awaitable[object]]
+_servers: list[object] = []
+"""Keeps gRPC servers alive; an unreferenced server stops."""
 
 
-class Keep:
-    """A state machine that keeps the last value of each key."""
+class KvStateMachine:
+    """A state machine that keeps the latest value of each key."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
 
     def apply(self, _index: int, command: bytes) -> bytes:
-        """Keep `key value`."""
+        """Store a command: an 8-byte key followed by the value."""
         self.values[command[:8]] = command[8:]
         return b""
 
     def snapshot(self) -> Iterator[bytes]:
-        """Yield what is kept, some of it at a time."""
+        """Yield the entries in chunks."""
         frozen = list(self.values.items())
         for batch in (frozen[at : at + 256] for at in range(0, len(frozen), 256)):
             yield b"".join(key + value for key, value in batch)
 
-    def restore(self) -> Keep:
-        """Keep nothing of a snapshot: this bench never needs one."""
+    def restore(self) -> KvStateMachine:
+        """Return a restorer that discards the snapshot; the benchmark never needs its content."""
         return self
 
     def feed(self, _chunk: bytes) -> None:
-        """See `restore`."""
+        """Discard a snapshot chunk."""
 
     def finish(self) -> None:
-        """See `restore`."""
+        """Do nothing."""
 
 
-class Pauses:
-    """The longest time, since it was last asked for, in which the event loop did nothing else."""
+class LoopStallMonitor:
+    """Tracks the longest event-loop stall."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._last_s = self._loop.time()
         self._worst_s = 0.0
-        self._beat()
+        self._tick()
 
-    def _beat(self) -> None:
+    def _tick(self) -> None:
         now_s = self._loop.time()
         self._worst_s = max(self._worst_s, now_s - self._last_s)
         self._last_s = now_s
-        self._loop.call_later(0.01, self._beat)
+        self._loop.call_later(0.01, self._tick)
 
     def worst_ms(self) -> float:
-        """Return it in milliseconds, and begin anew."""
+        """Return the longest stall since the last call, in milliseconds."""
         worst_s, self._worst_s = self._worst_s, 0.0
         return round(worst_s * 1000, 1)
 
 
 def credentials(folder: Path, name: str) -> tuple[grpc.ServerCredentials, grpc.ChannelCredentials]:
-    """Return what a process shows of itself, as a server and as a client."""
+    """Return a member's server and client TLS credentials."""
     authority = (folder / "ca.pem").read_bytes()
     key, chain = ((folder / f"{name}.{kind}").read_bytes() for kind in ("key", "pem"))
     server = grpc.ssl_server_credentials([(key, chain)], authority, require_client_auth=True)
     return server, grpc.ssl_channel_credentials(authority, key, chain)
 
 
-async def replica(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
-    """Run one replica; return what writes or reads, and what says how it is."""
+async def replica(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]:
+    """Start a replica; return its operation and status functions."""
     name, addresses = task["node"], task["addresses"]
     as_server, as_client = credentials(Path(task["certificates"]), name)
     service = RaftService(None)
@@ -103,11 +103,13 @@ async def replica(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
     raft_pb2_grpc.add_RaftServiceServicer_to_server(service, server)
     server.add_secure_port(addresses[name], as_server)
     await server.start()
-    _kept.append(server)
+    _servers.append(server)
     others = {peer: address for peer, address in addresses.items() if peer != name}
     settings = EmbeddedSettings("bench", "bench", name, tuple(addresses))
     folder = Path(task["folder"]) / name
-    consensus = await start(settings, Keep(), folder, PeerConfig(others, as_client, ()), service)
+    consensus = await start(
+        settings, KvStateMachine(), folder, PeerConfig(others, as_client, ()), service
+    )
     numbers = itertools.count()
     value = os.urandom(VALUE_BYTES)
 
@@ -118,7 +120,7 @@ async def replica(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
         else:
             await consensus.read_barrier(_DEADLINE_S)
 
-    pauses = Pauses()
+    pauses = LoopStallMonitor()
 
     def status() -> object:
         found = consensus.status()
@@ -133,7 +135,7 @@ async def replica(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
 
 
 def _field(number: int, data: bytes) -> bytes:
-    """Return a field of bytes as protobuf has it."""
+    """Encode a length-delimited protobuf field."""
     size, out = len(data), bytearray([number << 3 | 2])
     while size > 0x7F:
         out.append(size & 0x7F | 0x80)
@@ -142,8 +144,8 @@ def _field(number: int, data: bytes) -> bytes:
     return bytes(out) + data
 
 
-async def etcd_client(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
-    """Speak with etcd as raw bytes, with nothing of a client library in between."""
+async def etcd_client(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]:
+    """Connect to etcd with raw gRPC calls; return the operation and status functions."""
     _, as_client = credentials(Path(task["certificates"]), "n0")
     channel = grpc.aio.secure_channel(
         task["address"], as_client, options=(("grpc.ssl_target_name_override", "n0"),)
@@ -161,8 +163,8 @@ async def etcd_client(task: dict[str, Any]) -> tuple[Do, Callable[[], object]]:
     return do, lambda: {"leads": True}
 
 
-async def measure(do: Do, op: str, outstanding: int, seconds: float) -> dict[str, object]:
-    """Keep so many operations under way for so long."""
+async def measure(do: Operation, op: str, outstanding: int, seconds: float) -> dict[str, object]:
+    """Keep `outstanding` operations in flight for `seconds`; return rate, latency and CPU time."""
     took_s: list[float] = []
     begun = time.perf_counter()
     end = begun + seconds
@@ -188,17 +190,19 @@ async def measure(do: Do, op: str, outstanding: int, seconds: float) -> dict[str
 
 
 async def main() -> None:
-    """Do what the lines say."""
+    """Run the commands from stdin."""
     task = json.loads(sys.argv[1])
     do, status = await (etcd_client(task) if task["system"] == "etcd" else replica(task))
     print(json.dumps({"ready": True}), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        order = json.loads(line)
+        command = json.loads(line)
         try:
-            if order["op"] == "status":
+            if command["op"] == "status":
                 result = status()
             else:
-                result = await measure(do, order["op"], order["outstanding"], order["seconds"])
+                result = await measure(
+                    do, command["op"], command["outstanding"], command["seconds"]
+                )
         except (KvorumError, grpc.RpcError) as error:
             result = {"error": f"{type(error).__name__}: {error}"}
         print(json.dumps(result), flush=True)

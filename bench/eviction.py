@@ -1,9 +1,8 @@
-"""Judges the eviction policies on a trace: `python -m bench.eviction --trace FILE`.
+"""Compares eviction policies on a trace: `python -m bench.eviction --trace FILE`.
 
-Each policy plays the trace at several shares of its working set, beside the offline optimum, which
-knows what comes. With `--warm FILE` another trace is played first, to fill cache and memory. With
-`--shards N` the trace is replayed through real placement and engines in three zones. See
-docs/design/eviction.md for what the figures mean.
+Each policy and the offline optimum replay the trace at several fractions of its working set.
+`--warm FILE` replays another trace first, to fill the cache and the policy's history. `--shards N`
+replays through real placement and engines in three zones. See docs/testing/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ ROW_NAMES = {
     for name in POLICIES
     if name not in DEPRECATED_NAMES
 }
-"""What scripts look for in the rows, by the names that settings have."""
+"""Maps a policy's name in the settings to its name in the output, which scripts rely on."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """One policy at one size; see docs/design/eviction.md."""
+    """The result of one policy at one cache size."""
 
     trace: str
     policy: str
@@ -50,7 +49,7 @@ class Row:
 
 @dataclass(frozen=True)
 class ClusterRow(Row):
-    """One policy at one size, in a cluster."""
+    """The result of one policy at one cache size, in a cluster."""
 
     shards: int
     reachable_ratio: float
@@ -63,7 +62,7 @@ def measure(
     fractions: Sequence[float] = FRACTIONS,
     shards: int = 0,
 ) -> Iterator[Row]:
-    """Yield a row for each policy and size; the first `warm` requests do not count."""
+    """Yield a row for each policy and size; the first `warm` requests are not scored."""
     blocks = working_set(trace.part(warm, len(trace)))
     for fraction in fractions:
         capacity = max(1, int(blocks * fraction))
@@ -93,7 +92,7 @@ def _play(trace: Trace, capacity: int, name: str, warm: int) -> Score:
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Return rows as text: hit ratios, the share of the gap from LRU to the optimum, and cost."""
+    """Format rows: hit ratio, share of the gap between LRU and the optimum closed, and CPU cost."""
     ratios = {(row.policy, row.capacity_fraction): row.token_hit_ratio for row in rows}
     lines = [f"{'policy':<12}{'size':>6}{'blocks':>10}{'hits':>9}{'of gap':>9}{'us/req':>9}"]
     if any(isinstance(row, ClusterRow) for row in rows):
@@ -112,7 +111,7 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def plot(rows: Sequence[Row], path: Path) -> None:
-    """Draw hit ratio over size, one line a policy; the suffix says which format.
+    """Plot hit ratio against size, one line per policy; the file suffix selects the format.
 
     Raises:
         click.ClickException: matplotlib is not installed.
@@ -142,14 +141,22 @@ def plot(rows: Sequence[Row], path: Path) -> None:
 
 @click.command()
 @click.option("--trace", "trace_path", type=click.Path(path_type=Path), required=True)
-@click.option("--warm", "warm_path", type=click.Path(path_type=Path), help="Play this one first.")
+@click.option(
+    "--warm", "warm_path", type=click.Path(path_type=Path), help="Trace to replay first, unscored."
+)
 @click.option(
     "--policy",
     "chosen",
     multiple=True,
     type=click.Choice([OPTIMUM, *dict.fromkeys(chain(*ROW_NAMES.items()))]),
 )
-@click.option("--coarsen", "factor", type=click.IntRange(1), default=1, help="Blocks in a block.")
+@click.option(
+    "--coarsen",
+    "factor",
+    type=click.IntRange(1),
+    default=1,
+    help="Merge this many blocks into one.",
+)
 @click.option(
     "--shards", type=click.IntRange(1, 64), help="Replay through a cluster of three zones."
 )
@@ -173,7 +180,7 @@ def main(  # noqa: PLR0913  # one argument for each flag
     as_json: bool,
     plot_path: Path | None,
 ) -> None:
-    """Judge eviction policies on a trace."""
+    """Compare eviction policies on a trace."""
     try:
         trace, warm = load(trace_path), 0
         if warm_path is not None:

@@ -1,9 +1,9 @@
-"""One of three real nodes dies under load and stays dead: what clients notice, and for how long.
+"""Kills one of three nodes under load; measures the client impact and the time to re-replicate.
 
     python -m bench.healing [--json] [--mib 2048] [--block-kib 256] [--rate 300] [--seconds 10]
                             [--heal-after-s S] [--hang] [--folder DIR]
 
-`--mib` is what the node that dies holds. docs/testing/benchmarks.md says what the figures mean.
+See docs/testing/benchmarks.md for the targets and results.
 """
 
 from __future__ import annotations
@@ -16,7 +16,16 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
-from bench.traffic import PATIENCE_S, REPLICAS, RUN, Blocks, Report, Traffic, span_of, until
+from bench.traffic import (
+    REPLICAS,
+    RUN,
+    WAIT_TIMEOUT_S,
+    Blocks,
+    Report,
+    Traffic,
+    span_of,
+    wait_until,
+)
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.chaos.checks import ReplicaComparer
 from kvorum.cli.chaos.report import Criterion
@@ -29,7 +38,7 @@ _FRESH_BYTES: Final = 16 << 10
 
 
 async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
-    """Fill the cluster, end a node, and wait until both others hold everything."""
+    """Fill the cluster, kill or pause a node, and wait until both survivors hold every block."""
     file = ClusterFile.parse(cluster.cluster_file.read_text())
     victim, *others = (member.name for member in cluster.members)
     async with AsyncExitStack() as stack:
@@ -38,7 +47,7 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         replicas = ReplicaComparer(file, f"{RUN}-kept", REPLICAS, DEFAULT_TENANT)
         await stack.enter_async_context(replicas)
         await kept.fill((given.mib << 10) * ZONES // REPLICAS // given.block_kib)
-        await until(replicas.is_converged, "replicas are alike")
+        await wait_until(replicas.is_converged, "replicas to converge")
         held = {node.info.name: node.blocks for node in await kept.clients[0].status()}
         sums = await replicas.sums(others)
 
@@ -56,8 +65,8 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         async with traffic.running():
             before = await span_of(given.seconds)
             await asyncio.to_thread(cluster.pause if given.hang else cluster.kill, victim)
-            begun_s = await until(has_begun, "another zone stands in")
-            restored_s = await until(is_restored, "every block has its copies")
+            begun_s = await wait_until(has_begun, "re-replication to start")
+            restored_s = await wait_until(is_restored, "re-replication to finish")
             await asyncio.sleep(before[1] + SHOCK_S - restored_s)
         end_s, lost = time.monotonic(), await kept.unreadable()
         cluster.kill(victim)
@@ -75,15 +84,15 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         "errors": dict(traffic.errors()),
     }
     criteria = [
-        *noticed(traffic, before, end_s),
+        *read_criteria(traffic, before, end_s),
         Criterion("replication_restored_s", 60.0, restored_s - died_s),
         Criterion("blocks_lost", 0, lost),
     ]
     return Report(traffic.rows(phases), figures, criteria)
 
 
-def noticed(traffic: Traffic, before: tuple[float, float], end_s: float) -> list[Criterion]:
-    """Judge the reads, second by second from the death on."""
+def read_criteria(traffic: Traffic, before: tuple[float, float], end_s: float) -> list[Criterion]:
+    """Return the read criteria, evaluated for each second after the failure."""
     died_s = before[1]
     seconds = [(died_s + at, died_s + at + 1) for at in range(math.ceil(end_s - died_s))]
 
@@ -101,23 +110,25 @@ def noticed(traffic: Traffic, before: tuple[float, float], end_s: float) -> list
 
 
 def main() -> None:
-    """Measure, and print what was found."""
-    parser = argparse.ArgumentParser(description="One of three nodes dies under load.")
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description="Kill one of three nodes under load.")
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--mib", type=int, default=2048, help="what the node holds that dies")
+    parser.add_argument("--mib", type=int, default=2048, help="MiB stored on the failing node")
     parser.add_argument("--block-kib", type=int, default=256)
-    parser.add_argument("--rate", type=float, default=300.0, help="reads a second")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of load before the death")
-    parser.add_argument("--heal-after-s", help="in place of the nodes' default")
-    parser.add_argument("--hang", action="store_true", help="SIGSTOP in place of SIGKILL")
-    parser.add_argument("--folder", type=Path, help="keeps the nodes' logs")
+    parser.add_argument("--rate", type=float, default=300.0, help="reads per second")
+    parser.add_argument(
+        "--seconds", type=float, default=10.0, help="duration of load before the failure"
+    )
+    parser.add_argument("--heal-after-s", help="override the nodes' --heal-after-s")
+    parser.add_argument("--hang", action="store_true", help="use SIGSTOP instead of SIGKILL")
+    parser.add_argument("--folder", type=Path, help="directory in which to keep the node logs")
     given = parser.parse_args()
     settings = LocalSettings(
         zones=ZONES,
-        # Each survivor holds everything in the end, and repair fills nine tenths of an arena.
+        # Each survivor ends up with every block, and repair fills at most 90 % of an arena.
         memory_bytes=(given.mib * ZONES // REPLICAS * 9 // 8 + 128) << 20,
         directory=given.folder,
-        start_s=PATIENCE_S,
+        start_s=WAIT_TIMEOUT_S,
         drain_s=0.0,
         node_flags={"heal-after-s": given.heal_after_s} if given.heal_after_s else {},
     )

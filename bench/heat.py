@@ -1,10 +1,10 @@
-"""How evenly reads fall on nodes when prompts are unequally popular, and what a plan does to it.
+"""Measures read imbalance under skewed prompt popularity, with and without a load-based plan.
 
     python -m bench.heat [--shards N] [--prompts N] [--reads N] [--seeds N] [--json]
 
-Prompts have Zipf's popularity and lie on slots that chance draws. A plan is made from the reads of
-one interval and judged by those of the next one, which are drawn anew. `before` and `after` are the
-reads of the busiest shard, as a multiple of the mean; in each zone one node bears them.
+Prompts have Zipf popularity and random slots. A plan is computed from the reads of one interval and
+evaluated on a newly sampled interval. `before` and `after` are the reads of the busiest shard as a
+multiple of the mean. A shard has one node per zone.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from kvorum.placement import SlotMap, apply
 
 SKEWS: Final = (0.0, 0.6, 0.9, 1.0, 1.2)
 PLANNED: Final = 1.1
-"""The bound of the plans: below the 1.15 that is to hold, because no interval is like the last."""
+"""Planning bound. It is below the target of 1.15 because load varies between intervals."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The worst of all seeds for one skew.
+    """The worst result over all seeds for one skew.
 
     Attributes:
-        skew: exponent of Zipf's law.
+        skew: Zipf exponent.
         before: load of the busiest shard without a plan.
-        after: the same with one.
-        moved_slots: slots that moved.
-        readers: copies of slots at further shards.
-        plan_s: seconds of processor time that the plan took.
+        after: load of the busiest shard with the plan.
+        moved_slots: slots that change owner.
+        readers: slot copies on additional shards.
+        plan_s: CPU seconds spent planning.
     """
 
     skew: float
@@ -62,11 +62,11 @@ def imbalance(slots: SlotMap, readers: Mapping[int, Sequence[int]], reads: Float
 
 
 def measure(skew: float, shards: int, prompts: int, reads: int, seed: int) -> Row:
-    """Plan by one interval's reads, and judge by the next one's."""
-    chance = np.random.default_rng(seed)
+    """Plan from one interval's reads and evaluate on the next interval."""
+    rng = np.random.default_rng(seed)
     popularity = np.arange(1, prompts + 1.0) ** -skew
-    rates = np.bincount(chance.integers(0, limits.SLOTS, prompts), popularity, limits.SLOTS)
-    seen, then = (chance.poisson(rates / rates.sum() * reads).astype(np.float64) for _ in range(2))
+    rates = np.bincount(rng.integers(0, limits.SLOTS, prompts), popularity, limits.SLOTS)
+    seen, then = (rng.poisson(rates / rates.sum() * reads).astype(np.float64) for _ in range(2))
     slots = SlotMap.even(shards)
     start = time.process_time()
     made = plan_by_load(slots, seen, dict.fromkeys(range(shards), 1.0), bound=PLANNED)
@@ -82,19 +82,21 @@ def measure(skew: float, shards: int, prompts: int, reads: int, seed: int) -> Ro
 
 
 def worst(rows: Sequence[Row]) -> Row:
-    """Return the greatest of every figure."""
+    """Return the maximum of each field."""
     values = [asdict(row) for row in rows]
     return Row(**{name: max(value[name] for value in values) for name in values[0]})
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--shards", type=int, default=170, help="170 are 510 nodes in three zones")
+    parser.add_argument(
+        "--shards", type=int, default=170, help="170 shards in 3 zones are 510 nodes"
+    )
     parser.add_argument("--prompts", type=int, default=1_000_000)
-    parser.add_argument("--reads", type=int, default=5_000_000, help="in one interval")
+    parser.add_argument("--reads", type=int, default=5_000_000, help="reads per interval")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
@@ -113,7 +115,7 @@ def main() -> None:
         for r in rows
     ]  # fmt: skip
     names = ("skew", "before", "after", "moved slots", "readers", "plan")
-    print(Table("Busiest shard over mean", names, cells).plain())
+    print(Table("Load of the busiest shard / mean", names, cells).plain())
 
 
 if __name__ == "__main__":

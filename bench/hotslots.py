@@ -1,11 +1,11 @@
-"""What a prompt that everybody reads costs between zones, with and without copies in each of them.
+"""Measures cross-zone traffic for a hot prompt, with and without hot-slot copies in every zone.
 
     python -m bench.hotslots [--seconds N] [--hot SHARE] [--json]
 
-Starts three nodes in three zones on this machine, twice: with `spread_max` 0, and as it is by
-default. Each block has one copy. A client in each zone reads one prompt with the probability `hot`,
-and else any of a hundred others. What is counted begins after `SETTLE_S`, when slots have been
-found hot and clients have heard of it. `near` is the part of all bytes that came from the own zone.
+Runs a local three-zone cluster twice: with `spread_max` 0 and with the default. Blocks have one
+replica. A client in each zone reads the hot prompt with probability --hot, and otherwise one of 100
+others. Counting starts after `SETTLE_S`, once nodes have detected the hot slots and clients know
+them. `near` is the share of bytes served from the reader's zone.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ _CALL_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One cluster.
+    """The result of one run.
 
     Attributes:
-        spread: whether hot slots were read in every zone.
-        reads: prompts that were read.
-        missed: prompts of them that did not come whole.
-        near: part of all bytes that came from the reader's own zone.
-        far_bytes: bytes for each read that came from another zone, copies between nodes included.
+        spread: whether hot slots were copied to every zone.
+        reads: prompts read.
+        missed: reads that returned less than the whole prompt.
+        near: share of bytes served from the reader's zone.
+        far_bytes: cross-zone bytes per read, including copies between nodes.
         busiest: bytes that the busiest node sent to clients, as a multiple of the mean.
     """
 
@@ -57,7 +57,7 @@ class Row:
 
 @dataclass(slots=True)
 class Reader:
-    """One client, and what it counted since it was settled."""
+    """One client and its counts since the warm-up ended."""
 
     zone: str
     client: Client
@@ -65,13 +65,13 @@ class Reader:
     missed: int = 0
 
     def run(self, hot: float, begin: float, end: float) -> Counter[str]:
-        """Read until `end`; return the bytes since `begin` by zone."""
-        chance = random.Random(self.zone)
+        """Read until `end`; return the bytes fetched since `begin`, by zone."""
+        rng = random.Random(self.zone)
         before: Counter[str] | None = None
         while (now := time.monotonic()) < end:
             if before is None and now >= begin:
                 before, self.reads, self.missed = self._bytes(), 0, 0
-            number = 0 if chance.random() < hot else chance.randrange(1, PROMPTS)
+            number = 0 if rng.random() < hot else rng.randrange(1, PROMPTS)
             hit = self.client.lookup(prompt(number), budget_s=_CALL_S)
             fetched = self.client.fetch(hit, deadline_s=_CALL_S)
             self.reads += 1
@@ -88,7 +88,7 @@ def prompt(number: int) -> np.ndarray[Any, np.dtype[np.uint32]]:
 
 
 def measure(hot: float, seconds: float, *, spread: bool) -> Row:
-    """Read from a cluster of its own."""
+    """Start a cluster and measure reads from it."""
     flags: Mapping[str, str] = {} if spread else {"spread-max": "0"}
     with LocalCluster(LocalSettings(zones=3, node_flags=flags)) as cluster:
         readers = [
@@ -145,17 +145,17 @@ def _read(readers: list[Reader], hot: float, seconds: float, *, spread: bool) ->
 
 
 def _copied(client: Client) -> int:
-    """Return the bytes that nodes sent one another."""
+    """Return the cross-zone bytes sent between nodes."""
     return sum(use.cross_zone_bytes for node in client.status() for use in node.namespaces)
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--seconds", type=float, default=10.0, help="that are counted")
-    parser.add_argument("--hot", type=float, default=0.8, help="part of the reads of one prompt")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the measurement")
+    parser.add_argument("--hot", type=float, default=0.8, help="share of reads for the hot prompt")
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
     rows = [measure(given.hot, given.seconds, spread=spread) for spread in (False, True)]
@@ -167,7 +167,7 @@ def main() -> None:
          f"{r.far_bytes / 1024:.0f} KiB", f"{r.busiest:.2f}")
         for r in rows
     ]  # fmt: skip
-    names = ("spread", "reads", "missed", "near", "far a read", "busiest over mean")
+    names = ("spread", "reads", "missed", "near", "cross-zone per read", "busiest / mean")
     print(Table("One hot prompt", names, cells).plain())
 
 

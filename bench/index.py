@@ -1,10 +1,10 @@
-"""What does a key cost a node's engine, in memory and in time?
+"""Measures the engine's memory and CPU time per key.
 
     python -m bench.index [--json] [--keys N] [--size BYTES] [--chain BLOCKS] [--policy NAME]
 
-Stores N blocks of one part each in batches, and looks them up and reads them. Memory is what
-Python allocated (tracemalloc), and, of a fresh process that stores the same, what is resident.
-Time is CPU time of the process.
+Stores N single-part blocks in batches, then looks them up and reads them. Memory is reported as
+Python allocations (tracemalloc) and as the resident memory of a fresh process that stores the same
+blocks.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _FINGERPRINT: Final = Fingerprint(
 
 
 def engine_of(keys: int, size: int, policy: str) -> Engine:
-    """Return an engine with room for so many keys and no more."""
+    """Return an engine with capacity for `keys` blocks."""
     page = 4096
     capacity = -(-keys * max(512, -(-size // 512) * 512) // page) * page
     settings = EngineSettings(
@@ -83,7 +83,7 @@ def engine_of(keys: int, size: int, policy: str) -> Engine:
 
 
 def items_of(first: int, count: int, size: int, chain: int) -> list[WriteItem]:
-    """Return blocks `first` and on, in prompts of `chain` blocks."""
+    """Return `count` blocks starting at number `first`, in prompts of `chain` blocks."""
     items = []
     for number in range(first, first + count):
         place = number % chain
@@ -132,7 +132,7 @@ def memory(keys: int, size: int, chain: int, policy: str) -> float:
 
 
 def resident(keys: int, size: int, chain: int, policy: str) -> float:
-    """Return the resident bytes for each key; to be called in a fresh process."""
+    """Return the resident bytes per key. Call this in a fresh process."""
     engine = engine_of(keys, size, policy)
     gc.collect()
     before = psutil.Process().memory_info().rss
@@ -140,8 +140,8 @@ def resident(keys: int, size: int, chain: int, policy: str) -> float:
     return (psutil.Process().memory_info().rss - before) / keys
 
 
-def resident_elsewhere(arguments: argparse.Namespace) -> float:
-    """Return what `resident` says in a process of its own, with a data process's heap."""
+def resident_in_subprocess(arguments: argparse.Namespace) -> float:
+    """Run `resident` in a subprocess with the malloc settings of a data process."""
     command = [sys.executable, "-m", "bench.index", "--resident", f"--keys={arguments.keys}"]
     command += [f"--size={arguments.size}", f"--chain={arguments.chain}"]
     command += [f"--policy={arguments.policy}"]
@@ -151,7 +151,7 @@ def resident_elsewhere(arguments: argparse.Namespace) -> float:
 
 
 def times(keys: int, size: int, chain: int, policy: str) -> dict[str, float]:
-    """Return the median CPU time of each operation, in µs an item, in batches of 256."""
+    """Return the median CPU time of each operation in µs per item, in batches of 256."""
     engine = engine_of(keys, size, policy)
     rounds = min(_ROUNDS, keys // BATCH // 2)
     fill(engine, keys - rounds * BATCH, size, chain)
@@ -188,12 +188,12 @@ def _read(engine: Engine, keys: Sequence[bytes], now_ms: int) -> float:
 
 
 def main() -> None:
-    """Run."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(prog="python -m bench.index", description=__doc__)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--keys", type=int, default=1_000_000, help="blocks to store")
-    parser.add_argument("--size", type=int, default=1024, help="bytes of a block")
-    parser.add_argument("--chain", type=int, default=1, help="blocks of a prompt")
+    parser.add_argument("--size", type=int, default=1024, help="bytes per block")
+    parser.add_argument("--chain", type=int, default=1, help="blocks per prompt")
     parser.add_argument("--policy", default="learned", help="eviction policy")
     parser.add_argument("--resident", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -206,7 +206,7 @@ def main() -> None:
         "chain": arguments.chain,
         "policy": arguments.policy,
         "allocated_bytes_per_key": memory(*case),
-        "resident_bytes_per_key": resident_elsewhere(arguments),
+        "resident_bytes_per_key": resident_in_subprocess(arguments),
         **{f"{name}_us_per_item": each for name, each in times(*case).items()},
     }
     print(json.dumps(result) if arguments.json else _text(result))

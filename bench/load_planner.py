@@ -1,17 +1,14 @@
-"""plan_by_load(): the fewest moves after which no node bears much more than its share.
+"""Experimental planner that balances read load across shards with few slot moves.
 
-`plan` counts slots, which would do if they were read alike. They are not: many prompts begin with
-the same words, and one slot may be read more than ten shards could bear. So this plan has two
-means. A slot that is too hot for one shard gets readers, which copy it; and a shard that is over
-the bound even so gives slots away, those first that relieve it most. Nothing carries such a plan
-out yet; `python -m bench.heat` measures what it would come to.
+The production `plan` balances slot counts, but shared prefixes make some slots far hotter than
+others. `plan_by_load` gives a slot that is too hot for one shard extra readers that copy it, then
+moves slots off shards that still exceed the bound. Real clusters do not run these plans;
+`bench.heat` and `bench.scale` evaluate them.
 
-Shares: what the shards bear, and what a move of a slot would change. Pure arithmetic.
-
-Everything is a share of the whole: a slot's reads of its zone's reads, a shard's capacity of the
-cluster's. So the *burden* of a shard is 1.0 where it bears exactly what its capacity stands for.
-Each zone is a row of its own, because a slot's homes lie in some zones and not in others; the last
-row is room, of which every slot takes the same.
+All quantities are fractions: a slot's share of its zone's reads, and a shard's share of the
+cluster's capacity. A shard's load ratio is load over capacity, so 1.0 is its fair share. Load
+arrays have one row per zone, because a slot has replicas in only some zones, and a last row for
+storage, of which every slot uses the same amount.
 """
 
 from __future__ import annotations
@@ -32,33 +29,28 @@ from kvorum.placement.slots import SlotMap, check_shard
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 BOUND: Final = 1.15
-"""Times its share that a node may bear."""
-_WARM: Final = 0.05
-"""Part of a shard's share from which on a slot is held in every zone."""
-_ALONE: Final = 0.25
-"""Part of a shard's share from which on a slot is divided among readers."""
-_COOL: Final = 0.25
-"""Part of these at which it ends: what chance does to a measurement shall change nothing."""
+"""Default maximum load ratio of a node."""
+_COPY_THRESHOLD: Final = 0.05
+"""Fraction of a shard's fair load above which a slot is copied to every zone."""
+_SPLIT_THRESHOLD: Final = 0.25
+"""Fraction of a shard's fair load above which a slot is split among readers."""
+_HYSTERESIS: Final = 0.25
+"""Factor on both thresholds for undoing a decision, so that noise does not change the plan."""
 _DIVISIONS: Final = (1, 2, 4)
-"""How much more finely a slot is divided where its readers would be over the bound."""
+"""Factors by which to split a slot further while its readers would exceed the bound."""
 _ROUNDING: Final = 1e-6
 _HOT_SLOTS_MAX: Final = 4_096
-_NOBODY: Final[Mapping[int, Sequence[int]]] = {}
+_NO_READERS: Final[Mapping[int, Sequence[int]]] = {}
 
 
-class Shares:
-    """Slots on shards. Shards are counted by position here, not by number.
+class ShardLoads:
+    """The slots and load of each shard. Shards are indexed by position, not by shard id.
 
     Attributes:
-        owners: position of each slot's shard; -1 for a slot whose shard is to be emptied.
-        demand: what each slot takes, a row for each zone, and one for room.
-        used: what each shard bears, likewise.
-        capacity: share of the cluster that each shard is worth.
-
-    Args:
-        owners: see there.
-        demand: see there.
-        capacity: see there.
+        owners: position of each slot's shard; -1 if that shard is being drained.
+        demand: load of each slot, with a row per zone and one for storage.
+        used: load of each shard, with the same rows.
+        capacity: each shard's share of the cluster's capacity.
     """
 
     def __init__(self, owners: Integers, demand: Floats, capacity: Floats) -> None:
@@ -70,13 +62,13 @@ class Shares:
             [np.bincount(owners[placed], row[placed], len(capacity)) for row in demand]
         )
 
-    def burdens(self) -> Floats:
-        """Return the greatest burden of each shard, over its zones and its room."""
+    def load_ratios(self) -> Floats:
+        """Return each shard's highest load ratio over all zones and storage."""
         most: Floats = (self.used / self.capacity).max(axis=0)
         return most
 
     def room(self) -> Floats:
-        """Return how many of the slots that are its due each shard owns: 1.0 for all."""
+        """Return each shard's slot count relative to its fair share."""
         room: Floats = self.used[-1] / self.capacity
         return room
 
@@ -84,19 +76,19 @@ class Shares:
         """Return the slots of a shard."""
         return np.flatnonzero(self.owners == shard)
 
-    def burdens_with(self, taken: Floats) -> Floats:
-        """Return the burden that each shard would have if it bore `taken` besides."""
+    def load_ratios_with(self, taken: Floats) -> Floats:
+        """Return the load ratio that each shard would have with the extra load `taken`."""
         most: Floats = ((self.used + taken[:, None]) / self.capacity).max(axis=0)
         return most
 
     def change(self, slot: int, reads: float) -> None:
-        """Have a slot take `reads` of its owner in every zone."""
+        """Set a slot's load on its owner to `reads` in every zone."""
         rows = self.used[:-1, self.owners[slot]]
         rows += reads - self.demand[:-1, slot]
         self.demand[:-1, slot] = reads
 
     def move(self, slot: int, target: int) -> None:
-        """Give a slot to another shard."""
+        """Move a slot to another shard."""
         taken, source = self.demand[:, slot], self.owners[slot]
         if source >= 0:
             self.used[:, source] -= taken
@@ -106,18 +98,18 @@ class Shares:
 
 @dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """What to change.
+    """The result of `plan_by_load`.
 
     Attributes:
-        moves: slots that change their owner.
-        readers: the hot slots afterwards, each held in every zone, with the shards that read it
-            beside its owner, an equal part of its reads each.
-        burden: the most that a node bears afterwards, as a multiple of its share.
+        moves: slots that change owner.
+        readers: for each hot slot, the shards that share its reads equally with the owner. Hot
+            slots are held in every zone.
+        load_ratio: the highest load of any node after the plan, as a multiple of its fair share.
     """
 
     moves: tuple[Move, ...]
     readers: Mapping[int, tuple[int, ...]]
-    burden: float
+    load_ratio: float
 
 
 def plan_by_load(
@@ -126,30 +118,29 @@ def plan_by_load(
     capacities: Mapping[int, float],
     *,
     bound: float = BOUND,
-    readers: Mapping[int, Sequence[int]] = _NOBODY,
+    readers: Mapping[int, Sequence[int]] = _NO_READERS,
 ) -> LoadPlan:
-    """Plan the fewest moves after which no node bears more than `bound` times its share.
+    """Plan the fewest moves that keep every node within `bound` times its fair share of reads.
 
-    A node's share is its shard's part of all capacity, of what its zone is read. A shard also owns
-    at most `bound` times the slots that are its due, and at least a `bound`th of them. A cluster
-    that is within all this is left as it is. Where slots are so hot or shards so few that it cannot
-    be reached, the plan comes near it, and says so. Equal arguments give equal plans.
+    A node's fair share is its zone's reads times its shard's fraction of the total capacity. Each
+    shard also keeps between 1 / `bound` and `bound` times its fair number of slots. A cluster
+    within these limits is left unchanged. If the bound is unreachable, the plan gets close and
+    reports the ratio reached. The result is deterministic.
 
     Args:
-        slots: the map as it is.
-        loads: reads of every slot, in one row or a row for each zone; any unit, over any time.
-        capacities: what each shard can bear, in any unit; shards with 0, and those that are absent,
-            lose all their slots.
-        bound: above 1. Who begins to plan when a node is over 1.15 should plan for a little less,
-            or the next measurement is over it again.
-        readers: those of the last plan.
+        slots: the current slot map.
+        loads: reads per slot in any unit, as one row or one row per zone.
+        capacities: capacity per shard in any unit. Shards that are absent or have 0 lose all slots.
+        bound: greater than 1. Use slightly less than the threshold that triggers planning, or the
+            next measurement will trigger it again.
+        readers: the readers of the previous plan.
 
     Raises:
-        InvalidArgumentError: a load, a capacity or the bound is out of its range.
+        InvalidArgumentError: a load, a capacity or the bound is out of range.
     """
     table, active = _loads(loads), _active(capacities)
     if not 1.0 < bound < math.inf:
-        raise InvalidArgumentError(f"the bound is {bound}", field="bound", limit="above 1")
+        raise InvalidArgumentError(f"invalid bound {bound}", field="bound", limit="greater than 1")
     capacity = np.array([capacities[shard] for shard in active], dtype=np.float64)
     capacity /= capacity.sum()
     places = {shard: place for place, shard in enumerate(active)}
@@ -158,31 +149,31 @@ def plan_by_load(
         slot: [places[shard] for shard in shards if shard in places]
         for slot, shards in readers.items()
     }
-    heat = _Heat(table, had, len(active))
-    shares = Shares(before, heat.demand, capacity)
-    _empty(shares)
+    heat = _HotSlots(table, had, len(active))
+    shares = ShardLoads(before, heat.demand, capacity)
+    _drain(shares)
     _fill(shares, bound)
     heat.spread(shares, bound)
-    _relieve(shares, heat.readers, bound)
+    _shed_load(shares, heat.readers, bound)
     moves = tuple(
         Move(int(slot), slots.owners[slot], active[shares.owners[slot]])
         for slot in np.flatnonzero(shares.owners != before)
     )
-    chosen = {slot: tuple(active[at] for at in sorted(who)) for slot, who in heat.readers.items()}
-    return LoadPlan(moves, chosen, float(shares.burdens().max()))
+    chosen = {slot: tuple(active[at] for at in sorted(held)) for slot, held in heat.readers.items()}
+    return LoadPlan(moves, chosen, float(shares.load_ratios().max()))
 
 
-class _Heat:
-    """What slots take, and how those that are too hot are divided.
+class _HotSlots:
+    """Computes the load of each slot and splits hot slots among readers.
 
     Attributes:
-        demand: what each slot takes of each of its holders; see `Shares`.
-        readers: places of the shards that read a hot slot beside its owner, the hottest slot first.
+        demand: each slot's load on each of its holders; see `ShardLoads`.
+        readers: positions of each hot slot's extra readers, hottest slot first.
 
     Args:
-        table: reads of every slot, a row for each zone.
-        had: the readers of today.
-        shards: how many shards there are.
+        table: reads per slot, one row per zone.
+        had: the current readers.
+        shards: number of shards.
     """
 
     def __init__(self, table: Floats, had: Mapping[int, list[int]], shards: int) -> None:
@@ -191,8 +182,8 @@ class _Heat:
         self._total = table.sum(axis=0) / table.sum()
         room = np.full((1, limits.SLOTS), 1 / limits.SLOTS)
         self.demand = np.vstack([table / table.sum(axis=1, keepdims=True), room])
-        least = np.full(limits.SLOTS, _WARM / shards)
-        least[list(had)] *= _COOL
+        least = np.full(limits.SLOTS, _COPY_THRESHOLD / shards)
+        least[list(had)] *= _HYSTERESIS
         warm = np.flatnonzero(self._total > least)
         order = np.argsort(-self._total[warm], kind="stable")[:_HOT_SLOTS_MAX]
         self.readers: dict[int, list[int]] = {int(slot): [] for slot in warm[order]}
@@ -200,13 +191,13 @@ class _Heat:
             self.demand[:-1, slot] = self._total[slot] / self._parts(slot)
 
     def _parts(self, slot: int) -> int:
-        """Return among how many shards to divide a slot: as today if that will do."""
-        needed = math.ceil(self._total[slot] * self._shards / _ALONE)
+        """Return how many shards should share a slot, keeping the current number if it suffices."""
+        needed = math.ceil(self._total[slot] * self._shards / _SPLIT_THRESHOLD)
         today = len(self._had.get(slot, ())) + 1
-        return min(today if needed <= today <= needed / _COOL else needed, self._shards)
+        return min(today if needed <= today <= needed / _HYSTERESIS else needed, self._shards)
 
-    def spread(self, shares: Shares, bound: float) -> None:
-        """Choose the readers of slots that are too much for one shard."""
+    def spread(self, shares: ShardLoads, bound: float) -> None:
+        """Choose readers for the slots that are too hot for one shard."""
         for slot in self.readers:
             parts = self._parts(slot)
             if parts == 1:
@@ -215,20 +206,20 @@ class _Heat:
             for finer in _DIVISIONS:
                 count = min(parts * finer, self._shards)
                 shares.change(slot, self._total[slot] / count)
-                readers, burden = self._coolest(shares, slot, count - 1, bound)
-                if burden <= bound:
+                readers, load_ratio = self._least_loaded(shares, slot, count - 1, bound)
+                if load_ratio <= bound:
                     break
             self.readers[slot] = readers
             shares.used[:, readers] += self.demand[:, [slot]]
 
-    def _coolest(
-        self, shares: Shares, slot: int, count: int, bound: float
+    def _least_loaded(
+        self, shares: ShardLoads, slot: int, count: int, bound: float
     ) -> tuple[list[int], float]:
-        """Return who could best read a slot besides its owner, and the greatest burden then.
+        """Return the `count` least loaded readers for a slot and their highest new load ratio.
 
-        Who reads it today goes on unless that is too much.
+        Current readers are kept unless they would exceed the bound.
         """
-        after = shares.burdens_with(self.demand[:, slot])
+        after = shares.load_ratios_with(self.demand[:, slot])
         after[shares.owners[slot]] = np.inf
         order = after.copy()
         order[[place for place in self._had.get(slot, ()) if after[place] <= bound]] = 0.0
@@ -236,83 +227,87 @@ class _Heat:
         return [int(place) for place in chosen], float(after[chosen].max())
 
 
-def _empty(shares: Shares) -> None:
-    """Give away what belongs to shards that shall own nothing, the hottest slots first."""
-    homeless = np.flatnonzero(shares.owners < 0)
-    heat = shares.demand[:, homeless].sum(axis=0)
-    for slot in homeless[np.argsort(-heat, kind="stable")]:
-        shares.move(slot, int(shares.burdens_with(shares.demand[:, slot]).argmin()))
+def _drain(shares: ShardLoads) -> None:
+    """Reassign the slots of drained shards, hottest first."""
+    unowned = np.flatnonzero(shares.owners < 0)
+    heat = shares.demand[:, unowned].sum(axis=0)
+    for slot in unowned[np.argsort(-heat, kind="stable")]:
+        shares.move(slot, int(shares.load_ratios_with(shares.demand[:, slot]).argmin()))
 
 
-def _fill(shares: Shares, bound: float) -> None:
-    """Give shards that own far too few slots, such as new ones, what is their due."""
-    for taker in map(int, np.flatnonzero(shares.room() < 1 / bound)):
-        wanted = math.floor(shares.capacity[taker] * limits.SLOTS + _ROUNDING)
-        for left in range(wanted - len(shares.of(taker)), 0, -1):
-            burdens = shares.burdens()
-            burdens[shares.room() <= 1.0] = 0.0  # a shard keeps what is its own due
-            giver = int(burdens.argmax())
-            mine = shares.of(giver)
-            due = (shares.capacity[taker] - shares.used[:, taker]) / left
-            rest = _rest(shares, giver, mine, bound)
+def _fill(shares: ShardLoads, bound: float) -> None:
+    """Bring shards with far too few slots, such as new ones, up to their fair share."""
+    for recipient in map(int, np.flatnonzero(shares.room() < 1 / bound)):
+        wanted = math.floor(shares.capacity[recipient] * limits.SLOTS + _ROUNDING)
+        for left in range(wanted - len(shares.of(recipient)), 0, -1):
+            load_ratios = shares.load_ratios()
+            load_ratios[shares.room() <= 1.0] = 0.0  # never take a shard below its fair share
+            donor = int(load_ratios.argmax())
+            mine = shares.of(donor)
+            due = (shares.capacity[recipient] - shares.used[:, recipient]) / left
+            rest = _excess(shares, donor, mine, bound)
             unlike = np.abs(shares.demand[:, mine] - due[:, None]).sum(axis=0)
-            shares.move(mine[np.lexsort((unlike, rest))[0]], taker)
+            shares.move(mine[np.lexsort((unlike, rest))[0]], recipient)
 
 
-def _relieve(shares: Shares, readers: Mapping[int, Sequence[int]], bound: float) -> None:
-    """Have shards that are over the bound give slots away while somebody can bear them."""
+def _shed_load(shares: ShardLoads, readers: Mapping[int, Sequence[int]], bound: float) -> None:
+    """Move slots off shards that exceed the bound while another shard can take them."""
     stuck: list[int] = []
     while True:
-        burdens = shares.burdens()
-        burdens[stuck] = 0.0
-        giver = int(burdens.argmax())
-        if burdens[giver] <= bound:
+        load_ratios = shares.load_ratios()
+        load_ratios[stuck] = 0.0
+        donor = int(load_ratios.argmax())
+        if load_ratios[donor] <= bound:
             return
-        mine = shares.of(giver)
+        mine = shares.of(donor)
         size = shares.demand[:, mine].sum(axis=0)
-        for slot in mine[np.lexsort((size, _rest(shares, giver, mine, bound)))]:
-            after = shares.burdens_with(shares.demand[:, slot])
-            after[[giver, *readers.get(int(slot), ())]] = np.inf
+        for slot in mine[np.lexsort((size, _excess(shares, donor, mine, bound)))]:
+            after = shares.load_ratios_with(shares.demand[:, slot])
+            after[[donor, *readers.get(int(slot), ())]] = np.inf
             if after.min() <= bound:
                 shares.move(slot, int(after.argmin()))
                 break
         else:
-            stuck.append(giver)
+            stuck.append(donor)
 
 
-def _rest(shares: Shares, giver: int, slots: Integers, bound: float) -> Floats:
-    """Return what a shard would still bear beyond the bound without each of some of its slots."""
-    over = np.maximum(shares.used[:, giver] - bound * shares.capacity[giver], 0.0)
+def _excess(shares: ShardLoads, donor: int, slots: Integers, bound: float) -> Floats:
+    """Return, for each of `slots`, the shard's load above the bound after removing that slot."""
+    over = np.maximum(shares.used[:, donor] - bound * shares.capacity[donor], 0.0)
     rest: Floats = np.maximum(over[:, None] - shares.demand[:, slots], 0.0).sum(axis=0)
     return rest
 
 
 def _loads(loads: npt.ArrayLike) -> Floats:
-    """Return the reads of every slot, a row for each zone in which there are any."""
+    """Validate `loads` and return one row per zone that has reads."""
     table = np.atleast_2d(np.asarray(loads, dtype=np.float64))
     if table.ndim != 2 or table.shape[1] != limits.SLOTS:
         raise InvalidArgumentError(
-            f"the loads have the shape {table.shape}",
+            f"invalid loads shape {table.shape}",
             field="loads",
             limit=f"{limits.SLOTS} slots in each row",
         )
     if not np.isfinite(table).all() or (table < 0).any():
-        raise InvalidArgumentError("a load is no number", field="loads", limit="0 or more")
+        raise InvalidArgumentError(
+            "a load is negative or not finite", field="loads", limit="0 or more"
+        )
     table = table[table.any(axis=1)]
     return table if len(table) else np.ones((1, limits.SLOTS))
 
 
 def _active(capacities: Mapping[int, float]) -> list[int]:
-    """Return the shards that shall own slots."""
+    """Validate `capacities` and return the shards with a capacity above 0."""
     for shard, capacity in capacities.items():
         check_shard(shard, "capacities")
         if not 0 <= capacity < math.inf:
             raise InvalidArgumentError(
-                f"shard {shard} has the capacity {shown(capacity)}",
+                f"invalid capacity {shown(capacity)} for shard {shard}",
                 field="capacities",
                 limit="0 or more",
             )
     active = sorted(shard for shard, capacity in capacities.items() if capacity)
     if not active:
-        raise InvalidArgumentError("no shard can bear anything", field="capacities", limit="one")
+        raise InvalidArgumentError(
+            "no shard has a capacity above 0", field="capacities", limit="one"
+        )
     return active

@@ -1,8 +1,8 @@
-"""What a shard's machine costs: bytes a manifest, time a command, and the longest pauses.
+"""Measures a shard's state machine: memory per manifest, time per command and longest pauses.
 
     python -m bench.machines [--manifests N] [--json]
 
-CPU time of this thread, so that a busy machine does not count; resident memory of this process.
+Times are thread CPU time, which excludes other load on the host. Memory is resident memory.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 @dataclass
 class Figures:
-    """What was measured; times in microseconds or milliseconds of CPU."""
+    """The results; all times are CPU time."""
 
     manifests: int
     bytes_each: float = 0.0
@@ -51,7 +51,7 @@ class Figures:
 
 
 class Log:
-    """Commands of one session, made before they are timed."""
+    """Builds the commands of one session outside the timed section and applies them."""
 
     def __init__(self, machine: ShardMachine) -> None:
         self.machine = machine
@@ -62,7 +62,7 @@ class Log:
         machine.apply(2, opening.command(Kind.OPEN_SESSION))
 
     def commit(self, items: int) -> bytes:
-        """Return a commit of blocks that nobody has stored, 100 of them outstanding."""
+        """Return a commit of `items` new blocks, from a session with 100 commands outstanding."""
         self.index += 1
         sequence = self.index - 2
         proposal = Proposal(
@@ -97,7 +97,7 @@ def resident_bytes() -> int:
 
 
 def measure(manifests: int) -> Figures:
-    """Fill a machine, snapshot it while it goes on, and restore another one from that."""
+    """Fill a state machine, snapshot it during further commits, and restore the snapshot."""
     figures = Figures(manifests)
     machine = ShardMachine()
     log = Log(machine)
@@ -145,7 +145,7 @@ def _restore(chunks: list[bytes], figures: Figures) -> ShardMachine:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, prog="python -m bench.machines")
     parser.add_argument("--manifests", type=int, default=1_000_000)
     parser.add_argument("--json", action="store_true")

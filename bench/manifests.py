@@ -1,10 +1,10 @@
-"""What a million strong blocks cost a whole node: resident bytes each, and the time of a restart.
+"""Measures a node's resident memory per strong block and its restart time.
 
     python -m bench.manifests [--blocks 1000000] [--folder DIR] [--json]
 
-One zone of one node stores that many blocks of a few bytes, hundreds in a call. Then the node is
-killed and started again; it is back once it answers a linearizable read. Resident memory is that of
-the control process, which holds manifests and the index of the payloads, without the arena.
+Stores tiny blocks on a single node, then kills and restarts it. The restart ends with the first
+successful linearizable read. Memory is that of the control process, which holds the manifests and
+the payload index; the arena is excluded.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _START_S: Final = 120.0
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the anonymous memory of a process, which leaves the arena out."""
+    """Return a process's anonymous resident memory, which excludes the arena."""
     status = Path(f"/proc/{pid}/status").read_text()
     (line,) = (line for line in status.splitlines() if line.startswith("RssAnon:"))
     return int(line.split()[1]) * 1024
@@ -46,7 +46,7 @@ def _fill(client: Client, calls: int) -> None:
     for number in range(calls):
         result = client.store(_tokens(number), [b"%d" % number] * CALL_BLOCKS, deadline_s=30.0)
         if not result:
-            raise RuntimeError(f"not stored: {result.errors}")
+            raise RuntimeError(f"store failed: {result.errors}")
 
 
 def measure(blocks: int, folder: Path) -> dict[str, float]:
@@ -83,8 +83,10 @@ def measure(blocks: int, folder: Path) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description="Strong blocks of a whole node.")
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(
+        description="Measure memory per strong block and restart time."
+    )
     parser.add_argument("--blocks", type=int, default=1_000_000)
     parser.add_argument("--folder", type=Path, default=None)
     parser.add_argument("--json", action="store_true")

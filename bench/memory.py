@@ -1,10 +1,9 @@
-"""Does a node's memory stay within what is configured and a fixed rest, whatever is written?
+"""Checks that a node's memory stays within its configured size plus a fixed overhead.
 
     python -m bench.memory [--json] [--memory SIZE] [--times N] [--value-size SIZE] [--pinned SHARE]
 
-Pins a share of the arena, writes N times the capacity, in values of one size or of many sizes in
-turn, and watches the resident memory of the node's processes all the while. At the end every pinned
-block must be there, with its bytes.
+Pins a share of the arena and writes N times its capacity, with one value size or a mix, while
+sampling the resident memory of the node's processes. Every pinned block must be intact at the end.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _CALL_BLOCKS: Final = 512
 _PINNED_SPARE: Final = 1.01
 _RANDOM: Final = np.random.default_rng(1).bytes(32 * MIB)
 _BATCHES: Final = (
-    # (bytes of a block, blocks in one call): about as many bytes in each kind of call
+    # (bytes per block, blocks per call)
     (1, 512),
     (4 * KIB, 512),
     (65 * KIB, 256),
@@ -56,8 +55,8 @@ Tokens = np.ndarray[tuple[int, ...], np.dtype[np.uint32]]
 
 
 @dataclass(slots=True)
-class Written:
-    """What became of the stores."""
+class WriteStats:
+    """Totals over all stores."""
 
     written_bytes: int = 0
     blocks: int = 0
@@ -66,15 +65,15 @@ class Written:
 
 
 @dataclass(slots=True)
-class Pinned:
-    """Chains that are pinned: their tokens, and the bytes of each of their blocks."""
+class PinnedChains:
+    """The pinned chains, as (tokens, bytes per block)."""
 
     chains: list[tuple[Tokens, int]] = field(default_factory=list)
     arena_bytes: int = 0
 
 
 def batches(capacity_bytes: int, value_bytes: int) -> Iterator[tuple[int, int]]:
-    """Yield (block bytes, blocks) for ever; of many sizes if `value_bytes` is 0.
+    """Yield (bytes per block, blocks per call) forever; a mix of sizes if `value_bytes` is 0.
 
     No block is larger than a quarter of the capacity.
     """
@@ -87,14 +86,14 @@ def batches(capacity_bytes: int, value_bytes: int) -> Iterator[tuple[int, int]]:
 
 
 def values(size: int, count: int) -> list[memoryview]:
-    """Return payloads that begin at different bytes."""
+    """Return payloads that start at different offsets of the random data."""
     return [memoryview(_RANDOM)[index : index + size] for index in range(count)]
 
 
-def store(client: Client, size: int, count: int, total: Written) -> tuple[Tokens, int]:
-    """Store a new chain; return its tokens and how many of its blocks were stored.
+def store(client: Client, size: int, count: int, total: WriteStats) -> tuple[Tokens, int]:
+    """Store a new chain; return its tokens and the number of blocks stored.
 
-    Any refusal but for want of room is an error of this benchmark.
+    `OverloadedError` is counted in `total`; any other error is raised.
     """
     tokens = np.frombuffer(secrets.token_bytes(4 * BLOCK_TOKENS * count), dtype=np.uint32)
     begun = time.perf_counter()
@@ -110,24 +109,24 @@ def store(client: Client, size: int, count: int, total: Written) -> tuple[Tokens
     return tokens, result.stored
 
 
-def pin(client: Client, capacity_bytes: int, value_bytes: int, share: float) -> Pinned:
-    """Store and pin chains until they hold that share of the arena, as near as their size lets."""
-    pinned = Pinned()
+def pin(client: Client, capacity_bytes: int, value_bytes: int, share: float) -> PinnedChains:
+    """Store and pin chains until they fill about `share` of the arena."""
+    pinned = PinnedChains()
     for size, most in batches(capacity_bytes, value_bytes):
         left = int(share * capacity_bytes) - pinned.arena_bytes
         count = min(most, left // granule_bytes(size))
         if not count:
             return pinned
-        tokens, stored = store(client, size, count, Written())
+        tokens, stored = store(client, size, count, WriteStats())
         if stored < count or client.pin(tokens) < count:
-            raise SystemExit("a block that is to be pinned does not find its place")
+            raise SystemExit(f"failed to store and pin {count} blocks of {size} bytes")
         pinned.chains.append((tokens, size))
         pinned.arena_bytes += count * granule_bytes(size)
-    raise AssertionError("batches ended")
+    raise AssertionError("unreachable: batches() is infinite")
 
 
-def lost(client: Client, pinned: Pinned) -> int:
-    """Return how many pinned blocks are not there any more, or have other bytes."""
+def lost(client: Client, pinned: PinnedChains) -> int:
+    """Return the number of pinned blocks that are missing or corrupt."""
     gone = 0
     for tokens, size in pinned.chains:
         count = len(tokens) // BLOCK_TOKENS
@@ -139,8 +138,8 @@ def lost(client: Client, pinned: Pinned) -> int:
 
 
 @contextmanager
-def watched(pid: int) -> Iterator[list[int]]:
-    """Sample the resident memory of a node all the while; the list has first and most."""
+def sample_resident(pid: int) -> Iterator[list[int]]:
+    """Sample a node's resident memory in the background; yield [initial, peak]."""
     samples = [resident_bytes(pid)] * 2
     done = threading.Event()
 
@@ -159,7 +158,7 @@ def watched(pid: int) -> Iterator[list[int]]:
 
 
 def measure(capacity_bytes: int, times: int, value_bytes: int, share: float) -> dict[str, Any]:
-    """Run one node; return what is printed."""
+    """Run the workload on one node and return the results."""
     smallest = value_bytes or KIB
     index_bytes = max(capacity_bytes // granule_bytes(smallest) * _KEY_BYTES, _INDEX_BYTES_MIN)
     flags = {
@@ -178,10 +177,10 @@ def measure(capacity_bytes: int, times: int, value_bytes: int, share: float) -> 
             fingerprint=FINGERPRINT,
             policy=NamespacePolicy(replicas=1),
         ) as client,
-        watched(_pid(cluster)) as resident,
+        sample_resident(_pid(cluster)) as resident,
     ):
         client.connect()
-        pinned, total = pin(client, capacity_bytes, value_bytes, share), Written()
+        pinned, total = pin(client, capacity_bytes, value_bytes, share), WriteStats()
         for size, count in batches(capacity_bytes, value_bytes):
             store(client, size, count, total)
             if total.written_bytes >= times * capacity_bytes:
@@ -219,20 +218,22 @@ def _pid(cluster: LocalCluster) -> int:
 
 
 def main() -> None:
-    """Run; exits with 1 if the memory went over the bound, or a pinned block went."""
+    """Run the benchmark; exit with 1 if memory exceeded the bound or a pinned block was lost."""
     parser = argparse.ArgumentParser(prog="python -m bench.memory", description=__doc__)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--memory", default="256MiB", help="arena of the node")
-    parser.add_argument("--times", type=int, default=20, help="capacities to write")
-    parser.add_argument("--value-size", default="", help="bytes of a value; many sizes if absent")
-    parser.add_argument("--pinned", type=float, default=0.0, help="share of the arena, up to 0.95")
+    parser.add_argument("--memory", default="256MiB", help="arena size")
+    parser.add_argument("--times", type=int, default=20, help="multiple of the arena size to write")
+    parser.add_argument("--value-size", default="", help="value size (default: a mix of sizes)")
+    parser.add_argument(
+        "--pinned", type=float, default=0.0, help="share of the arena to pin, up to 0.95"
+    )
     arguments = parser.parse_args()
     if not 0.0 <= arguments.pinned <= 0.95:
-        parser.error("--pinned is a share from 0 to 0.95")
+        parser.error(f"--pinned must be between 0 and 0.95, got {arguments.pinned}")
     value_bytes = parse_size(arguments.value_size, "value-size") if arguments.value_size else 0
     capacity_bytes = parse_size(arguments.memory, "memory")
     if not 0 <= value_bytes <= capacity_bytes // 4:
-        parser.error("--value-size is at most a quarter of --memory")
+        parser.error("--value-size must be at most a quarter of --memory")
     result = measure(capacity_bytes, arguments.times, value_bytes, arguments.pinned)
     print(json.dumps(result) if arguments.json else _text(result))
     sys.exit(0 if result["holds"] else 1)
@@ -243,11 +244,11 @@ def _text(result: dict[str, Any]) -> str:
     return (
         f"wrote {size(result['written_bytes'])} in {result['blocks']} blocks into an arena of "
         f"{size(result['arena_bytes'])}, {result['refused']} refused\n"
-        f"pinned: {size(result['pinned_bytes'])}, {result['pinned_lost']} blocks of them lost\n"
+        f"pinned: {size(result['pinned_bytes'])}, {result['pinned_lost']} blocks lost\n"
         f"resident memory: {size(result['resident_bytes_at_start'])} at the start, "
-        f"{size(result['resident_bytes_max'])} at most; configured are "
-        f"{size(result['configured_bytes'])}, wanted at most {size(REST_BYTES_MAX)} more: "
-        f"{'holds' if result['holds'] else 'DOES NOT HOLD'}"
+        f"{size(result['resident_bytes_max'])} at peak; configured "
+        f"{size(result['configured_bytes'])}, allowed overhead {size(REST_BYTES_MAX)}: "
+        f"{'OK' if result['holds'] else 'FAILED'}"
     )
 
 

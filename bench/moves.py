@@ -1,10 +1,10 @@
-"""Two shards of real nodes are added under load, and removed again: what clients notice.
+"""Adds and removes two shards under load, and measures the impact on clients.
 
     python -m bench.moves [--json] [--zones 3] [--shards 2] [--mib 256] [--block-kib 256]
                           [--rate 50] [--strong-rate 4] [--seconds 10] [--rest-s 35]
                           [--throttle-mib N] [--nice 15] [--folder DIR]
 
-docs/testing/benchmarks.md says what the figures mean.
+See docs/testing/benchmarks.md for the targets and results.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import Final
 
 from bench.traffic import (
-    PATIENCE_S,
     REPLICAS,
     RUN,
+    WAIT_TIMEOUT_S,
     Blocks,
     Report,
     Traffic,
     span_of,
     spread,
-    until,
+    wait_until,
 )
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.chaos.checks import ReplicaComparer
@@ -43,35 +43,36 @@ from kvorum.placement.plan import apply
 
 ADDED: Final = 2
 STRONG_BLOCKS: Final = 96
-"""Enough for two in nearly every batch."""
+"""Enough that nearly every migration batch contains two."""
 _SMALL_BYTES: Final = 1 << 10
-_JUDGED: Final = ("read", "store", "strong read", "strong store")
+_CHECKED_KINDS: Final = ("read", "store", "strong read", "strong store")
 _WAITED: Final = re.compile(r"strong writes resumed: batch=\d+ ms=(\d+)")
 _NODE: Final = """
 import os
 os.nice({nice})
 from kvorum.cli.main import main
 from kvorum.node.migration import eventual
-eventual.REST_S = {rest_s}
+eventual.GRACE_S = {rest_s}
 main()
 """
 
 
-class Chase:
-    """Reads and overwrites strong blocks of the batch that is the next to leave one shard.
+class HandoffProbe:
+    """Reads and overwrites strong blocks in the next batch to migrate from one shard.
 
-    Requests for any block would hardly ever meet a switch.
+    Requests for random blocks would almost never coincide with a handoff.
     """
 
     def __init__(self, blocks: Blocks, cluster_map: ClusterMap) -> None:
         self._blocks = blocks
         self._map = cluster_map
-        self._ahead: deque[tuple[int, int, int]] = deque()  # target, who is read, who is written
+        # (target shard, read block, write block)
+        self._ahead: deque[tuple[int, int, int]] = deque()
         self._written: set[int] = set()
         self._turn = 0
 
-    def aim(self, moves: Sequence[Move]) -> None:
-        """Follow a plan from its first batch on."""
+    def follow_plan(self, moves: Sequence[Move]) -> None:
+        """Start following a plan from its first batch."""
         self._ahead.clear()
         slots = self._blocks.slots()
         for batch in batches(move for move in moves if move.source == moves[0].source):
@@ -81,30 +82,30 @@ class Chase:
                 self._written.add(inside[1])
 
     async def read(self) -> str:
-        """Read, and go on to the next batch if the new owner answered; a `Request`."""
+        """A `Request` that reads, and advances to the next batch once the new owner responds."""
         target, number, _ = first = self._ahead[0]
-        trouble = await self._blocks.read(number)
-        if trouble:
-            return trouble
+        failure = await self._blocks.read(number)
+        if failure:
+            return failure
         holder = self._map.member(self._blocks.holders[number])
         if holder.shard == target and self._ahead[0] == first and len(self._ahead) > 1:
             self._ahead.popleft()
         return ""
 
     async def store(self) -> str:
-        """Overwrite; a `Request`."""
+        """A `Request` that overwrites a block of the current batch."""
         return await self._blocks.store(self._ahead[0][2], overwrite=True)
 
     async def read_elsewhere(self) -> str:
-        """Read any block but those that may change between lookup and fetch; a `Request`."""
+        """A `Request` that reads a block which this probe does not overwrite."""
         self._turn += 1
         while self._turn % self._blocks.count in self._written:
             self._turn += 1
         return await self._blocks.read(self._turn % self._blocks.count)
 
 
-async def follow(admin: AsyncAdmin, name: str) -> dict[str, tuple[float, float]]:
-    """Wait for the plan; return the time in which slots changed hands, and that of tidying up."""
+async def wait_for_migration(admin: AsyncAdmin, name: str) -> dict[str, tuple[float, float]]:
+    """Wait for the migration to finish; return the time spans of the move and the cleanup."""
 
     async def has_moved() -> bool:
         moves = await admin.shards.moves()
@@ -114,13 +115,13 @@ async def follow(admin: AsyncAdmin, name: str) -> dict[str, tuple[float, float]]
         return (await admin.shards.moves()).is_over
 
     start_s = time.monotonic()
-    moved_s = await until(has_moved, "all slots have their new owner")
-    over_s = await until(is_over, "the former owners have let go")
+    moved_s = await wait_until(has_moved, "all slots to move")
+    over_s = await wait_until(is_over, "the former owners to release their slots")
     return {name: (start_s, moved_s), f"after {name}": (moved_s, over_s)}
 
 
 async def sent_bytes(kept: Blocks) -> int:
-    """Return the payload that went to other shards, and that of these blocks within a shard."""
+    """Return the payload bytes migrated between shards, plus those of `kept` sent across zones."""
     return sum(
         node.counters["moved_bytes"]
         + sum(use.cross_zone_bytes for use in node.namespaces if use.name == f"{RUN}-kept")
@@ -129,7 +130,7 @@ async def sent_bytes(kept: Blocks) -> int:
 
 
 def least_bytes(kept: Blocks, moves: Sequence[Move], given: argparse.Namespace) -> float:
-    """Return the payload of the new shards' fair share of slots, once for each replica."""
+    """Return the minimum bytes to move: the new shards' fair share of slots, once per replica."""
     slots = {move.slot for move in moves}
     blocks = sum(slot in slots for slot in kept.slots())
     fair = limits.SLOTS * ADDED / (given.shards + ADDED)
@@ -153,33 +154,33 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
         strong = await Blocks.open(stack, cluster, "strong", _SMALL_BYTES, policy)
         await kept.fill((given.mib << 10) // given.block_kib)
         await strong.fill(STRONG_BLOCKS)
-        await until(replicas.is_converged, "replicas are alike")
+        await wait_until(replicas.is_converged, "replicas to converge")
         sums, sent = await replicas.sums(), await sent_bytes(kept)
         least = least_bytes(kept, there, given)
-        chase = Chase(strong, file.map)
-        chase.aim(there)
+        probe = HandoffProbe(strong, file.map)
+        probe.follow_plan(there)
         traffic = Traffic(
             {
                 "read": (kept.read, given.rate),
                 "store": (fresh.store, given.rate / 10),
-                "strong read": (chase.read_elsewhere, given.strong_rate),
+                "strong read": (probe.read_elsewhere, given.strong_rate),
                 "strong store": (strong.store, given.strong_rate),
-                "switching read": (chase.read, given.strong_rate),
-                "switching store": (chase.store, given.strong_rate),
+                "switching read": (probe.read, given.strong_rate),
+                "switching store": (probe.store, given.strong_rate),
             }
         )
         async with traffic.running():
             phases = {"before": await span_of(given.seconds)}
             await admin.shards.rebalance(add=added, bytes_per_s=given.throttle_mib << 20)
-            phases |= await follow(admin, "adding")
+            phases |= await wait_for_migration(admin, "adding")
             sent = await sent_bytes(kept) - sent
-            chase.aim(back)
+            probe.follow_plan(back)
             await admin.shards.rebalance(remove=added)
-            phases |= await follow(admin, "removing")
+            phases |= await wait_for_migration(admin, "removing")
         after = await replicas.sums()
         lost = await kept.unreadable() + await strong.unreadable()
     changed = sum(after.get(one.name, ()) != sums.get(one.name) for one in cluster.members)
-    report = noticed(traffic, phases, cluster.cluster_file.parent)
+    report = build_report(traffic, phases, cluster.cluster_file.parent)
     report.figures["moved_mib"] = round(sent / (1 << 20), 1)
     report.criteria.extend(
         (
@@ -191,8 +192,8 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
     return report
 
 
-def noticed(traffic: Traffic, phases: dict[str, tuple[float, float]], logs: Path) -> Report:
-    """Judge what clients met, and how long writes waited by the log of whoever drove."""
+def build_report(traffic: Traffic, phases: dict[str, tuple[float, float]], logs: Path) -> Report:
+    """Build the report from the client samples and the write freezes in the coordinator's log."""
     waits = [int(ms) for log in logs.glob("*.log*") for ms in _WAITED.findall(log.read_text())]
     figures = {
         "phases_s": {name: round(end - start, 1) for name, (start, end) in phases.items()},
@@ -200,7 +201,7 @@ def noticed(traffic: Traffic, phases: dict[str, tuple[float, float]], logs: Path
         "errors": dict(traffic.errors()),
     }
     criteria = [Criterion("failed_requests", 0, traffic.errors().total())]
-    for kind in _JUDGED:
+    for kind in _CHECKED_KINDS:
         ratio = traffic.p99_ratio(kind, phases["adding"], phases["before"])
         criteria.append(Criterion(f"p99_ratio_{kind.replace(' ', '_')}", 2.0, ratio))
     criteria.append(Criterion("freeze_ms", 250, max(waits, default=None)))
@@ -208,20 +209,31 @@ def noticed(traffic: Traffic, phases: dict[str, tuple[float, float]], logs: Path
 
 
 def main() -> None:
-    """Measure, and print what was found."""
-    parser = argparse.ArgumentParser(description="Two shards come and go under load.")
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description="Add and remove two shards under load.")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--zones", type=int, default=3, choices=(2, 3))
-    parser.add_argument("--shards", type=int, default=2, help="that own slots at first")
-    parser.add_argument("--mib", type=int, default=256, help="of blocks, each with two replicas")
+    parser.add_argument("--shards", type=int, default=2, help="initial number of shards")
+    parser.add_argument("--mib", type=int, default=256, help="MiB to store, before replication")
     parser.add_argument("--block-kib", type=int, default=256)
-    parser.add_argument("--rate", type=float, default=50.0, help="eventual reads a second")
-    parser.add_argument("--strong-rate", type=float, default=4.0, help="of each strong kind")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of load before the move")
-    parser.add_argument("--rest-s", type=float, default=GRACE_S, help="former owners serve on")
-    parser.add_argument("--throttle-mib", type=int, default=0, help="in place of the default")
-    parser.add_argument("--nice", type=int, default=15, help="by which nodes yield to clients")
-    parser.add_argument("--folder", type=Path, help="keeps the nodes' logs; a new one")
+    parser.add_argument("--rate", type=float, default=50.0, help="eventual reads per second")
+    parser.add_argument(
+        "--strong-rate", type=float, default=4.0, help="strong requests per second, for each kind"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=10.0, help="duration of load before the move"
+    )
+    parser.add_argument(
+        "--rest-s", type=float, default=GRACE_S, help="seconds that former owners keep serving"
+    )
+    parser.add_argument(
+        "--throttle-mib",
+        type=int,
+        default=0,
+        help="migration limit in MiB/s (0: the nodes' default)",
+    )
+    parser.add_argument("--nice", type=int, default=15, help="nice increment of the nodes")
+    parser.add_argument("--folder", type=Path, help="new directory in which to keep the node logs")
     given = parser.parse_args()
 
     def wrap(_: str, command: list[str]) -> list[str]:
@@ -234,7 +246,7 @@ def main() -> None:
         spare_shards=ADDED,
         memory_bytes=(given.mib * 5 // 4 // given.shards + 64) << 20,
         directory=given.folder,
-        start_s=PATIENCE_S,
+        start_s=WAIT_TIMEOUT_S,
         drain_s=0.0,
         node_flags={"log-level": "info"},
         wrap=wrap,

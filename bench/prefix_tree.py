@@ -1,10 +1,10 @@
-"""Traces of requests as prefix trees, in the form that the eviction simulator walks.
+"""Request traces as prefix trees, the input of the eviction simulator.
 
-A trace file (`.npz`) holds a tree of blocks and, for each request, the last block of its chain:
-`node_parent_delta` (a block's parent is its own number minus the delta; -1 is none), `leaf`,
-`ts_ms`, `input_len` in tokens, and `meta`, a JSON object with `block_size` in tokens.
+A trace file (`.npz`) holds a tree of blocks and the last block of each request: `node_parent_delta`
+(a block's parent is its index minus the delta; -1 is no parent), `leaf`, `ts_ms`, `input_len` in
+tokens, and `meta`, a JSON object with `block_size` in tokens.
 
-Blocks that no request tells apart are one *run*: they come, are used and go together.
+A *run* is a sequence of blocks that every request uses either entirely or not at all.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _FIELDS = ("meta", "node_parent_delta", "leaf", "ts_ms", "input_len")
 
 @dataclass(frozen=True)
 class Trace:
-    """Requests in the order of their time.
+    """Requests in time order.
 
     Attributes:
         name: the file's stem.
-        block_tokens: tokens of a full block.
-        parent: for each block the one that it continues, a smaller number; -1 for none.
-        leaf: for each request the last block of its chain; -1 if it has none.
-        ts_ms: for each request its time.
-        input_tokens: for each request the length of its prompt.
+        block_tokens: tokens per full block.
+        parent: each block's parent, which has a smaller index; -1 for none.
+        leaf: each request's last block; -1 for none.
+        ts_ms: each request's arrival time.
+        input_tokens: each request's prompt length.
     """
 
     name: str
@@ -61,31 +61,34 @@ def load(path: Path) -> Trace:
     """Read a trace.
 
     Raises:
-        ValueError: the file is no trace with block identity, or contradicts itself.
+        ValueError: the file lacks a required field or is inconsistent.
     """
     with np.load(path, allow_pickle=False) as archive:
         missing = [name for name in _FIELDS if name not in archive.files]
         if missing:
-            raise ValueError(f"{path} has no {', '.join(missing)}: not a trace with blocks")
+            raise ValueError(f"{path} is not a block trace: missing {', '.join(missing)}")
         meta: dict[str, Any] = json.loads(bytes(archive["meta"]))
         delta, leaf, ts_ms, tokens = (archive[name].astype(np.int64) for name in _FIELDS[1:])
     parent = np.arange(len(delta), dtype=np.int64) - delta
     if not len(leaf) == len(ts_ms) == len(tokens):
-        raise ValueError(f"{path}: its requests have different numbers of fields")
+        raise ValueError(
+            f"{path}: leaf, ts_ms and input_len differ in length: {len(leaf)}, {len(ts_ms)}, "
+            f"{len(tokens)}"
+        )
     if (
         (delta <= 0).any()
         or (parent < -1).any()
         or (leaf < -1).any()
         or (leaf >= len(parent)).any()
     ):
-        raise ValueError(f"{path}: a block continues, or a request ends at, what is not there")
+        raise ValueError(f"{path}: a parent or leaf index is out of range")
     if (np.diff(ts_ms) < 0).any():
-        raise ValueError(f"{path}: its times go backwards")
+        raise ValueError(f"{path}: ts_ms is not in ascending order")
     return Trace(path.stem, int(meta["block_size"]), parent, leaf, ts_ms, tokens)
 
 
 def coarsen(trace: Trace, factor: int) -> Trace:
-    """Return the trace with `factor` blocks in each block; blocks that are not full vanish."""
+    """Merge every `factor` blocks into one, dropping incomplete blocks."""
     depths = depth(trace.parent)
     new_of = np.full(len(depths), -1, np.int64)
     above: list[int] = []
@@ -110,10 +113,10 @@ def coarsen(trace: Trace, factor: int) -> Trace:
 
 
 def depth(parent: Array) -> Array:
-    """Return for each block how many blocks its chain has, itself included."""
+    """Return the length of each block's chain, including the block itself."""
     deep = np.ones(len(parent), np.int64)
     jump = parent.copy()
-    # Doubling: after n rounds a block has counted 2 ** n of those before it.
+    # Pointer jumping: after n rounds, each block has counted up to 2 ** n blocks.
     while (live := np.flatnonzero(jump >= 0)).size:
         target = jump[live]
         deep[live] += deep[target]
@@ -122,17 +125,18 @@ def depth(parent: Array) -> Array:
 
 
 def join(warm: Trace, measured: Trace) -> tuple[Trace, int]:
-    """Return both traces as one, and the number of requests that come before the measured ones.
+    """Concatenate two traces; return the result and the number of warm-up requests.
 
-    Blocks of the two are the same where one tree is the beginning of the other; otherwise the
-    traces share nothing. Time goes on where the first trace ended.
+    The traces share blocks only if one tree is a prefix of the other. The second trace is shifted
+    so that it starts no earlier than the first one ends.
 
     Raises:
-        ValueError: their blocks have different sizes.
+        ValueError: the block sizes differ.
     """
     if warm.block_tokens != measured.block_tokens:
         raise ValueError(
-            f"blocks of {warm.block_tokens} and of {measured.block_tokens} tokens do not mix"
+            f"block size mismatch: {warm.block_tokens} tokens in the warm-up trace, "
+            f"{measured.block_tokens} in the measured trace"
         )
     common = min(len(warm.parent), len(measured.parent))
     if np.array_equal(warm.parent[:common], measured.parent[:common]):
@@ -160,15 +164,15 @@ def join(warm: Trace, measured: Trace) -> tuple[Trace, int]:
 
 @dataclass(frozen=True)
 class Runs:
-    """A trace's tree with runs in place of blocks.
+    """A trace's tree with runs instead of blocks.
 
     Attributes:
-        parent: for each run the one that it continues, a smaller number; -1 for none.
-        length: for each run its blocks.
-        start: for each run the blocks before it in a chain.
-        is_partial: for each run whether it is one block that is not full.
-        leaf: for each request the last run of its chain; -1 if it has none.
-        reach: for each request the blocks of its chain.
+        parent: each run's parent, which has a smaller index; -1 for none.
+        length: blocks in each run.
+        start: blocks that precede each run in its chain.
+        is_partial: whether each run is a single incomplete block.
+        leaf: each request's last run; -1 for none.
+        reach: each request's length in blocks.
     """
 
     parent: list[int]
@@ -180,7 +184,7 @@ class Runs:
 
 
 def runs(trace: Trace) -> Runs:
-    """Join the blocks that no request of the trace tells apart."""
+    """Group the trace's blocks into runs."""
     parent, count = trace.parent, len(trace.parent)
     deep = depth(parent)
     asked = trace.leaf >= 0
@@ -211,12 +215,11 @@ def runs(trace: Trace) -> Runs:
     )
 
 
-def growing(tree: Runs) -> Runs:
-    """Join runs with those that only ever made them longer, step by step.
+def merge_extensions(tree: Runs) -> Runs:
+    """Merge a run with its only child if the child is first used after the run's last request.
 
-    As long as every request for the longer chain comes after the shorter one had its last, all
-    blocks that are there were last used at the same time. So a cache that works with these runs,
-    of which the last of a branch may be there in part, is exact, and has far fewer to look at.
+    All cached blocks of a merged run then have the same last-use time. A simulation that allows the
+    last run of a branch to be partly cached therefore stays exact, with far fewer runs.
     """
     count = len(tree.length)
     never = len(tree.leaf)
@@ -252,7 +255,7 @@ def growing(tree: Runs) -> Runs:
 
 
 def working_set(trace: Trace) -> int:
-    """Return how many distinct blocks the requests of the trace name."""
+    """Return the number of distinct blocks that the trace's requests use."""
     named = np.zeros(len(trace.parent), bool)
     named[trace.leaf[trace.leaf >= 0]] = True
     parent = trace.parent

@@ -1,4 +1,4 @@
-"""How much memory a process and all that it started hold, whoever else maps the same pages."""
+"""Measures the resident memory of a process tree."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _KIB: Final = 1024
 def resident_bytes(pid: int) -> int:
     """Return the resident memory of a process and its descendants, in bytes.
 
-    What they allocated counts in full. Of files, that is code, each process has its share of what
-    several map. Shared memory counts once: the process that maps the most of it maps the arena and
-    every staging area. Clients may map the arena, too, and take no share of it off.
+    Anonymous and file-backed memory count by proportional set size. Shared memory counts once, from
+    the process that maps the most: it maps the arena and every staging area. Clients that also map
+    the arena do not reduce the result.
     """
     process = psutil.Process(pid)
     family = (pid, *(one.pid for one in process.children(recursive=True)))
@@ -34,6 +34,6 @@ def _shared(pid: int) -> int:
 
 
 def _table(path: Path) -> Mapping[str, int]:
-    """Return the lines of a table of the kernel's that end in a size, in bytes."""
+    """Return the sizes in a /proc table, in bytes."""
     fields = (line.split() for line in path.read_text().splitlines())
     return {one[0].rstrip(":"): int(one[1]) * _KIB for one in fields if one[-1] == "kB"}

@@ -1,7 +1,7 @@
-"""Plays a trace against an eviction policy, and against perfect foresight.
+"""Replays a trace against an eviction policy or the offline optimum.
 
-What counts is the *prefix-hit token ratio*: of all tokens of all prompts, the share whose blocks
-were present in one piece from the beginning of the prompt when the request came.
+The metric is the *prefix-hit token ratio*: the share of all prompt tokens that were in a contiguous
+cached prefix when their request arrived.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import heapq
 import time
 from dataclasses import dataclass
 
-from bench.prefix_tree import Runs, Trace, growing, runs
+from bench.prefix_tree import Runs, Trace, merge_extensions, runs
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 
 _SPACE = 0
@@ -18,13 +18,13 @@ _SPACE = 0
 
 @dataclass(frozen=True)
 class Score:
-    """What a policy reached.
+    """The result of one replay.
 
     Attributes:
-        token_hit_ratio: prefix hits of the measured requests, in tokens, over their tokens.
-        raw_hit_blocks: blocks of measured requests that were present, whatever was before them.
-        prefix_hit_blocks: those of them that had all blocks before them.
-        us_per_request: CPU time of the whole simulation loop, in microseconds per request.
+        token_hit_ratio: prefix-hit tokens over all tokens of the measured requests.
+        raw_hit_blocks: cached blocks of the measured requests, including those after a gap.
+        prefix_hit_blocks: cached blocks whose whole prefix was cached.
+        us_per_request: CPU time of the simulation loop, in microseconds per request.
     """
 
     token_hit_ratio: float
@@ -34,7 +34,7 @@ class Score:
 
 
 class Cache:
-    """Which blocks of a tree are present. Only the last run of a branch may be incomplete."""
+    """Tracks the cached blocks of a tree. Only the last run of a branch may be partly cached."""
 
     def __init__(self, tree: Runs, capacity: int, policy: EvictionPolicy) -> None:
         self._parent, self._start, self._length = tree.parent, tree.start, tree.length
@@ -46,15 +46,9 @@ class Cache:
         self.used = 0
 
     def request(self, leaf: int, reach: int, now_ms: int) -> int:
-        """Serve one request: count its prefix hits, keep what is new, make room.
+        """Serve a request, cache its new blocks and evict; return the number of blocks hit.
 
-        Args:
-            leaf: the last run of its chain.
-            reach: blocks of its chain.
-            now_ms: its time.
-
-        Returns:
-            the blocks of its chain that were present.
+        `leaf` is the request's last run and `reach` its length in blocks.
         """
         policy, present, parent = self._policy, self._present, self._parent
         row, absent = leaf, []
@@ -86,7 +80,7 @@ class Cache:
             self._present[row] = wanted
 
     def _keep(self, row: int, absent: list[int], reach: int, now_ms: int) -> int:
-        """Store what is new behind `row`; return the last row of the chain that is there then."""
+        """Cache the `absent` runs that follow `row`; return the chain's last cached run."""
         last, children = absent[0], self._children
         if not self._policy.admits(reach - self._start[last], is_partial=self._is_partial[last]):
             del absent[0]
@@ -125,8 +119,8 @@ class Cache:
 
 
 def simulate(trace: Trace, capacity: int, policy: EvictionPolicy, warm: int = 0) -> Score:
-    """Play a trace; the first `warm` requests teach the cache and do not count."""
-    tree = growing(runs(trace))
+    """Replay a trace; the first `warm` requests warm the cache and are not scored."""
+    tree = merge_extensions(runs(trace))
     cache = Cache(tree, capacity, policy)
     times, tokens, size = trace.ts_ms.tolist(), trace.input_tokens.tolist(), trace.block_tokens
     hit_tokens = hit_blocks = 0
@@ -147,13 +141,13 @@ def simulate(trace: Trace, capacity: int, policy: EvictionPolicy, warm: int = 0)
 
 
 def optimum(trace: Trace, capacity: int, warm: int = 0) -> Score:
-    """Play a trace with perfect foresight: always let go what is wanted again last.
+    """Replay a trace, always evicting the block whose next use is furthest in the future.
 
-    Belady's rule (IBM Systems Journal 5/2, 1966) on the tree. A block is wanted no later than the
-    blocks that continue it, so letting the deeper go first at equal times breaks no prefix, and
-    what is best for single blocks is best for prefixes: raw hits equal prefix hits. Blocks that
-    are never wanted again are not kept. What is wanted by requests that do not count is worth
-    nothing, so those only say which blocks may be there when the measured ones begin.
+    This is Belady's algorithm (IBM Systems Journal 5/2, 1966) on the tree. A block's next use is
+    never later than that of its descendants, so evicting deeper blocks first on ties keeps prefixes
+    intact and raw hits equal prefix hits. Blocks that are never used again are evicted first.
+    Warm-up requests do not count as uses; they only determine which blocks can be cached at the
+    start.
     """
     tree = runs(trace)
     next_use = _next_uses(tree, warm)
@@ -197,7 +191,7 @@ def optimum(trace: Trace, capacity: int, warm: int = 0) -> Score:
 
 
 def _next_uses(tree: Runs, warm: int) -> list[list[int]]:
-    """For each request and each run of its path, last run first: the measured request after it."""
+    """Return, for each request and each run of its path (leaf first), the next measured use."""
     never = len(tree.leaf) + 1
     coming = [never] * len(tree.length)
     answer: list[list[int]] = [[]] * len(tree.leaf)

@@ -1,16 +1,16 @@
-"""Strong puts of 1 MiB over three zones, beside three Redis in the same minutes.
+"""Compares strong puts of 1 MiB across three zones with replicated Redis.
 
     python -m bench.strong [--json] [--rounds 5] [--seconds 2] [--outstanding 1,4,8] [--folder DIR]
                            [--plain]
 
-All six servers are processes of this machine and sync to the same disk before they acknowledge.
-Ours is a three-zone cluster and its client: a put is answered once two zones hold the block durably
-and its manifest is in the log. Redis is a primary with two replicas, all with `appendonly yes` and
-`appendfsync always`; each client sends SET and `WAIT 1` together over a socket of its own. Ours
-speaks mTLS wherever it speaks TCP; Redis is measured both with mTLS and without, or with `--plain`
-all do without. Rounds interleave the systems. Times are medians over the rounds of each round's
-median; CPU is that of all servers and of the client, a put, what servers take while they idle
-included: the rows `idle` say how much that is in a second.
+All servers are local processes that sync to the same disk before they acknowledge. Kvorum
+acknowledges a put once the block is durable in two zones and its manifest is in the log. Redis is a
+primary and two replicas with `appendonly yes` and `appendfsync always`; each client pipelines SET
+and `WAIT 1` on its own socket. Kvorum uses mTLS on every TCP connection, and Redis is measured with
+and without it; `--plain` disables TLS for both.
+
+Rounds interleave the systems, and results are medians over the rounds. CPU time is per put and
+includes the servers' idle usage, which the `idle` rows give per second.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ _START_S: Final = 60.0
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
 
 Put = Callable[[int, int], None]
-"""Puts one value, given who puts it and its number."""
+"""Puts one value, given the writer's index and a sequence number."""
 
 
 class System:
-    """Something that is measured: what puts, and whose CPU time counts."""
+    """A system under test: its put function, server processes and results."""
 
     def __init__(self, name: str, pids: list[int], put: Put) -> None:
         self.name = name
@@ -59,29 +59,29 @@ class System:
         self.rounds: dict[int, list[dict[str, float]]] = {}
         self.idle: list[float] = []
 
-    def rest(self, seconds: float) -> None:
-        """Measure what the servers take while nobody puts."""
+    def measure_idle(self, seconds: float) -> None:
+        """Measure the servers' idle CPU usage."""
         cpu, start = sum(map(_cpu_s, self.pids)), time.monotonic()
         time.sleep(seconds)
         spent_s = sum(map(_cpu_s, self.pids)) - cpu
         self.idle.append(spent_s / (time.monotonic() - start) * 1e3)
 
     def measure(self, outstanding: int, seconds: float) -> None:
-        """Put for some seconds with so many threads."""
+        """Run puts on `outstanding` threads for `seconds`."""
         times: list[float] = []
         end = time.monotonic() + seconds
 
-        def work(who: int) -> None:
+        def work(writer: int) -> None:
             number = 0
             while time.monotonic() < end:
                 start = time.perf_counter()
-                self.put(who, number)
+                self.put(writer, number)
                 times.append(time.perf_counter() - start)
                 number += 1
 
         cpu, own = sum(map(_cpu_s, self.pids)), time.process_time()
         start = time.monotonic()
-        threads = [threading.Thread(target=work, args=(who,)) for who in range(outstanding)]
+        threads = [threading.Thread(target=work, args=(writer,)) for writer in range(outstanding)]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -99,7 +99,7 @@ class System:
         )
 
     def rows(self) -> Iterator[dict[str, Any]]:
-        """Yield the medians, a row for each number of puts outstanding."""
+        """Yield the idle row, then the medians for each number of outstanding puts."""
         yield {"system": self.name, "op": "idle", "servers_cpu_ms": round(median(self.idle), 2)}
         for outstanding, rounds in self.rounds.items():
             values = {name: round(median(r[name] for r in rounds), 2) for name in rounds[0]}
@@ -112,8 +112,8 @@ def _cpu_s(pid: int) -> float:
 
 
 @contextmanager
-def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
-    """Three zones of one node each."""
+def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[System]:
+    """Run a Kvorum cluster with one node in each of three zones."""
     settings = LocalSettings(
         memory_bytes=64 << 20,
         directory=folder,
@@ -131,11 +131,11 @@ def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
         )
         data = os.urandom(SIZE)
 
-        def put(who: int, number: int) -> None:
-            tokens = [who * KEYS + number % KEYS] * 16
+        def put(writer: int, number: int) -> None:
+            tokens = [writer * KEYS + number % KEYS] * 16
             result = client.store(tokens, [data], overwrite=True)
             if not result or len(result.zones) < 2:
-                raise RuntimeError(f"not stored: {result.errors}")
+                raise RuntimeError(f"put not stored in two zones: {result.errors}")
 
         with client:
             client.connect(_START_S)
@@ -147,7 +147,7 @@ def ours(folder: Path, certificates: Certificates | None) -> Iterator[System]:
 
 @contextmanager
 def redis(folder: Path, certificates: Certificates | None) -> Iterator[System]:
-    """A primary with two replicas, all of which sync every write."""
+    """Run a Redis primary and two replicas that sync every write."""
     ports = free_ports(3)
     context = None if certificates is None else certificates.context()
     secure = [] if certificates is None else [
@@ -174,20 +174,22 @@ def redis(folder: Path, certificates: Certificates | None) -> Iterator[System]:
         sockets: dict[int, tuple[socket.socket, Any]] = {}
         data = os.urandom(SIZE)
 
-        def put(who: int, number: int) -> None:
-            if who not in sockets:
+        def put(writer: int, number: int) -> None:
+            if writer not in sockets:
                 made = _connect(ports[0], context)
                 stack.callback(made.close)
-                sockets[who] = made, made.makefile("rb")
-            wire, answers = sockets[who]
-            key = b"%d:%d" % (who, number % KEYS)
+                sockets[writer] = made, made.makefile("rb")
+            wire, answers = sockets[writer]
+            key = b"%d:%d" % (writer, number % KEYS)
             head = b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n" % (len(key), key, SIZE)
             wire.sendall(head)
             wire.sendall(data)
             wire.sendall(b"\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n10000\r\n")
             stored, zones = answers.readline(), answers.readline()
             if stored != b"+OK\r\n" or zones not in (b":1\r\n", b":2\r\n"):
-                raise RuntimeError(f"not stored: {stored!r} {zones!r}")
+                raise RuntimeError(
+                    f"Redis put failed: SET returned {stored!r}, WAIT returned {zones!r}"
+                )
 
         _wait(lambda: _synced(ports[0], context))
         put(0, 0)
@@ -213,13 +215,13 @@ def _wait(check: Callable[[], bool]) -> None:
     end = time.monotonic() + _START_S
     while not check():
         if time.monotonic() > end:
-            raise RuntimeError("a system did not start in time")
+            raise RuntimeError(f"servers not ready within {_START_S:.0f} s")
         time.sleep(0.1)
 
 
 def main() -> None:
-    """Measure both systems, and print a row for each and each number of puts outstanding."""
-    parser = argparse.ArgumentParser(description="Strong puts beside Redis with WAIT 1.")
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description="Compare strong puts with Redis and WAIT 1.")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0)
@@ -232,14 +234,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=given.folder) as scratch, ExitStack() as stack:
         certificates = None if given.plain else Certificates(Path(scratch))
         systems = [
-            stack.enter_context(ours(Path(scratch) / "kvorum", certificates)),
+            stack.enter_context(kvorum_cluster(Path(scratch) / "kvorum", certificates)),
             stack.enter_context(redis(Path(scratch) / "redis", None)),
         ]
         if certificates is not None:
             systems.append(stack.enter_context(redis(Path(scratch) / "redis-tls", certificates)))
         for _ in range(given.rounds):
             for system in systems:
-                system.rest(given.seconds)
+                system.measure_idle(given.seconds)
             for outstanding in map(int, given.outstanding.split(",")):
                 for system in systems:
                     system.measure(outstanding, given.seconds)

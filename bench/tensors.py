@@ -1,11 +1,11 @@
-"""What a worker really moves: the KV tensor of a prompt, by each way, with mTLS and without.
+"""Measures store and fetch rates of a prompt's KV tensor per transport, with and without mTLS.
 
     python -m bench.tensors [--json] [--rounds 7]
 
-`kvorum bench` moves contiguous buffers in plain text, as the systems beside it do. A worker's
-blocks are strided runs of one tensor, and between machines there is always TLS. This is the KV of
-2,048 tokens in the shape of SmolLM2-135M: 16 blocks of 180 runs of 16 KiB, 47 MB. Nodes have one
-core and the client another; rounds interleave the ways, and rates are their medians.
+`kvorum bench` moves contiguous buffers without TLS, but a real worker's blocks are strided runs of
+one tensor and cross machines over TLS. This benchmark moves 2,048 tokens in the shape of
+SmolLM2-135M: 16 blocks of 180 runs of 16 KiB, or 47 MB. The nodes and the client have one core
+each. Rounds interleave the transports, and rates are medians.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ _CALL_S: Final = 30.0
 
 
 @contextmanager
-def ways() -> Iterator[dict[str, Client]]:
-    """Start a node with certificates and one without; yield a client of each way, by name."""
+def transport_clients() -> Iterator[dict[str, Client]]:
+    """Start one node with TLS and one without; yield a client per transport, by name."""
     cores = sorted(os.sched_getaffinity(0))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         stack.callback(os.sched_setaffinity, 0, cores)
@@ -83,21 +83,23 @@ def move(client: Client, kv: Array, into: Array) -> tuple[float, float]:
     fetched = client.fetch(hit, into=into, deadline_s=_CALL_S)
     get_s = time.perf_counter() - begun
     if not np.array_equal(into.view(np.uint64), kv.view(np.uint64)):
-        raise RuntimeError(f"the tensor did not come back: {stored.errors} {fetched!r}")
+        raise RuntimeError(
+            f"fetched tensor differs from the stored one: {stored.errors} {fetched!r}"
+        )
     client.delete(tokens)
     return kv.nbytes / put_s / 1e9, kv.nbytes / get_s / 1e9
 
 
 def main() -> None:
-    """Measure every way, and print a row for each."""
-    parser = argparse.ArgumentParser(description="A prompt's KV tensor, by each way to a node.")
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description="Measure KV tensor transfer rates per transport.")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--rounds", type=int, default=7)
     given = parser.parse_args()
     shape = BlockLayout.of(MODEL).sequence_shape(BLOCKS)
     kv = np.random.default_rng(0).integers(1 << 16, size=shape, dtype=np.uint16).view(np.float16)
     into = np.empty_like(kv)
-    with ways() as clients:
+    with transport_clients() as clients:
         _, *rounds = [
             {name: move(client, kv, into) for name, client in clients.items()}
             for _ in range(1 + given.rounds)

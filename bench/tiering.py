@@ -1,12 +1,11 @@
-"""What a hit costs in each tier of a real node, and what the cold tier is worth under load.
+"""Measures read latency in each tier of a real node, and the cold tier's effect on the hit ratio.
 
     python -m bench.tiering [--folder DIR] [--block-kib 1024] [--json]
 
-Stores four times the arena, and reads blocks that are hot, that are hot and encoded (as the warm
-tier leaves them: the reader decodes), and that are cold. Then it reads at random, the few often and
-the many seldom, from a node with a cold tier and from one without, which has to be given anew what
-it has not: what that costs besides the store, the computing, is not counted. All reads are
-verified by the client.
+Stores four times the arena, then reads hot blocks, encoded blocks (as in the warm tier; the client
+decodes them) and cold blocks. It then runs Zipf-distributed reads on nodes with and without a cold
+tier. Misses are stored again; the cost of recomputing them is not counted. The client verifies
+every read.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ Tokens = np.ndarray[tuple[int, ...], np.dtype[np.uint32]]
 
 
 def fingerprint(block_bytes: int, *, is_raw: bool) -> Fingerprint:
-    """Return what makes blocks of so many bytes: bf16 in 32 layers, or opaque ones."""
+    """Return an opaque fingerprint, or a 32-layer bf16 one with blocks of `block_bytes`."""
     if is_raw:
         return FINGERPRINT
     heads = block_bytes // (2 * _LAYERS * BLOCK_TOKENS * 64 * 2)
@@ -56,14 +55,14 @@ def prompts(count: int) -> list[Tokens]:
 
 
 def payload(size: int) -> memoryview:
-    """Return bf16 numbers of a normal distribution: they compress about as real KV does."""
+    """Return normally distributed bf16 values, which compress about as well as real KV."""
     numbers = np.random.default_rng(1).standard_normal(size // 2, np.float32)
     return memoryview((numbers.view(np.uint32) >> 16).astype(np.uint16).tobytes())
 
 
 @contextmanager
 def node(directory: str, *, is_raw: bool, size: int) -> Iterator[Client]:
-    """One node, with a cold tier if there is a folder, and its client."""
+    """Run one node, with a cold tier if `directory` is set, and yield its client."""
     flags: Mapping[str, str] = {"cold-dir": directory, "cold-max": "2GiB"} if directory else {}
     settings = LocalSettings(zones=1, memory_bytes=_ARENA, node_flags=flags)
     codec = "raw" if is_raw else "lossless"
@@ -87,20 +86,22 @@ def counts(client: Client) -> Mapping[str, int]:
 
 
 def fill(client: Client, asked: Sequence[Tokens], data: memoryview) -> None:
-    """Store blocks no faster than they get cold copies."""
+    """Store blocks, pacing the writes so that demotion to the cold tier keeps up."""
     for number, tokens in enumerate(asked):
         if client.store(tokens, [data], deadline_s=_CALL_S).stored != 1:
-            raise SystemExit("a block was refused")
+            raise SystemExit(f"failed to store block {number}")
         due = number - _ARENA // data.nbytes // 2
         deadline = time.monotonic() + _WAIT_S
         while due > 0 and counts(client).get("cold_demotion_copied_blocks", due) < due:
             if time.monotonic() > deadline:
-                raise SystemExit("blocks get no cold copies")
+                raise SystemExit(
+                    f"demotion to the cold tier did not catch up within {_WAIT_S:.0f} s"
+                )
             time.sleep(0.005)
 
 
 def read(client: Client, tokens: Tokens) -> float:
-    """Read a block; return the milliseconds, below 0 if it was not there."""
+    """Read a block; return the latency in milliseconds, negated for a miss."""
     begun = time.perf_counter()
     hit = client.lookup(tokens, budget_s=_CALL_S, lease_s=0.0)
     found = bool(hit.blocks) and len(client.fetch(hit, deadline_s=_CALL_S).blocks) == 1
@@ -109,7 +110,7 @@ def read(client: Client, tokens: Tokens) -> float:
 
 
 def medians(client: Client, asked: Sequence[Tokens]) -> tuple[float, float]:
-    """Return the median of the first read of each and of the second, right after, in ms."""
+    """Read each block twice; return the median latencies of the first and second reads, in ms."""
     first, again = [], []
     for tokens in asked:
         first.append(read(client, tokens))
@@ -118,7 +119,7 @@ def medians(client: Client, asked: Sequence[Tokens]) -> tuple[float, float]:
 
 
 def load(client: Client, asked: Sequence[Tokens], data: memoryview) -> dict[str, float]:
-    """Read at random; what is not there is stored again."""
+    """Read blocks with Zipf popularity and store each miss again."""
     weights = 1 / np.arange(1, len(asked) + 1) ** _ZIPF
     picks = np.random.default_rng(2).choice(len(asked), _READS, p=weights / weights.sum())
     before, spent, hits = counts(client), [], 0
@@ -136,7 +137,7 @@ def load(client: Client, asked: Sequence[Tokens], data: memoryview) -> dict[str,
 
 
 def measure(directory: str, size: int) -> dict[str, Any]:
-    """Return the figures, by name."""
+    """Return all results."""
     asked, data = prompts(_TIMES * _ARENA // size), payload(size)
     few = min(_ARENA // size // 4, 32)
     with node("", is_raw=False, size=size) as client:
@@ -166,9 +167,9 @@ def measure(directory: str, size: int) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(prog="python -m bench.tiering", description=__doc__)
-    parser.add_argument("--folder", help="where to write; a temporary folder if absent")
+    parser.add_argument("--folder", help="parent directory for the cold tier")
     parser.add_argument("--block-kib", type=int, default=1_024)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()

@@ -1,7 +1,7 @@
-"""Traffic: steady requests to a real cluster while something happens to it, and what they met.
+"""Open-loop load generator and report for benchmarks that disrupt a real cluster.
 
-Requests begin when they are due, whether or not earlier ones are answered: a cluster that stalls
-is not spared, and a stall counts for the requests that fall into it, not for one.
+Requests start on schedule even if earlier ones are pending, so a stall affects every request that
+falls into it instead of only one.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ from kvorum.core.keys import slot_of
 RUN: Final = "bench"
 REPLICAS: Final = 2
 EVENTUAL: Final = NamespacePolicy(replicas=REPLICAS)
-PATIENCE_S: Final = 180.0
+WAIT_TIMEOUT_S: Final = 180.0
 CALL_S: Final = 5.0
-"""Of lookups, too: whether a block is there is one question, how fast the answer comes another."""
+"""Call deadline and lookup budget; long, so that a slow response is not counted as a miss."""
 _POLL_S: Final = 0.5
 _FILL_LANES: Final = 3
 _AUDITED_MAX: Final = 2_048
 _OPEN_MAX: Final = 32
-"""Requests of one kind that are under way. The next one waits, which counts as its time."""
+"""In-flight limit per request kind. Time spent waiting for it counts as latency."""
 
 Request = Callable[[], Awaitable[str]]
-"""Asks something of the cluster; returns what went wrong, or nothing."""
+"""Sends one request; returns a description of the failure, or "" on success."""
 
 
 class Blocks:
-    """Numbered prompts of one block each, for which clients of all zones take turns.
+    """Numbered single-block prompts, accessed round-robin by clients in all zones.
 
     Attributes:
-        clients: one in each zone.
-        count: how many `fill` stored.
-        holders: the node at which each was last found.
+        clients: one per zone.
+        count: prompts stored by `fill`.
+        holders: the node on which each prompt was last found.
     """
 
     def __init__(self, writers: ZoneClients, size_bytes: int) -> None:
@@ -72,30 +72,30 @@ class Blocks:
         size_bytes: int,
         policy: NamespacePolicy = EVENTUAL,
     ) -> Blocks:
-        """Connect to a namespace, until the stack ends."""
+        """Connect to a namespace; `stack` closes the clients."""
         zones = tuple(sorted({member.zone for member in cluster.members}))
         reach = ClientFactory(endpoints=cluster.endpoints, zones=zones, run=RUN)
         writers = ZoneClients(reach, name, policy, CALL_S)
         stack.push_async_callback(writers.close)
-        await writers.start(PATIENCE_S)
+        await writers.start(WAIT_TIMEOUT_S)
         return cls(writers, size_bytes)
 
     async def fill(self, count: int) -> None:
-        """Store the first prompts, with patience: the cluster may have only just begun."""
-        waiting, end_s = iter(range(count)), time.monotonic() + PATIENCE_S
+        """Store the first `count` prompts, retrying while the cluster starts."""
+        waiting, end_s = iter(range(count)), time.monotonic() + WAIT_TIMEOUT_S
 
         async def lane() -> None:
             for number in waiting:
-                while trouble := await self.store(number):
+                while failure := await self.store(number):
                     if time.monotonic() > end_s:
-                        raise UnavailableError(f"blocks could not be stored: {trouble}")
+                        raise UnavailableError(f"blocks could not be stored: {failure}")
                     await asyncio.sleep(_POLL_S)
 
         await asyncio.gather(*(lane() for _ in range(_FILL_LANES)))
         self.count = count
 
     async def store(self, number: int | None = None, *, overwrite: bool = False) -> str:
-        """Store a prompt, or a new one; a `Request`."""
+        """A `Request` that stores prompt `number`, by default a new one."""
         number = next(self._fresh) if number is None else number
         result = await next(self._turns).store(
             [number] * BLOCK_TOKENS, [self._payload(number)], overwrite=overwrite, deadline_s=CALL_S
@@ -104,7 +104,7 @@ class Blocks:
         return "" if error is None else error.code.name
 
     async def read(self, number: int | None = None) -> str:
-        """Look up and fetch a prompt, or any, and compare its bytes; a `Request`."""
+        """A `Request` that reads and verifies prompt `number`, by default a random one."""
         number = self._draw.randrange(self.count) if number is None else number
         client = next(self._turns)
         hit = await client.lookup([number] * BLOCK_TOKENS, budget_s=CALL_S)
@@ -120,12 +120,12 @@ class Blocks:
         """Return the slot of each prompt that `fill` stored."""
         view = self.clients[0].operations.meta
         if view is None:
-            raise UnavailableError("the cluster is not known")
+            raise UnavailableError("the client has no cluster metadata")
         prompts = (np.full(BLOCK_TOKENS, number, np.uint32) for number in range(self.count))
         return [slot_of(view.chain(tokens).keys[0]) for tokens in prompts]
 
     async def unreadable(self) -> int:
-        """Read what `fill` stored, or an even sample; return how many are missing or wrong."""
+        """Read an even sample of the filled prompts; return how many are missing or corrupt."""
         numbers = range(0, self.count, math.ceil(self.count / _AUDITED_MAX))
         return sum([bool(await self.read(number)) for number in numbers])
 
@@ -134,18 +134,18 @@ class Blocks:
 
 
 class Sample(NamedTuple):
-    """One request; `begun_s` is of the monotonic clock."""
+    """The result of one request; `begun_s` is monotonic time."""
 
     begun_s: float
     took_ms: float
-    trouble: str
+    failure: str
 
 
 class Traffic:
-    """Requests of several kinds.
+    """Sends several kinds of requests at fixed rates and records the results.
 
     Args:
-        kinds: by name, what is asked and how many times a second.
+        kinds: each kind's request function and rate per second, by name.
     """
 
     def __init__(self, kinds: Mapping[str, tuple[Request, float]]) -> None:
@@ -154,11 +154,11 @@ class Traffic:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Go on meanwhile; what has begun by the end is waited for."""
-        gc.freeze()  # or this process's own pauses would count as the cluster's
+        """Send requests for the duration of the context, then wait for those in flight."""
+        gc.freeze()  # keep this process's GC pauses out of the latencies
         async with asyncio.TaskGroup() as group:
             lanes = [group.create_task(self._lane(group, kind)) for kind in self.kinds]
-            await asyncio.sleep(1.0)  # connections are made
+            await asyncio.sleep(1.0)  # warm up connections
             yield
             for lane in lanes:
                 lane.cancel()
@@ -167,22 +167,22 @@ class Traffic:
         (request, per_s), draw, due_s = self.kinds[kind], random.Random(kind), time.monotonic()
         places = asyncio.Semaphore(_OPEN_MAX)
         while True:
-            due_s += draw.uniform(0.5, 1.5) / per_s  # kinds do not march in step
+            due_s += draw.uniform(0.5, 1.5) / per_s  # jitter desynchronizes the kinds
             await asyncio.sleep(due_s - time.monotonic())
             begun_s = time.monotonic()
             await places.acquire()
-            due_s = max(due_s, time.monotonic() - 0.1)  # what is long overdue would be a flood
-            asking = group.create_task(self._ask(kind, request, begun_s))
-            asking.add_done_callback(lambda _: places.release())
+            due_s = max(due_s, time.monotonic() - 0.1)  # limit the burst after a stall
+            task = group.create_task(self._send(kind, request, begun_s))
+            task.add_done_callback(lambda _: places.release())
 
-    async def _ask(self, kind: str, request: Request, begun_s: float) -> None:
-        trouble = await request()
-        self._samples[kind].append(Sample(begun_s, (time.monotonic() - begun_s) * 1e3, trouble))
+    async def _send(self, kind: str, request: Request, begun_s: float) -> None:
+        failure = await request()
+        self._samples[kind].append(Sample(begun_s, (time.monotonic() - begun_s) * 1e3, failure))
 
     def row(self, kind: str, start_s: float, end_s: float) -> dict[str, Any]:
-        """Return what became of the requests of a kind that began between two times."""
+        """Summarize the requests of one kind that started between two times."""
         found = [one for one in self._samples[kind] if start_s <= one.begun_s < end_s]
-        failed = sum(bool(one.trouble) for one in found)
+        failed = sum(bool(one.failure) for one in found)
         return {"requests": len(found), "failed": failed, **spread([o.took_ms for o in found])}
 
     def rows(self, phases: Mapping[str, tuple[float, float]]) -> list[dict[str, Any]]:
@@ -196,22 +196,22 @@ class Traffic:
     def p99_ratio(
         self, kind: str, span: tuple[float, float], before: tuple[float, float]
     ) -> float | None:
-        """Return the p99 of one time by that of another; None if one of them saw no request."""
+        """Return the p99 of `span` divided by that of `before`; None if either had no requests."""
         now_ms, then_ms = (self.row(kind, *one)["p99_ms"] for one in (span, before))
         return now_ms / then_ms if now_ms and then_ms else None
 
     def errors(self) -> Counter[str]:
-        """Return what went wrong, and how often."""
+        """Return failure counts by request kind and cause."""
         return Counter(
-            f"{kind}: {one.trouble}"
+            f"{kind}: {one.failure}"
             for kind, samples in self._samples.items()
             for one in samples
-            if one.trouble
+            if one.failure
         )
 
 
 def spread(times_ms: Sequence[float]) -> dict[str, float | None]:
-    """Return the median, the p99 and the greatest of some times; None if there are none."""
+    """Return p50, p99 and the maximum; each is None if there are no samples."""
     ordered = sorted(times_ms)
     return {
         name: round(ordered[math.ceil(share * len(ordered)) - 1], 2) if ordered else None
@@ -220,36 +220,36 @@ def spread(times_ms: Sequence[float]) -> dict[str, float | None]:
 
 
 async def span_of(seconds: float) -> tuple[float, float]:
-    """Let some time pass; return when it began and ended."""
+    """Sleep for `seconds`; return the start and end times."""
     start_s = time.monotonic()
     await asyncio.sleep(seconds)
     return start_s, time.monotonic()
 
 
-async def until(holds: Callable[[], Awaitable[bool]], what: str) -> float:
-    """Wait until something holds; return the time then.
+async def wait_until(holds: Callable[[], Awaitable[bool]], what: str) -> float:
+    """Poll until a condition holds; return the monotonic time.
 
     Raises:
-        DeadlineError: it does not.
+        DeadlineError: it does not hold within `WAIT_TIMEOUT_S`.
     """
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while not await holds():  # noqa: ASYNC110  # other processes tell nobody
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while not await holds():  # noqa: ASYNC110  # polls other processes
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
-        raise DeadlineError(f"not within {PATIENCE_S:.0f} s: {what}") from None
+        raise DeadlineError(f"timed out after {WAIT_TIMEOUT_S:.0f} s waiting for {what}") from None
     return time.monotonic()
 
 
 class Report(NamedTuple):
-    """What a run came to: the rows of its traffic, further figures, and what is promised."""
+    """The results of a run: traffic rows, other figures and pass criteria."""
 
     rows: list[dict[str, Any]]
     figures: dict[str, Any]
     criteria: list[Criterion]
 
     def show(self, *, as_json: bool) -> None:
-        """Print it, as tables or as one JSON object."""
+        """Print the report as tables or as one JSON object."""
         load = round(os.getloadavg()[0] / (os.cpu_count() or 1), 2)
         passed = all(one.passed for one in self.criteria)
         figures = self.figures | {"load_per_core": load, "passed": passed}

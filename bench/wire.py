@@ -1,11 +1,10 @@
-"""How fast the bulk plane moves blocks, against raw sockets: one blocking client on one core.
+"""Compares the bulk plane's throughput with raw sockets, using one blocking client.
 
     python -m bench.wire [--json] [--rounds N] [--profile FILE]
 
-Every round measures every case with every subject, one after the other, so that a slow moment of
-the machine hits all of them; medians over the rounds are compared. The client has one core and the
-servers another. The bulk client checks the CRC-32C of every frame as it arrives, and the node does
-so for what it stores; the raw sockets check nothing.
+Each round runs every case on every subject, so noise affects all of them equally; results are
+medians over the rounds. The client and the servers have one core each. The bulk client and the node
+verify the CRC-32C of every frame they receive; the raw sockets verify nothing.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _ROOT: Final = Path(__file__).parents[1]
 
 @contextlib.contextmanager
 def server(*arguments: str) -> Iterator[dict[str, str]]:
-    """Run a server on a core of its own; yield where it listens."""
+    """Run a server subprocess and yield its addresses."""
     command = [sys.executable, "-m", "bench.wire_server", *arguments]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=_ROOT)
     try:
@@ -65,14 +64,14 @@ def connect(where: str) -> socket.socket:
 
 
 def timed(work: Callable[..., None], *arguments: object) -> float:
-    """Return the seconds that work takes."""
+    """Return the wall time of a call, in seconds."""
     start = time.perf_counter()
     work(*arguments)
     return time.perf_counter() - start
 
 
 def measure(subjects: dict[str, BulkClient | RawClient], rounds: int) -> Samples:
-    """Measure every case with every subject, after one round that does not count."""
+    """Measure every case with every subject, after one warm-up round."""
     samples: Samples = defaultdict(list)
     buffer = memoryview(bytearray(os.urandom(16 * MIB)))
     into = memoryview(bytearray(16 * MIB))
@@ -93,17 +92,17 @@ def measure(subjects: dict[str, BulkClient | RawClient], rounds: int) -> Samples
                     samples[name, "get", size, count].append(get)
         print(f"round {number} of {rounds}", file=sys.stderr, flush=True)
     if into != buffer:
-        raise RuntimeError("other bytes came back")
+        raise RuntimeError("received bytes differ from those sent")
     return samples
 
 
 class Row(NamedTuple):
-    """One cell of the table; rates in GB/s."""
+    """The result of one case; rates are in GB/s."""
 
     path: str
     op: str
     size_bytes: int
-    count: int  # type: ignore[assignment]  # nobody counts in a row
+    count: int  # type: ignore[assignment]  # shadows tuple.count, which is unused
     kvorum: float
     raw: float
     ratio: float
@@ -128,7 +127,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(prog="python -m bench.wire", description=__doc__)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--rounds", type=int, default=ROUNDS_DEFAULT, help="rounds that count")
+    parser.add_argument("--rounds", type=int, default=ROUNDS_DEFAULT, help="measured rounds")
     parser.add_argument("--profile", default="", help="write a profile of the server's loop here")
     arguments = parser.parse_args()
     cores = sorted(os.sched_getaffinity(0))

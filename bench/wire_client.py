@@ -1,4 +1,4 @@
-"""Clients of `bench.wire`: the least that speaks the frames, and the least that moves bytes."""
+"""Minimal clients for `bench.wire`: one for the bulk protocol and one for raw sockets."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def receive(connection: socket.socket, into: memoryview) -> None:
     while done < into.nbytes:
         count = connection.recv_into(into[done:], 0, socket.MSG_WAITALL)
         if not count:
-            raise ConnectionError("closed")
+            raise ConnectionError(f"connection closed after {done} of {into.nbytes} bytes")
         done += count
 
 
 def send(connection: socket.socket, pieces: Sequence[memoryview | bytes]) -> None:
-    """Send pieces one after the other, without joining them."""
+    """Send buffers in order without concatenating them."""
     views = [memoryview(piece) for piece in pieces]
     while views:
         count = connection.sendmsg(views[:_IOV_MAX])
@@ -45,31 +45,31 @@ def send(connection: socket.socket, pieces: Sequence[memoryview | bytes]) -> Non
 
 
 class RawClient:
-    """Says how many bytes it wants or sends, and moves them."""
+    """Transfers length-prefixed bytes without framing or checksums."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._blocks: Sequence[memoryview] = ()
 
     def prepare(self, blocks: Sequence[memoryview]) -> None:
-        """Remember what to send."""
+        """Set the blocks for `put`."""
         self._blocks = blocks
 
     def put(self) -> None:
-        """Send all blocks; wait for one byte."""
+        """Send all blocks and wait for a one-byte acknowledgement."""
         size = sum(block.nbytes for block in self._blocks)
         send(self._connection, [_RAW.pack(b"P", size), *self._blocks])
         receive(self._connection, memoryview(bytearray(1)))
 
     def get(self, into: Sequence[memoryview]) -> None:
-        """Ask for the bytes of all buffers, and fill them."""
+        """Request enough bytes to fill the buffers, and receive them."""
         self._connection.sendall(_RAW.pack(b"G", sum(view.nbytes for view in into)))
         for view in into:
             receive(self._connection, view)
 
 
 class BulkClient:
-    """Speaks the frames, and checks every CRC-32C."""
+    """A bulk-protocol client that verifies every CRC-32C."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -82,7 +82,7 @@ class BulkClient:
         self._handle = opened[0].handle
 
     def prepare(self, blocks: Sequence[memoryview]) -> None:
-        """Remember what to send, under the same keys."""
+        """Set the blocks for `put`."""
         self._blocks = blocks
 
     def put(self) -> None:
@@ -105,7 +105,7 @@ class BulkClient:
         send(self._connection, [head, *self._blocks])
         results = bulk.parse_results(*self._frame())
         if any(result.outcome != 1 for result in results):
-            raise RuntimeError(f"not stored: {results[0]}")
+            raise RuntimeError(f"put failed; first result: {results[0]}")
 
     def get(self, into: Sequence[memoryview]) -> None:
         """Read the blocks that were stored last."""
@@ -116,7 +116,7 @@ class BulkClient:
             header, data = self._frame()
             for part in bulk.parse_parts(header, data).parts:
                 if part.miss or self._receive(into[done]) != part.frame_crc32c:
-                    raise RuntimeError(f"item {done} is wrong: {part}")
+                    raise RuntimeError(f"item {done} is missing or has a checksum mismatch: {part}")
                 done += 1
 
     def lookup(self) -> None:

@@ -1,8 +1,8 @@
-"""Servers of `bench.wire`: the bulk plane over a real engine, and raw sockets; run as a program.
+"""Server subprocess of `bench.wire`: the bulk plane on a real engine, or raw sockets.
 
     python -m bench.wire_server bulk|raw CORE [PROFILE]
 
-It prints one line of JSON: where it listens.
+It prints its addresses as one line of JSON.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _LIFE_MS: Final = 3_600_000
 
 
 async def serve_bulk() -> None:
-    """Serve the bulk plane until the process is told to end."""
+    """Serve the bulk plane until SIGTERM."""
     clock = Clock(time.time_ns)
     arena = Arena(ARENA_BYTES)
     driver = Driver(Engine(EngineSettings(capacity_bytes=ARENA_BYTES)), arena, clock)
@@ -82,7 +82,7 @@ async def serve_bulk() -> None:
 
 
 def serve_raw() -> None:
-    """Serve raw sockets: puts go through memory of the arena's size, as a cache's must."""
+    """Serve raw sockets. Puts cycle through an arena-sized buffer, as they do in a cache."""
     buffer = Arena(ARENA_BYTES).view(0, ARENA_BYTES)
     path = str(Path(tempfile.mkdtemp(prefix="bench-")) / "raw.sock")
     unix = socket.socket(socket.AF_UNIX)
@@ -117,7 +117,7 @@ def _accept(listener: socket.socket, buffer: memoryview) -> None:
 
 
 def main() -> None:
-    """Serve."""
+    """Run the server selected on the command line."""
     kind, core, *profile = sys.argv[1:]
     os.sched_setaffinity(0, {int(core)})
     if kind == "raw":

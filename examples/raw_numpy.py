@@ -71,9 +71,9 @@ def main() -> None:
             print(f"a view of {view.tokens} tokens, in shared memory: {view.shared}")
 
     if not np.array_equal(into[:, :, :, : fetched.tokens], kv[:, :, :, : fetched.tokens]):
-        raise SystemExit("the bytes differ")
+        raise SystemExit("the fetched KV differs from the stored KV")
     if fetched.tokens != 192:
-        raise SystemExit(f"expected 192 tokens, not {fetched.tokens}: {fetched.reason}")
+        raise SystemExit(f"expected 192 tokens, got {fetched.tokens}: {fetched.reason}")
     print("every byte is what was stored")
 
 

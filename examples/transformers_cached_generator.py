@@ -36,17 +36,17 @@ def main() -> None:
     parser.add_argument(
         "--model",
         default="HuggingFaceTB/SmolLM2-135M-Instruct",
-        help="name on the hub, or a folder",
+        help="Hugging Face model name or local directory",
     )
     parser.add_argument("--endpoints", default="127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413")
-    parser.add_argument("--zone", default="a", help="the zone that this worker stands in")
+    parser.add_argument("--zone", default="a", help="this worker's zone")
     parser.add_argument("--patience", type=float, help="fixed lookup and fetch budget, in seconds")
     arguments = parser.parse_args()
 
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
     model = AutoModelForCausalLM.from_pretrained(arguments.model, dtype="auto").eval()
     fingerprint = fingerprint_of(model, tokenizer, block_tokens=64)
-    # A namespace holds the KV of one fingerprint, so that its name should tell models apart.
+    # A namespace holds one fingerprint, so derive its name from the fingerprint.
     namespace = f"example-{fingerprint.digest().hex()[:16]}"
     settings = GeneratorSettings(lookup_budget_s=arguments.patience, fetch_min_s=arguments.patience)
 

@@ -1,4 +1,4 @@
-"""How a cluster of up to 512 nodes would do, simulated with the real code in virtual time.
+"""Simulates clusters of up to 512 nodes in virtual time.
 
     python -m bench.scale [--nodes 8,16,...] [--zone-nodes N] [--seed N] [--json] [--plot FILE]
 
@@ -23,7 +23,7 @@ from kvorum.cli.output import Table
 
 
 def simulate(sizes: Sequence[int], zone_nodes: int, seed: int) -> dict[str, Any]:
-    """Return all results; the smallest cluster is what the others are compared with."""
+    """Return all results, with the smallest cluster as the baseline."""
     costs = Costs.read()
     rows: list[Row] = []
     for nodes in sorted(sizes):
@@ -34,14 +34,14 @@ def simulate(sizes: Sequence[int], zone_nodes: int, seed: int) -> dict[str, Any]
         "calibration": [check(real, costs, seed) for real in costs.measured],
     }
     if zone_nodes:
-        print("a zone's death", file=sys.stderr)
+        print("zone outage", file=sys.stderr)
         throughput = rows[0].throughput / rows[0].nodes * zone_nodes
         result["zone"] = outage(zone_nodes, throughput, costs, seed)
     return result
 
 
 def table(title: str, found: Sequence[Any]) -> str:
-    """Return values of one kind as a table."""
+    """Format dataclass instances of one type as a table."""
     values = [asdict(one) for one in found]
     cells = [
         tuple(f"{v:.3f}" if isinstance(v, float) else str(v) for v in value.values())
@@ -51,15 +51,19 @@ def table(title: str, found: Sequence[Any]) -> str:
 
 
 def main() -> None:
-    """Simulate and print."""
+    """Run the simulation."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--nodes", default="8,16,32,64,128,256,512", help="sizes, 6 at least")
-    parser.add_argument("--zone-nodes", type=int, default=48, help="0 to leave the death out")
+    parser.add_argument(
+        "--nodes", default="8,16,32,64,128,256,512", help="cluster sizes, each at least 6"
+    )
+    parser.add_argument(
+        "--zone-nodes", type=int, default=48, help="cluster size for the zone outage; 0 skips it"
+    )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--plot", type=Path, help="a picture of the rows, .svg or .png")
+    parser.add_argument("--plot", type=Path, help="write a plot to this .svg or .png file")
     given = parser.parse_args()
     found = simulate([int(size) for size in given.nodes.split(",")], given.zone_nodes, given.seed)
     if given.plot is not None:
@@ -70,11 +74,14 @@ def main() -> None:
         print(json.dumps(found, default=asdict))
         return
     print(table("Clusters", found["rows"]))
-    print(table("Real nodes on one machine", found["calibration"]))
+    print(table("Model versus real nodes on one machine", found["calibration"]))
     if "zone" in found:
-        print(table("A zone's death and heal", found["zone"].phases))
+        print(table("Zone outage and recovery", found["zone"].phases))
         zone = found["zone"]
-        print(f"behind at the heal: {zone.lag} blocks; in the end for {zone.caught_up_s:.3f} s")
+        print(
+            f"replication lag at recovery: {zone.lag} blocks; caught up {zone.caught_up_s:.3f} s "
+            "after the load ended"
+        )
 
 
 if __name__ == "__main__":

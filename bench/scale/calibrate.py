@@ -1,10 +1,10 @@
-"""Measures on this machine what the simulation has to know, and what it is compared with.
+"""Measures the simulation's CPU costs and reference throughputs on this machine.
 
     python -m bench.scale.calibrate [--compare] [--rounds N] [--seconds S] [--out FILE]
 
-All of it is processor time, so that others who use the machine slow the measurement and change it
-little. Costs come from one node, and from two for replication. What three and six nodes do is
-measured for comparison alone: nothing of it goes into the costs.
+All measurements are CPU time, so other load on the machine has little effect. Costs come from one
+node, and from two for replication. Clusters of three and six nodes are measured only to validate
+the model.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from bench.scale.rig import WORKERS, Run, rig
 
 KINDS: Final = ("lookup", "fetch", "store")
 SHAPES: Final = ((3, 1), (3, 2))
-"""Zones and shards of the clusters that the model is compared with."""
+"""(zones, shards) of the clusters used to validate the model."""
 _QUANTILES: Final = 200
 
 
 def each(runs: Sequence[Run], part: Callable[[Run], float]) -> float:
-    """Return the median over rounds of what one operation took."""
+    """Return the median cost per operation over the rounds."""
     return median(part(run) / run.operations for run in runs)
 
 
 def costs(rounds: int, seconds: float) -> dict[str, Any]:
-    """Measure one node, and two."""
+    """Measure operation costs on one node and the replication cost on two."""
     with rig(1, 1) as one:
         runs = {kind: [one.run(kind, seconds) for _ in range(rounds)] for kind in KINDS}
     with rig(2, 1) as two:
@@ -60,7 +60,7 @@ def costs(rounds: int, seconds: float) -> dict[str, Any]:
 
 
 def spread(runs: Sequence[Run]) -> list[float]:
-    """Return how operations of one kind differ, whose mean is 1."""
+    """Return quantiles of the operations' CPU time, normalized to a mean of 1."""
     work = sorted(one for run in runs for one in run.work_s)
     at = [round((step + 0.5) * len(work) / _QUANTILES - 0.5) for step in range(_QUANTILES)]
     middle = mean(work[index] for index in at)
@@ -68,7 +68,7 @@ def spread(runs: Sequence[Run]) -> list[float]:
 
 
 def compared(zones: int, shards: int, rounds: int, seconds: float) -> Measured:
-    """Measure what a cluster does under the load that the simulation has."""
+    """Measure a real cluster's throughput under the simulation's workload."""
     with rig(zones, shards) as cluster:
         runs = [cluster.run("mixed", seconds) for _ in range(rounds)]
         cores = (os.cpu_count() or 1) - cluster.idle_s
@@ -78,7 +78,7 @@ def compared(zones: int, shards: int, rounds: int, seconds: float) -> Measured:
 
 
 def machine() -> str:
-    """Return what was measured on."""
+    """Describe this machine's CPU and Python version."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
     model = models[0] if models else platform.machine()
@@ -86,18 +86,20 @@ def machine() -> str:
 
 
 def write(path: Path, found: Mapping[str, Any]) -> None:
-    """Keep what was found so far."""
+    """Save the results so far."""
     path.write_text(json.dumps(found, indent=1) + "\n")
 
 
 def main() -> None:
-    """Measure, and write it down."""
+    """Run the calibration and write the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of one round")
-    parser.add_argument("--compare", action="store_true", help="keep the costs")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each round")
+    parser.add_argument(
+        "--compare", action="store_true", help="keep the costs; measure only the reference clusters"
+    )
     parser.add_argument("--out", type=Path, default=FILE)
     given = parser.parse_args()
     found: dict[str, Any] = {"machine": machine()}

@@ -1,7 +1,6 @@
-"""Virtual time: an event loop whose clock jumps to the next timer as soon as nobody can run.
+"""Virtual time: an event loop whose clock jumps to the next timer when no task is runnable.
 
-Everything that the client and the nodes call time is this clock, so a slow machine simulates the
-same as a quick one.
+Clients and nodes read only this clock, so results do not depend on the host's speed.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from unittest import mock
 T = TypeVar("T")
 
 EPOCH_S: Final = 1_700_000_000
-"""Unix time in the beginning."""
+"""Unix time at the start of a simulation."""
 
 
 class Clock(selectors.BaseSelector):
-    """Waits for nothing but time. What the loop tells itself over its own socket is heard at once.
+    """A selector that advances virtual time instead of blocking.
 
     Attributes:
-        now_s: seconds since the beginning.
+        now_s: seconds since the start.
     """
 
     def __init__(self) -> None:
@@ -40,39 +39,37 @@ class Clock(selectors.BaseSelector):
         return EPOCH_S * 1_000_000_000 + int(self.now_s * 1e9)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Let time pass until the next timer."""
+        """Advance to the next timer; without one, poll the loop's wake-up socket."""
         if timeout is None:
             return self._own.select(0) or _stuck()
         self.now_s += max(timeout, 0.0)
         return []
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        """Listen to the loop's own socket."""
+        """Register the loop's wake-up socket."""
         return self._own.register(fileobj, events, data)
 
     def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        """Listen no more."""
+        """Unregister a file object."""
         return self._own.unregister(fileobj)
 
     def get_map(self) -> Mapping[Any, selectors.SelectorKey]:
-        """Return what is listened to."""
+        """Return the registered file objects."""
         return self._own.get_map()
 
     def close(self) -> None:
-        """End."""
+        """Close the underlying selector."""
         self._own.close()
 
 
 def _stuck() -> list[tuple[selectors.SelectorKey, int]]:
-    raise RuntimeError("everybody waits, and no timer is set")
+    raise RuntimeError("simulation deadlock: all tasks are waiting and no timer is set")
 
 
 def run(main: Coroutine[Any, Any, T], seed: int) -> T:
-    """Run a coroutine to its end in virtual time, which `time.monotonic` tells meanwhile.
+    """Run a coroutine with `time.monotonic` and `time.time_ns` patched to virtual time.
 
-    Args:
-        main: what to run.
-        seed: of the chance that clients take for their own jitter.
+    `seed` seeds the global `random` module, which clients use for jitter.
     """
     clock = Clock()
     random.seed(seed)

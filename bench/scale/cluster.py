@@ -1,4 +1,4 @@
-"""Cluster: simulated nodes that hold prompts, and real clients that work with them."""
+"""A simulated cluster, preloaded with prompts and accessed by real clients."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from bench.scale.costs import Costs
 from bench.scale.machine import Machine
 from bench.scale.network import Network
 from bench.scale.nodes import PAYLOAD, SPACE, Node
-from bench.scale.popularity import INTERVAL_READS, Population, Steering
-from bench.scale.wires import Channels, Pool, Wires
+from bench.scale.popularity import INTERVAL_READS, Population, ReadPlan
+from bench.scale.wires import Channels, Pool, SimulatedTransport
 from bench.scale.work import FINGERPRINT, NAMESPACE, NEW
 from kvorum.client import AsyncClient, ClientSettings
 from kvorum.client.cluster.metadata import ClusterMetadata
@@ -34,33 +34,33 @@ from kvorum.placement import ClusterFile, Member, SlotMap
 ZONES: Final = 3
 REPLICAS: Final = 2
 CORES: Final = 4
-"""Of a node's machine: its processes never wait for one."""
+"""Cores per node, enough that its processes never wait for one."""
 PROMPTS: Final = 40
-"""Prompts for each node."""
+"""Preloaded prompts per node."""
 _SECRET: Final = bytes(32)
 _PORT: Final = 20_000
 _DIGEST: Final = FINGERPRINT.digest()
 
 
 class Cluster:
-    """All nodes, with what they hold.
+    """All simulated nodes and their data.
 
     Attributes:
         map: members and slots.
         nodes: the nodes, by address.
-        network: what lies between them.
-        chance: decides everything that is left to chance.
-        population: the prompts that are known from the start.
-        rates: the share of reads that each slot has.
-        steering: who reads the hot ones.
+        network: the simulated network.
+        rng: the source of randomness.
+        population: the preloaded prompts.
+        rates: each slot's share of the reads.
+        read_plan: the extra readers of hot slots.
 
     Args:
-        shards: nodes in each zone.
-        costs: what work takes.
-        seed: of everything that chance decides.
-        skew: how unequal prompts are.
-        network: what lies between them.
-        machine: where all nodes run; None for a machine of their own each.
+        shards: nodes per zone.
+        costs: CPU costs of operations.
+        seed: random seed.
+        skew: Zipf exponent of prompt popularity.
+        network: the simulated network.
+        machine: a machine shared by all nodes; None gives each node its own.
     """
 
     def __init__(
@@ -72,22 +72,22 @@ class Cluster:
         network: Network,
         machine: Machine | None = None,
     ) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         salt = tenant_salt(_SECRET, SPACE.tenant)
         self.population = Population.draw(shards * ZONES * PROMPTS, salt, skew)
         self.rates = (1 - NEW) * self.population.slots() + NEW / limits.SLOTS
         ports = range(_PORT, _PORT + shards * ZONES)
         file = ClusterFile.local(ZONES, shards, ports, _SECRET, "p" * 16, "a" * 16)
         self.map, self._file = file.map, file
-        self.steering = Steering.plan(file.map.slots, self._seen(np.random.default_rng(seed)))
-        self.map = replace(file.map, slots=self.steering.slots)
+        self.read_plan = ReadPlan.plan(file.map.slots, self._seen(np.random.default_rng(seed)))
+        self.map = replace(file.map, slots=self.read_plan.slots)
         self._file = replace(file, map=self.map)
         self.network = network
-        self.wires = Wires(costs, self.network, self.chance)
+        self.wires = SimulatedTransport(costs, self.network, self.rng)
         self.nodes = self.wires.nodes
         clock = Clock(time.time_ns)  # virtual time
         for shard in self.map.shards:
-            slots = self.steering.seen_by(shard)
+            slots = self.read_plan.seen_by(shard)
             for member in self.map.shard_members(shard):
                 channels = Channels(self.wires, member.address, file.peer_token)
                 self.nodes[member.address] = Node(
@@ -96,17 +96,17 @@ class Cluster:
         for keys in self.population.chains:
             self._place(keys)
 
-    def _seen(self, chance: np.random.Generator) -> Floats:
-        """Return what nodes would count before anything is planned, a row for each zone."""
+    def _seen(self, rng: np.random.Generator) -> Floats:
+        """Sample the reads per slot that nodes would count before planning, one row per zone."""
         seen = np.zeros((ZONES, limits.SLOTS))
         for zone in self.map.zones:
             view = self.view(zone)
-            for slot, reads in enumerate(chance.poisson(self.rates * INTERVAL_READS / ZONES)):
+            for slot, reads in enumerate(rng.poisson(self.rates * INTERVAL_READS / ZONES)):
                 seen[self.map.zones.index(view.replicas_of(slot)[0].zone), slot] += reads
         return seen
 
     def _place(self, keys: Chain) -> None:
-        """Have a prompt at every node that is to hold it, as replication would bring it there."""
+        """Insert a prompt on every node that should hold it, as replication would."""
         sizes, slot = (len(PAYLOAD),), keys.slot(0)
         sums = frame_checksums(memoryview(PAYLOAD), sizes)
         blocks = [
@@ -128,7 +128,7 @@ class Cluster:
             )
             for index, key in enumerate(keys.keys)
         ]
-        for member in self.steering.holders(self.map, slot, REPLICAS):
+        for member in self.read_plan.holders(self.map, slot, REPLICAS):
             driver = self.nodes[member.address].driver
             for block in blocks:
                 grant = driver.tell(BeginReplica(block))
@@ -136,14 +136,14 @@ class Cluster:
                 driver.tell(CommitReplica(grant.id))
 
     async def replicate(self) -> None:
-        """Have all nodes replicate, until cancelled."""
+        """Run replication on all nodes until cancelled."""
         async with asyncio.TaskGroup() as group:
             for node in self.nodes.values():
                 group.create_task(node.run(self.map.shard_members(node.member.shard)))
 
     @property
     def lag(self) -> int:
-        """Blocks that some node has not taken from another yet."""
+        """Blocks queued for replication on all nodes."""
         return sum(
             len(link.queue)
             for node in self.nodes.values()
@@ -151,7 +151,7 @@ class Cluster:
         )
 
     def client(self, zone: str, settings: ClientSettings) -> AsyncClient:
-        """Return a real client that reaches the nodes of this simulation."""
+        """Return a real client connected to the simulated nodes."""
         addresses = [self.map.shard_members(shard)[0].address for shard in self.map.shards[:3]]
         client = AsyncClient(
             addresses, namespace=NAMESPACE, fingerprint=FINGERPRINT, zone=zone, settings=settings
@@ -160,7 +160,7 @@ class Cluster:
         return client
 
     def view(self, zone: str, slots: SlotMap | None = None) -> ClusterMetadata:
-        """Return what a client of a zone knows, by this map or another one."""
+        """Return the cluster metadata of a client in `zone`, optionally with another slot map."""
         known = self.map if slots is None else replace(self.map, slots=slots)
         return ClusterMetadata(
             map=known,
@@ -174,9 +174,13 @@ class Cluster:
         )
 
     @contextmanager
-    def steered(self) -> Iterator[None]:
-        """Have clients know the readers of hot slots, which take turns."""
-        plain, readers, turns = ClusterMetadata.replicas_of, self.steering.readers, random.Random(1)
+    def use_read_plan(self) -> Iterator[None]:
+        """Patch clients to spread reads of hot slots randomly over their owner and readers."""
+        plain, readers, turns = (
+            ClusterMetadata.replicas_of,
+            self.read_plan.readers,
+            random.Random(1),
+        )
 
         def replicas_of(view: ClusterMetadata, slot: int) -> tuple[Member, ...]:
             further = readers.get(slot)

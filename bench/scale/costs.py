@@ -1,4 +1,4 @@
-"""What work costs, as `bench.scale.calibrate` measured it, and how much it varies."""
+"""CPU costs of operations and their variation, as measured by `bench.scale.calibrate`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FILE: Final = Path(__file__).with_name("calibration.json")
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Seconds of processor time of one operation: at who asks, and at who answers."""
+    """CPU seconds of one operation on the client and on the node."""
 
     client_s: float
     node_s: float
@@ -21,12 +21,12 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What real nodes did, all on one machine with their workers.
+    """The throughput of a real cluster that shares one machine with its workers.
 
     Attributes:
-        nodes: how many.
-        workers: processes that worked without a pause.
-        throughput: prompts a second, if nobody else used the machine: told from processor time.
+        nodes: number of nodes.
+        workers: number of closed-loop worker processes.
+        throughput: prompts per second on an otherwise idle machine, derived from CPU time.
     """
 
     nodes: int
@@ -36,16 +36,16 @@ class Measured:
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """All that was measured.
+    """The contents of the calibration file.
 
     Attributes:
-        lookup: of asking for a prompt.
-        fetch: of bringing its blocks.
-        store: of storing them.
-        replicate_s: of carrying them to one further node, both nodes together.
-        idle_s: of one node in a second in which nobody asks.
-        spread: what operations take as a multiple of the mean, at evenly spaced quantiles.
-        measured: what it is compared with.
+        lookup: cost of looking up a prompt.
+        fetch: cost of fetching its blocks.
+        store: cost of storing its blocks.
+        replicate_s: CPU seconds to replicate them once, on both nodes together.
+        idle_s: CPU seconds that an idle node uses per second.
+        spread: operation cost as a multiple of the mean, at evenly spaced quantiles.
+        measured: real clusters against which the model is validated.
     """
 
     lookup: Cost
@@ -58,7 +58,7 @@ class Costs:
 
     @classmethod
     def read(cls, path: Path = FILE) -> Self:
-        """Return what was measured."""
+        """Load a calibration file."""
         found = json.loads(path.read_text())
         for name in ("lookup", "fetch", "store"):
             found[name] = Cost(**found[name])
@@ -67,6 +67,6 @@ class Costs:
         del found["machine"]
         return cls(**found)
 
-    def vary(self, chance: random.Random) -> float:
-        """Draw by how much one operation takes more or less than the mean."""
-        return chance.choice(self.spread)
+    def vary(self, rng: random.Random) -> float:
+        """Sample one operation's cost as a multiple of the mean."""
+        return rng.choice(self.spread)

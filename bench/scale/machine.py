@@ -1,7 +1,7 @@
-"""Machines, processes and their work: who waits for whom.
+"""CPU scheduling for simulated machines and processes.
 
-A process does one thing at a time, and a machine as many at once as it has cores. What was begun is
-done even if nobody waits for it any more.
+A process runs one job at a time, and a machine runs one process per core. A submitted job runs even
+if its caller is cancelled.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ Job: TypeAlias = "tuple[float, asyncio.Future[None]]"
 
 
 class Machine:
-    """Some cores, and processes that take turns.
+    """Schedules processes round-robin on a fixed number of cores.
 
     Args:
-        cores: how many processes run at once.
-        speed: what a core does in a second, in seconds of the calibrated one.
+        cores: number of cores.
+        speed: core speed relative to the calibrated machine.
     """
 
     def __init__(self, cores: int, speed: float = 1.0) -> None:
@@ -27,7 +27,7 @@ class Machine:
         self._ready: deque[Process] = deque()
 
     def enter(self, process: Process) -> None:
-        """Take a process that has something to do."""
+        """Queue a runnable process."""
         self._ready.append(process)
         self._dispatch()
 
@@ -50,14 +50,11 @@ class Machine:
 
 
 class Process:
-    """Does one job after the other.
+    """Runs jobs in order on a machine.
 
     Attributes:
-        jobs: what it has to do, the first of which it does.
-        busy_s: processor time that it was asked for so far.
-
-    Args:
-        machine: where it runs.
+        jobs: pending jobs; the first is running or waiting for a core.
+        busy_s: total CPU time submitted.
     """
 
     def __init__(self, machine: Machine) -> None:
@@ -66,7 +63,7 @@ class Process:
         self._machine = machine
 
     def work(self, seconds: float) -> asyncio.Future[None]:
-        """Do something that takes so much processor time; the future is over with it."""
+        """Submit a job of `seconds` CPU time; return a future for its completion."""
         done = asyncio.get_running_loop().create_future()
         self.busy_s += seconds
         self.jobs.append((seconds, done))

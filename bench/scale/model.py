@@ -1,4 +1,4 @@
-"""What is asked of the simulation: a row for each size of a cluster, and what real nodes do."""
+"""The simulated experiments: one run per cluster size, and validation against real nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from bench.scale import clock
 from bench.scale.cluster import ZONES, Cluster
 from bench.scale.costs import Costs, Measured
-from bench.scale.load import Tally, Workers, settled, working
+from bench.scale.load import PromptStats, Workers, connected, wait_replicated
 from bench.scale.machine import Machine
 from bench.scale.network import Network
 from bench.scale.popularity import INTERVAL_READS, SKEW
@@ -20,38 +20,38 @@ from kvorum.core import limits
 from kvorum.placement import SlotMap, plan
 
 ADDED: Final = 2
-"""Shards that are added, to see what moves."""
+"""Shards added when measuring slot movement."""
 WORKERS_PER_NODE: Final = 2
 WARM_S: Final = 0.01
-"""Virtual seconds that do not count: clients learn how quick nodes are."""
+"""Unmeasured warm-up in virtual seconds, during which clients learn node latencies."""
 NODE_SECONDS: Final = 2.0
-"""Virtual seconds of all nodes of a small cluster together; a large one has `SECONDS_MIN` each."""
+"""Virtual run time summed over all nodes; a run lasts at least `SECONDS_MIN`."""
 SECONDS_MIN: Final = 0.02
 _SETTINGS: Final = ClientSettings(transport="grpc")
 CORES: Final = 2
-"""Of the machine that was calibrated."""
-_PATIENT: Final = ClientSettings(transport="grpc", lookup_budget_s=5.0)
-"""As the real workers of the calibration."""
+"""Cores of the calibrated machine."""
+_CALIBRATION_SETTINGS: Final = ClientSettings(transport="grpc", lookup_budget_s=5.0)
+"""The lookup budget of the real calibration workers."""
 _LOCAL_S: Final = 1.0
-"""Virtual seconds for which real nodes are simulated."""
+"""Virtual duration of a validation run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One size of a cluster.
+    """The results for one cluster size.
 
     Attributes:
-        nodes: how many, of which a third each is in three zones and one or two may be spare.
-        throughput: prompts a second that two workers for each node are served.
-        efficiency: throughput for each node that is not spare, over that of the smallest cluster.
-        p50_ms: median time of a prompt.
-        p99_ms: time below which 99 of 100 prompts are dealt with.
-        jitter_ms: what lies between these two.
-        imbalance: reads of the busiest node over the mean.
-        unplanned: the same if nobody had planned by reads.
-        found: share of known prompts that were found and brought in time.
-        moved_fraction: slots that change their shard when two are added.
-        moved_over_least: the same over what the new shards must have.
+        nodes: cluster size; up to two nodes are unused so that the three zones are equal.
+        throughput: prompts per second, with two workers per node.
+        efficiency: throughput per used node, relative to the smallest cluster.
+        p50_ms: median prompt latency.
+        p99_ms: 99th percentile of prompt latency.
+        jitter_ms: p99 minus p50.
+        imbalance: reads of the busiest node as a multiple of the mean.
+        unplanned: the imbalance without the load-based plan.
+        found: share of known prompts fetched in time.
+        moved_fraction: share of slots that move when two shards are added.
+        moved_over_least: slots moved relative to the minimum.
     """
 
     nodes: int
@@ -68,27 +68,27 @@ class Row:
 
 
 def moved(shards: int) -> tuple[float, float]:
-    """Return what part of all slots moves when shards are added, and that over the least."""
+    """Return the share of slots moved by adding shards, and its ratio to the minimum."""
     moves = len(plan(SlotMap.even(shards), range(shards + ADDED)))
     return moves / limits.SLOTS, moves / (limits.SLOTS * ADDED / (shards + ADDED))
 
 
 def imbalance(cluster: Cluster, seed: int, *, planned: bool = True) -> float:
-    """Return what the busiest node is read, over the mean, in an interval after the planned one.
+    """Return the busiest node's reads as a multiple of the mean, in a newly sampled interval.
 
-    Workers of all zones want the same prompts, and each asks the node that its client puts first.
+    All zones have the same prompt popularity, and each read goes to the client's preferred replica.
     """
-    chance = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     borne = dict.fromkeys((member.name for member in cluster.map.members), 0.0)
     rates = cluster.rates / ZONES * INTERVAL_READS
     slots = None if planned else SlotMap.even(len(cluster.map.shards))
     for zone in cluster.map.zones:
         view = cluster.view(zone, slots)
-        for slot, reads in enumerate(chance.poisson(rates)):
-            further = cluster.steering.readers.get(slot) if planned else None
+        for slot, reads in enumerate(rng.poisson(rates)):
+            further = cluster.read_plan.readers.get(slot) if planned else None
             if further is not None:
                 shards = (view.map.shard_of(slot), *further)
-                parts = chance.multinomial(reads, [1 / len(shards)] * len(shards))
+                parts = rng.multinomial(reads, [1 / len(shards)] * len(shards))
                 for shard, part in zip(shards, parts, strict=True):
                     first = view.map.nearest(view.map.shard_members(shard), zone)[0]
                     borne[first.name] += part
@@ -104,33 +104,29 @@ def row(
     baseline: Row | None = None,
     node_seconds: float = NODE_SECONDS,
 ) -> Row:
-    """Simulate one size.
+    """Simulate one cluster size.
 
-    Args:
-        nodes: how many.
-        costs: what work takes.
-        seed: of everything that chance decides.
-        baseline: the smallest cluster; None for this one.
-        node_seconds: virtual seconds of all nodes together, see `NODE_SECONDS`.
+    `baseline` is the result of the smallest cluster, or None if this is the smallest. See
+    `NODE_SECONDS` for `node_seconds`.
     """
     shards = nodes // ZONES
     serving = shards * ZONES
     seconds = max(SECONDS_MIN, node_seconds / serving)
 
-    async def simulate() -> tuple[Cluster, Tally]:
+    async def simulate() -> tuple[Cluster, PromptStats]:
         cluster = Cluster(shards, costs, seed, SKEW, Network())
         workers = Workers(cluster, WORKERS_PER_NODE * serving, _SETTINGS)
-        async with working(cluster, workers):
-            await workers.flat_out(time.monotonic() + WARM_S)
-            workers.tally = Tally()
-            await workers.flat_out(time.monotonic() + seconds)
-        return cluster, workers.tally
+        async with connected(cluster, workers):
+            await workers.run_closed_loop(time.monotonic() + WARM_S)
+            workers.stats = PromptStats()
+            await workers.run_closed_loop(time.monotonic() + seconds)
+        return cluster, workers.stats
 
-    cluster, tally = clock.run(simulate(), seed)
-    throughput = len(tally.times_s) / seconds
+    cluster, stats = clock.run(simulate(), seed)
+    throughput = len(stats.times_s) / seconds
     each = throughput / serving
     base = each if baseline is None else baseline.throughput / (baseline.nodes // ZONES * ZONES)
-    p50_ms, p99_ms = tally.ms(0.5), tally.ms(0.99)
+    p50_ms, p99_ms = stats.ms(0.5), stats.ms(0.99)
     return Row(
         nodes,
         throughput,
@@ -140,20 +136,20 @@ def row(
         p99_ms - p50_ms,
         imbalance(cluster, seed + 1),
         imbalance(cluster, seed + 1, planned=False),
-        tally.found / tally.known,
+        stats.found / stats.known,
         *moved(shards),
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """What the model says of real nodes, and what they did.
+    """Predicted and measured throughput of a real cluster.
 
     Attributes:
-        nodes: how many, all on one machine with their workers.
-        predicted: prompts a second.
-        measured: prompts a second.
-        error: by how much the prediction is off, as a share of what was measured.
+        nodes: number of nodes, all on one machine with their workers.
+        predicted: prompts per second.
+        measured: prompts per second.
+        error: relative error of the prediction.
     """
 
     nodes: int
@@ -163,18 +159,18 @@ class Check:
 
 
 def check(real: Measured, costs: Costs, seed: int) -> Check:
-    """Simulate real nodes that share the cores of one machine with their workers, and compare."""
+    """Simulate a measured single-machine cluster and compare the throughputs."""
 
     async def simulate() -> float:
         machine = Machine(CORES, 1 - real.nodes * costs.idle_s / CORES)
         network = Network(0.0, 0.0)
         cluster = Cluster(real.nodes // ZONES, costs, seed, 0.0, network, machine)
-        workers = Workers(cluster, real.workers, _PATIENT, machine)
-        async with working(cluster, workers):
+        workers = Workers(cluster, real.workers, _CALIBRATION_SETTINGS, machine)
+        async with connected(cluster, workers):
             start = time.monotonic()
-            await workers.flat_out(start + _LOCAL_S)
-            await settled(cluster)
-            return len(workers.tally.times_s) / (time.monotonic() - start)
+            await workers.run_closed_loop(start + _LOCAL_S)
+            await wait_replicated(cluster)
+            return len(workers.stats.times_s) / (time.monotonic() - start)
 
     predicted = clock.run(simulate(), seed)
     return Check(real.nodes, predicted, real.throughput, predicted / real.throughput - 1)

@@ -1,7 +1,7 @@
-"""The network: how long a message takes from zone to zone, and which zone's nodes are silent.
+"""The simulated network: delays, zone outages and a minimal stand-in for gRPC.
 
-Here is also what gRPC does for real clients and nodes: calls have deadlines, an error of the node
-becomes a status, and a stream is a queue in each direction.
+As in gRPC, calls have deadlines, node errors become statuses, and a stream has a queue in each
+direction.
 """
 
 from __future__ import annotations
@@ -17,18 +17,13 @@ from kvorum.core.errors import KvorumError
 from kvorum.v1.status import abort
 
 NEAR_S: Final = 0.00005
-"""One way within a zone. Assumed: a machine alone cannot measure it."""
+"""One-way delay within a zone. Assumed, because one machine cannot measure it."""
 FAR_S: Final = 0.0003
-"""One way between zones of one region, likewise."""
+"""One-way delay between zones of a region, also assumed."""
 
 
 class Network:
-    """What lies between machines.
-
-    Args:
-        near_s: one way within a zone.
-        far_s: one way between zones.
-    """
+    """Delays messages by `near_s` within a zone and by `far_s` between zones."""
 
     def __init__(self, near_s: float = NEAR_S, far_s: float = FAR_S) -> None:
         self._near_s = near_s
@@ -36,33 +31,33 @@ class Network:
         self._silent: str | None = None
         self._healed = asyncio.Event()
 
-    async def carry(self, source: str, target: str) -> None:
-        """Take a message from zone to zone."""
+    async def delay(self, source: str, target: str) -> None:
+        """Wait for the one-way delay between two zones."""
         await asyncio.sleep(self._near_s if source == target else self._far_s)
 
-    async def reach(self, *zones: str) -> None:
-        """Wait for as long as the nodes of one of these zones are silent."""
+    async def wait_reachable(self, *zones: str) -> None:
+        """Wait until all of `zones` are reachable."""
         while self._silent in zones:
             await self._healed.wait()
 
-    def silence(self, zone: str) -> None:
-        """Have the nodes of a zone neither hear nor answer, as if its power or network failed."""
+    def disconnect(self, zone: str) -> None:
+        """Make a zone's nodes unreachable, as in a power or network failure."""
         self._silent = zone
         self._healed = asyncio.Event()
 
     def heal(self) -> None:
-        """End that: what waits arrives, as TCP sends it again."""
+        """End the outage. Blocked messages are delivered, as with TCP retransmission."""
         self._silent = None
         self._healed.set()
 
 
 class Context:
-    """The node's side of a call: a real one has gRPC's `ServicerContext`.
+    """A stand-in for gRPC's `ServicerContext`.
 
     Args:
-        write: takes what the node sends.
+        write: sends a response message.
         metadata: the caller's credentials.
-        read: returns what the caller sends, message by message.
+        read: returns the next request message.
     """
 
     def __init__(
@@ -81,7 +76,7 @@ class Context:
         return self._metadata
 
     def set_trailing_metadata(self, metadata: Any) -> None:
-        """Keep what explains an error."""
+        """Store the error details."""
         self._trailing = metadata
 
     async def abort(self, code: grpc.StatusCode, details: str) -> NoReturn:
@@ -89,39 +84,39 @@ class Context:
         raise failure(code, details, self._trailing)
 
 
-def called(
+def servicer_context(
     write: Callable[[Any], Awaitable[None]] | None = None,
     metadata: tuple[tuple[str, str], ...] = (),
     read: Callable[[], Awaitable[Any]] | None = None,
 ) -> Any:
-    """Return a `Context` as what handlers take for gRPC's."""
+    """Return a `Context` typed as `Any`, so that it can be passed to gRPC handlers."""
     return Context(write, metadata, read)
 
 
 def failure(code: grpc.StatusCode, details: str, trailing: Any = ()) -> grpc.aio.AioRpcError:
-    """Return what gRPC raises at the caller."""
+    """Return the error that gRPC raises on the client for a status."""
     return grpc.aio.AioRpcError(code, cast("Any", ()), trailing, details)
 
 
-async def served(call: Awaitable[Any]) -> Any:
-    """Return a node's answer; its errors become what gRPC raises."""
+async def with_grpc_errors(call: Awaitable[Any]) -> Any:
+    """Await a handler, converting a `KvorumError` to a gRPC error."""
     try:
         return await call
     except KvorumError as error:
         await abort(cast("Any", Context()), error)
 
 
-async def within(seconds: float, call: Awaitable[Any]) -> Any:
-    """Return what comes in time."""
+async def with_deadline(seconds: float, call: Awaitable[Any]) -> Any:
+    """Await a call, raising DEADLINE_EXCEEDED after `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             return await call
     except TimeoutError:
-        raise failure(grpc.StatusCode.DEADLINE_EXCEEDED, "too late") from None
+        raise failure(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline exceeded") from None
 
 
 class Queue:
-    """One direction of a stream, as what iterates over messages."""
+    """One direction of a stream, as an async iterator of messages."""
 
     def __init__(self) -> None:
         self._messages: asyncio.Queue[Any] = asyncio.Queue()
@@ -139,11 +134,11 @@ class Queue:
 
 
 class Stream:
-    """A call with messages in both directions, as its caller sees it.
+    """The client side of a bidirectional streaming call.
 
     Args:
-        serve: the node's handler, given the messages and what takes its answers.
-        send: takes a message there, and returns it as it arrives.
+        serve: the node's handler, called with the request queue and a function to send responses.
+        send: simulates sending a message and returns it as received.
     """
 
     def __init__(
@@ -153,7 +148,7 @@ class Stream:
     ) -> None:
         self._there, self._back = Queue(), Queue()
         self._send = send
-        self._serving = asyncio.create_task(served(serve(self._there, self._answer)))
+        self._serving = asyncio.create_task(with_grpc_errors(serve(self._there, self._answer)))
         self._serving.add_done_callback(self._over)
 
     async def _answer(self, message: Any) -> None:
@@ -168,11 +163,11 @@ class Stream:
         self._there.put(await self._send(message))
 
     async def done_writing(self) -> None:
-        """End this direction."""
+        """Close the request stream."""
         self._there.put(grpc.aio.EOF)
 
     async def read(self) -> Any:
-        """Return the next answer."""
+        """Return the next response."""
         found = await self._back.get()
         if isinstance(found, BaseException):
             raise found
@@ -182,8 +177,8 @@ class Stream:
         return self._serving.__await__()
 
     def add_done_callback(self, callback: Callable[[object], None]) -> None:
-        """Take what wants to know how the call ended: nothing here hides that from its caller."""
+        """Ignore the callback; errors reach the caller through `read` or `await`."""
 
     def cancel(self) -> None:
-        """End the call."""
+        """Cancel the call."""
         self._serving.cancel()

@@ -1,8 +1,7 @@
-"""A simulated cache node: the real engine, services and replication, without processes and memory.
+"""A simulated cache node, without OS processes or an arena.
 
-What is real: `Engine`, `Driver`, `CacheService` with its streams, `Replicator` with its links and
-pipes, `ReplicationService`, `Membership`. What is not: time comes from the virtual clock, work is
-charged by measured costs, and all blocks have the same few bytes, which are kept once.
+The engine, driver, gRPC services, replicator and membership are the real code. Time is virtual, CPU
+time is charged from measured costs, and all blocks share one small payload.
 """
 
 from __future__ import annotations
@@ -48,15 +47,15 @@ ReplyT = TypeVar("ReplyT")
 
 SPACE: Final = NamespaceId("default", NAMESPACE)
 PAYLOAD: Final = b"\1" * 64
-"""The bytes of every block."""
+"""The payload of every block."""
 CAPACITY_BYTES: Final = 64 << 20
-"""Of the engine: room for 16,384 blocks, as many as 4 GiB hold of real ones."""
+"""Engine capacity: 16,384 blocks, equivalent to 4 GiB of real blocks."""
 _GRANULE_BYTES: Final = 4_096
 INCARNATION: Final = 1
 
 
-class Memory:
-    """Stands for an arena: whatever extent is asked for, it holds the bytes of every block."""
+class FakeArena:
+    """An arena in which every extent maps to the same payload."""
 
     def __init__(self) -> None:
         self._bytes = memoryview(bytearray(PAYLOAD))
@@ -66,8 +65,8 @@ class Memory:
         return self._bytes[:size]
 
 
-class Near:
-    """An `AsyncDriver` beside its engine, where a real one has the port in between."""
+class InProcessDriver:
+    """An `AsyncDriver` that calls the engine directly instead of through the port."""
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
@@ -79,13 +78,13 @@ class Near:
         self._driver = driver
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
-        """Tell the engine what happened."""
+        """Send an event to the engine and return its reply."""
         if isinstance(event, TakeSnapshot):
             return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
         return self._driver.tell(event)
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
-        """Tell the engine of several things."""
+        """Send several events; return the reply or error for each."""
         replies: list[ReplyT | KvorumError] = []
         for event in events:
             try:
@@ -95,7 +94,7 @@ class Near:
         return replies
 
     def post(self, event: Event[Any]) -> None:
-        """Tell the engine what happened, and do not wait."""
+        """Send an event and discard the reply."""
         self._driver.tell(event)
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
@@ -103,30 +102,30 @@ class Near:
         return self._driver.snapshot(namespace, key)
 
     async def status(self) -> EngineStatus:
-        """Return the state of this moment."""
+        """Return the engine's status."""
         return self._driver.engine.status()
 
 
 class Node:
-    """One node.
+    """One simulated node.
 
     Attributes:
-        member: its place in the cluster.
+        member: its entry in the cluster map.
         data: the process that serves clients.
         control: the process that replicates.
-        driver: its engine.
-        cache, cluster, namespaces: its services for clients.
-        replication: its service for members.
-        replicator: carries blocks to the other members of its shard.
-        offered: lookups, fetches and stores that came so far.
+        driver: its engine's driver.
+        cache, cluster, namespaces: the client-facing services.
+        replication: the peer-facing service.
+        replicator: sends blocks to the other members of its shard.
+        offered: lookups, fetches and stores received so far.
 
     Args:
-        file: what all members agree on.
-        member: its place in the cluster.
-        slots: who owns what, as it sees it.
-        clock: time.
-        machine: where it runs.
-        channels: lead to the other members of its shard.
+        file: the cluster file.
+        member: its entry in the cluster map.
+        slots: its view of slot ownership.
+        clock: the virtual clock.
+        machine: the machine it runs on.
+        channels: connections to the other members of its shard.
     """
 
     def __init__(
@@ -142,11 +141,11 @@ class Node:
         self.data, self.control = Process(machine), Process(machine)
         self.offered = 0
         engine = Engine(EngineSettings(capacity_bytes=CAPACITY_BYTES))
-        self.driver = Driver(engine, cast("Arena", Memory()), clock)
+        self.driver = Driver(engine, cast("Arena", FakeArena()), clock)
         self.driver.on_effect = lambda _: None  # until replication begins
         self.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, FINGERPRINT, Policy(2), 1)))
         config = NodeConfig(name=member.name)
-        near = Near(self.driver)
+        near = InProcessDriver(self.driver)
         lifecycle = Lifecycle(NodeIdentity(member, INCARNATION, file.digest()), clock)
         self.membership = Membership(
             file.map,
@@ -155,30 +154,30 @@ class Node:
             round(config.down_after_s * 1_000),
         )
         self.replicator = Replicator(config, file.map, near, channels, lifecycle, self.membership)
-        desk = ServiceContext(
+        context = ServiceContext(
             file,
             cast("Any", SimpleNamespace(map=file.map)),
-            ServedSlots(member.shard, replace(file.map, slots=slots), _untold),
+            ServedSlots(member.shard, replace(file.map, slots=slots), _ignore_slot_map),
             near,
             Authorizer(lifecycle.identity, Authenticator(file)),
             lifecycle,
             Admission(config),
-            cast("Any", SimpleNamespace(view=_Informed())),
+            cast("Any", SimpleNamespace(view=_FakeControlView())),
             cast("Any", None),
         )
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
-        self.cache = CacheService(desk, CAPACITY_BYTES, strong)
+        self.cache = CacheService(context, CAPACITY_BYTES, strong)
         self.cluster = ClusterService(
-            desk, self.membership, self.replicator, _never_drained, lambda: 0
+            context, self.membership, self.replicator, _never_drained, lambda: 0
         )
-        self.namespaces = NamespaceService(desk)
-        self.replication = ReplicationService(desk, self.membership, self.replicator.resend)
+        self.namespaces = NamespaceService(context)
+        self.replication = ReplicationService(context, self.membership, self.replicator.resend)
 
     async def run(self, peers: Iterable[Member]) -> None:
-        """Replicate from now on, until cancelled.
+        """Run replication until cancelled.
 
-        Every peer has just been heard. Nothing here lasts for the three seconds after which one
-        that is silent counts as down.
+        Peers are marked alive once. No simulation lasts the three seconds after which a silent peer
+        counts as down.
         """
         for peer in peers:
             if peer != self.member:
@@ -187,14 +186,14 @@ class Node:
         await self.replicator.run()
 
 
-async def _untold(_: SlotMap) -> None: ...
+async def _ignore_slot_map(_: SlotMap) -> None: ...
 
 
 async def _never_drained(_: float | None) -> int:
     return 0
 
 
-class _Informed:
-    """Stands for the control group's view: every node has heard which namespaces there are."""
+class _FakeControlView:
+    """A stand-in for the control group's view that is always up to date."""
 
-    async def reached(self, _: int) -> None: ...
+    async def wait_applied(self, _: int) -> None: ...

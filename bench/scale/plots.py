@@ -1,4 +1,4 @@
-"""The rows as pictures: throughput, times and balance against the number of nodes."""
+"""Plots throughput, latency and read imbalance against cluster size."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from bench.scale.model import Row
 
 
 def draw(rows: Sequence[Row], path: Path) -> None:
-    """Write one picture, as .svg or .png."""
+    """Write the plot to an .svg or .png file."""
     figure = Figure(figsize=(12, 4), layout="constrained")
     speed, times, balance = figure.subplots(1, 3)
     nodes = [row.nodes for row in rows]
-    linear = [row.throughput / row.efficiency / 1e3 for row in rows]  # spare nodes left out
+    linear = [row.throughput / row.efficiency / 1e3 for row in rows]  # excludes unused nodes
     speed.plot(nodes, [row.throughput / 1e3 for row in rows], "o-", label="simulated")
     speed.plot(nodes, linear, "--", label="linear")
-    speed.set(title="Throughput", ylabel="thousand prompts a second", yscale="log")
+    speed.set(title="Throughput", ylabel="thousand prompts per second", yscale="log")
     times.plot(nodes, [row.p99_ms for row in rows], "o-", label="p99")
     times.plot(nodes, [row.p50_ms for row in rows], "o-", label="p50")
-    times.set(title="Time of a prompt", ylabel="ms", ylim=0)
+    times.set(title="Prompt latency", ylabel="ms", ylim=0)
     balance.plot(nodes, [row.unplanned for row in rows], "o-", label="without a plan")
-    balance.plot(nodes, [row.imbalance for row in rows], "o-", label="planned by reads")
+    balance.plot(nodes, [row.imbalance for row in rows], "o-", label="with a load-based plan")
     balance.axhline(1.15, linestyle="--", color="grey", label="1.15")
-    balance.set(title="Reads of the busiest node", ylabel="times the mean", yscale="log")
+    balance.set(title="Reads of the busiest node", ylabel="multiple of the mean", yscale="log")
     for axes in figure.axes:
         axes.yaxis.set_major_formatter("{x:g}")
         axes.yaxis.set_minor_formatter("{x:g}")

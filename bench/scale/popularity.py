@@ -1,4 +1,4 @@
-"""Prompts of unequal popularity, and what the real planner makes of them."""
+"""Prompts with Zipf popularity, and the load-based plan for them."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from kvorum.core.keys import Chain, chain
 from kvorum.placement import ClusterMap, Member, SlotMap, apply
 
 SKEW: Final = 0.9
-"""Exponent of Zipf's law: of 20,000 prompts, the first has a twentieth of all reads."""
+"""Zipf exponent. With 20,000 prompts, the most popular one gets about 5 % of the reads."""
 INTERVAL_READS: Final = 5_000_000
-"""What a plan is made from: the reads of some minutes."""
+"""Reads per planning interval, equivalent to a few minutes of traffic."""
 PLANNED: Final = 1.1
-"""The bound of the plans: below the 1.15 that is to hold, because no interval is like the last."""
+"""Planning bound. It is below the target of 1.15 because load varies between intervals."""
 
 
 @dataclass(frozen=True, slots=True)
 class Population:
-    """Prompts, from the most popular on.
+    """Prompts in descending order of popularity.
 
     Attributes:
-        chains: their keys.
-        rates: each one's share of all reads.
+        chains: each prompt's keys.
+        rates: each prompt's share of the reads.
     """
 
     chains: tuple[Chain, ...]
@@ -36,27 +36,27 @@ class Population:
 
     @classmethod
     def draw(cls, count: int, salt: bytes, skew: float) -> Self:
-        """Return so many prompts; their keys, and so their slots, are as good as random."""
+        """Return `count` prompts, whose keys and slots are pseudorandom."""
         rates = np.arange(1, count + 1.0) ** -skew
         chains = tuple(chain(FINGERPRINT, salt, prompt(number)) for number in range(count))
         return cls(chains, rates / rates.sum())
 
     def slots(self) -> Floats:
-        """Return the share of reads that each slot has."""
+        """Return each slot's share of the reads."""
         at = [keys.slot(0) for keys in self.chains]
         return np.bincount(at, self.rates, limits.SLOTS).astype(np.float64)
 
 
 @dataclass(frozen=True, slots=True)
-class Steering:
-    """Which shards read the hot slots.
+class ReadPlan:
+    """Slot owners and extra readers from `plan_by_load`.
 
-    Real nodes and clients go by the slot map alone: they do not know of further readers yet.
+    Only the simulation uses extra readers; real nodes and clients follow the slot map.
 
     Attributes:
-        slots: the map, with what the plan moves moved.
-        readers: shards that read a hot slot beside its owner.
-        moved: slots that the plan moves.
+        slots: the slot map after the plan's moves.
+        readers: shards that serve a hot slot in addition to its owner.
+        moved: number of slots moved.
     """
 
     slots: SlotMap
@@ -65,13 +65,13 @@ class Steering:
 
     @classmethod
     def plan(cls, slots: SlotMap, seen: Floats) -> Self:
-        """Plan by what nodes were read in an interval: of every slot, a row for each zone."""
+        """Plan from one interval's reads per slot, given as one row per zone."""
         capacities = dict.fromkeys(slots.counts(), 1.0)
         made = plan_by_load(slots, seen, capacities, bound=PLANNED)
         return cls(apply(slots, made.moves), made.readers, len(made.moves))
 
     def seen_by(self, shard: int) -> SlotMap:
-        """Return the map as a shard goes by it, which answers for the hot slots that it reads."""
+        """Return the slot map for a shard, in which it also owns the hot slots that it serves."""
         owners = list(self.slots.owners)
         for slot, readers in self.readers.items():
             if shard in readers:
@@ -79,7 +79,7 @@ class Steering:
         return SlotMap(tuple(owners))
 
     def holders(self, cluster_map: ClusterMap, slot: int, replicas: int) -> tuple[Member, ...]:
-        """Return the nodes that hold a slot: hot ones in all zones of their readers."""
+        """Return a slot's replicas; for a hot slot, all nodes of its owner and readers."""
         readers = self.readers.get(slot)
         if readers is None:
             return cluster_map.replicas(slot, replicas)

@@ -1,4 +1,4 @@
-"""A real cluster of this machine with real workers, and what the work costs each of them."""
+"""Runs a real local cluster with worker processes and measures their CPU time."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client
 
 WORKERS: Final = 3
-"""Enough that some worker always has something to do, and that every zone has one."""
+"""One per zone, which is enough to keep the cluster busy."""
 _SETTLE_S: Final = 120.0
-_LOOK_S: Final = 0.3
-_REST_S: Final = 6.0
+_POLL_S: Final = 0.3
+_IDLE_S: Final = 6.0
 _START_S: Final = 300.0
 _PAUSE_S: Final = 0.03
 _PIECES: Final = 300
@@ -37,14 +37,14 @@ _PROC: Final = Path("/proc")
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What some seconds of one kind of work came to; processor time is that of a quiet machine.
+    """The result of one timed workload, with CPU totals normalized to an idle machine.
 
     Attributes:
-        operations: how many were done.
-        client_s: processor time of the workers.
-        node_s: processor time of all nodes' data processes, which serve clients.
-        control_s: that of their control processes, which replicate; without what they take anyway.
-        work_s: processor time of each operation at its worker, sorted.
+        operations: operations completed.
+        client_s: CPU time of the workers.
+        node_s: CPU time of the data processes, which serve clients.
+        control_s: CPU time of the control processes, which replicate, minus idle usage.
+        work_s: worker CPU time of each operation, sorted.
     """
 
     operations: int
@@ -55,15 +55,15 @@ class Run:
 
 
 class Rig:
-    """A cluster with its workers.
+    """A cluster and its workers.
 
     Attributes:
-        idle_s: processor time a second that all nodes take when nobody asks.
+        idle_s: CPU seconds per second that all nodes together use when idle.
 
     Args:
         cluster: the nodes.
-        workers: the workers.
-        watcher: asks the nodes how far replication is.
+        workers: the worker processes.
+        watcher: a client for polling replication lag.
     """
 
     def __init__(
@@ -77,12 +77,12 @@ class Rig:
         self._data = [child for pid in controls for child in _children(pid)]
 
     def run(self, kind: str, seconds: float) -> Run:
-        """Have all workers do one kind of work at once, and wait for what nodes do afterwards."""
+        """Run one kind of operation on all workers, then wait for replication."""
         before = self._used()
         start = time.monotonic()
         for worker in self._workers:
             print(kind, seconds, file=worker.stdin, flush=True)
-        slowness = self._slowness(start + seconds)
+        slowdown = self._slowdown(start + seconds)
         answers = [json.loads(_line(worker)) for worker in self._workers]
         self.settle()
         wall_s = time.monotonic() - start
@@ -90,35 +90,35 @@ class Rig:
         client_s = sum(answer["cpu_s"] for answer in answers)
         return Run(
             operations=sum(len(answer["work_s"]) for answer in answers),
-            client_s=client_s / slowness,
-            node_s=node_s / slowness,
-            control_s=(control_s - self.idle_s * wall_s) / slowness,
+            client_s=client_s / slowdown,
+            node_s=node_s / slowdown,
+            control_s=(control_s - self.idle_s * wall_s) / slowdown,
             work_s=tuple(sorted(t for answer in answers for t in answer["work_s"])),
         )
 
-    def _slowness(self, end: float) -> float:
-        """Return how much longer a piece of work takes until `end` than on a quiet machine.
+    def _slowdown(self, end: float) -> float:
+        """Return the slowdown of a reference task until `end`, relative to an idle machine.
 
-        Who shares a core's caches and its other half with busy neighbours needs more of its time.
+        CPU time grows when other processes share a core's caches or its sibling hyperthread.
         """
         times: list[float] = []
         while not times or time.monotonic() < end:
-            times.append(_piece_s())
+            times.append(_reference_task_s())
             time.sleep(_PAUSE_S)
-        return mean(times) / quiet_piece_s()
+        return mean(times) / idle_reference_task_s()
 
     def settle(self) -> None:
-        """Wait until every node has what it should hold."""
+        """Wait until no node has replication lag."""
         end = time.monotonic() + _SETTLE_S
         while any(peer.lag_entries for node in self._watcher.status() for peer in node.peers):
             if time.monotonic() > end:
-                raise RuntimeError("replication does not come to an end")
-            time.sleep(_LOOK_S)
+                raise RuntimeError(f"replication did not catch up within {_SETTLE_S:.0f} s")
+            time.sleep(_POLL_S)
 
-    def rest(self) -> None:
-        """Find out what nodes take when nobody asks."""
+    def measure_idle(self) -> None:
+        """Measure the nodes' idle CPU usage."""
         before, start = sum(self._used()), time.monotonic()
-        time.sleep(_REST_S)
+        time.sleep(_IDLE_S)
         self.idle_s = (sum(self._used()) - before) / (time.monotonic() - start)
 
     def _used(self) -> tuple[float, float]:
@@ -127,7 +127,7 @@ class Rig:
 
 @contextmanager
 def rig(zones: int, shards: int) -> Iterator[Rig]:
-    """Start a cluster and its workers, and leave nothing behind."""
+    """Run a cluster and its workers for the duration of the context."""
     settings = LocalSettings(
         zones=zones,
         shards=shards,
@@ -157,12 +157,12 @@ def rig(zones: int, shards: int) -> Iterator[Rig]:
         )
         made = Rig(cluster, workers, watcher)
         made.settle()
-        made.rest()
+        made.measure_idle()
         yield made
 
 
-def _piece_s() -> float:
-    """Do some work, half of it in Python and half of it copying; return its processor time."""
+def _reference_task_s() -> float:
+    """Run the reference task, half Python and half memory copy; return its CPU time."""
     start = time.thread_time()
     for number in range(_STEPS):
         _COUNTS[number & 255] = number
@@ -171,15 +171,15 @@ def _piece_s() -> float:
 
 
 @cache
-def quiet_piece_s() -> float:
-    """Return the processor time of that work when nobody disturbs it, as at times nobody does."""
-    return min(_piece_s() for _ in range(_PIECES))
+def idle_reference_task_s() -> float:
+    """Estimate the reference task's CPU time on an idle machine as the minimum of many runs."""
+    return min(_reference_task_s() for _ in range(_PIECES))
 
 
 def _line(worker: subprocess.Popen[str]) -> str:
     line = "" if worker.stdout is None else worker.stdout.readline()
     if not line:
-        raise RuntimeError("a worker ended")
+        raise RuntimeError("worker process exited unexpectedly")
     return line
 
 

@@ -1,7 +1,6 @@
-"""What every worker does, real or simulated: look a prompt up, then fetch or store it.
+"""The workload of real and simulated workers: look up a prompt, then fetch or store it.
 
-One prompt in ten is new, so that lookups miss, stores happen, and nodes carry blocks to one another
-while others read.
+One prompt in ten is new, so misses, stores and replication run alongside reads.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from kvorum.client import Fingerprint
 
 BLOCK_TOKENS: Final = 16
 BLOCKS: Final = 4
-"""Blocks of a prompt."""
+"""Blocks per prompt."""
 BLOCK_BYTES: Final = 256 << 10
 NEW: Final = 0.1
-"""Share of prompts that nobody has asked for before."""
+"""Share of prompts that are new."""
 NAMESPACE: Final = "scale"
 FINGERPRINT: Final = Fingerprint(
     model="bench/scale", weights_revision="1", tokenizer="none", adapter="none", kv_dtype="uint8",

@@ -1,10 +1,10 @@
-"""A real worker, as a process of its own: it works flat out for as long as it is told.
+"""Calibration worker: a process that runs client operations in a closed loop.
 
     python -m bench.scale.worker OWNER ZONE ENDPOINT...
 
-Each line on stdin is an order, `KIND SECONDS`, and has one JSON object as its answer: seconds of
-processor time of the process, and of its thread for each operation. `mixed` is what `work`
-describes; `lookup`, `fetch` and `store` do one thing alone, so that its cost can be told.
+Each input line is `KIND SECONDS`. The response is one JSON object with the process's CPU time and
+the thread CPU time of each operation. `mixed` is the workload of `bench.scale.work`; `lookup`,
+`fetch` and `store` isolate one operation's cost.
 """
 
 from __future__ import annotations
@@ -23,20 +23,19 @@ from bench.scale.work import BLOCK_BYTES, BLOCKS, FINGERPRINT, NAMESPACE, NEW, p
 from kvorum.client import Client, ClientSettings
 
 PROMPTS: Final = 32
-"""Known prompts of each worker."""
+"""Preloaded prompts per worker."""
 _START_S: Final = 60.0
 _SETTINGS: Final = ClientSettings(transport="tcp", poll_s=0.0, lookup_budget_s=5.0)
-"""Nodes of a large cluster are on other machines, so no shared memory; and no busy waiting, which
-would count as work."""
+"""TCP because nodes of a large cluster are remote; no busy polling, which would count as work."""
 
 
 class Worker:
-    """One client and what it does."""
+    """Runs the workload's operations on one client."""
 
     def __init__(self, owner: int, client: Client) -> None:
         self._owner = owner
         self._client = client
-        self._chance = random.Random(owner)
+        self._rng = random.Random(owner)
         self._data = [np.full(BLOCK_BYTES, owner, np.uint8) for _ in range(BLOCKS)]
         self._into = np.empty(BLOCKS * BLOCK_BYTES, np.uint8)
         self._into.fill(1)
@@ -44,39 +43,39 @@ class Worker:
         self._known = [prompt(number, owner) for number in range(PROMPTS)]
 
     def prepare(self) -> None:
-        """Store what is known from the start."""
+        """Store the preloaded prompts."""
         end = time.monotonic() + _START_S
         for tokens in self._known:
             while not self._client.store(tokens, self._data):  # nodes that just started are busy
                 if time.monotonic() > end:
-                    raise RuntimeError("a prompt was not stored")
-        self.fetch()  # what the first call of a process takes is no cost of a call
+                    raise RuntimeError(f"failed to preload prompts within {_START_S:.0f} s")
+        self.fetch()  # warm-up, to exclude first-call costs
 
     def lookup(self) -> None:
-        """Ask for a known prompt."""
-        if self._client.lookup(self._chance.choice(self._known)).tokens == 0:
-            raise RuntimeError("a known prompt was not found")
+        """Look up a known prompt."""
+        if self._client.lookup(self._rng.choice(self._known)).tokens == 0:
+            raise RuntimeError("lookup of a known prompt missed")
 
     def fetch(self) -> None:
-        """Ask for a known prompt, and fetch it."""
-        hit = self._client.lookup(self._chance.choice(self._known))
+        """Look up and fetch a known prompt."""
+        hit = self._client.lookup(self._rng.choice(self._known))
         if self._client.fetch(hit, into=self._into).tokens == 0:
-            raise RuntimeError("a known prompt was not brought")
+            raise RuntimeError("fetch of a known prompt missed")
 
     def store(self) -> None:
-        """Ask for a new prompt, and store it."""
+        """Look up and store a new prompt."""
         tokens = prompt(self._next, self._owner)
         self._next += 1
         self._client.lookup(tokens)
         if not self._client.store(tokens, self._data):
-            raise RuntimeError("a prompt was not stored")
+            raise RuntimeError("failed to store a new prompt")
 
     def mixed(self) -> None:
-        """Do what a worker of an inference engine does."""
-        (self.store if self._chance.random() < NEW else self.fetch)()
+        """Store a new prompt with probability `NEW`; otherwise fetch a known one."""
+        (self.store if self._rng.random() < NEW else self.fetch)()
 
     def run(self, act: Callable[[], None], seconds: float) -> dict[str, object]:
-        """Do one thing again and again."""
+        """Repeat an operation for `seconds` and return its CPU times."""
         work, end = [], time.monotonic() + seconds
         cpu_s, spent = time.process_time(), time.thread_time()
         while time.monotonic() < end:
@@ -87,7 +86,7 @@ class Worker:
 
 
 def main() -> None:
-    """Connect, and carry out orders."""
+    """Connect and run the commands from stdin."""
     owner, zone, *endpoints = sys.argv[1:]
     client = Client(
         endpoints, namespace=NAMESPACE, fingerprint=FINGERPRINT, zone=zone, settings=_SETTINGS
@@ -96,7 +95,7 @@ def main() -> None:
         client.connect(_START_S)
         worker = Worker(int(owner), client)
         worker.prepare()
-        gc.freeze()  # what was imported is looked through no more, as in nodes
+        gc.freeze()  # exclude startup objects from collections, as nodes do
         print("ready", flush=True)
         for line in sys.stdin:
             kind, seconds = line.split()

@@ -1,4 +1,4 @@
-"""A zone's nodes fall silent under load, and come back."""
+"""Simulates a zone outage and recovery under load."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import Final
 from bench.scale import clock
 from bench.scale.cluster import ZONES, Cluster
 from bench.scale.costs import Costs
-from bench.scale.load import Tally, Workers, settled, working
+from bench.scale.load import PromptStats, Workers, connected, wait_replicated
 from bench.scale.network import Network
 from bench.scale.popularity import SKEW
 from kvorum.client import ClientSettings
 
 PHASE_S: Final = 0.5
-"""Virtual seconds before the death, between it and the heal, and after that."""
+"""Virtual seconds of each phase: before, during and after the outage."""
 LOAD: Final = 0.5
-"""Prompts that workers are given, as a share of what the cluster could serve."""
+"""Offered load as a share of the cluster's maximum throughput."""
 _SETTINGS: Final = ClientSettings(transport="grpc")
 
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """What workers of all zones saw for some time.
+    """The results of one phase, over the workers of all zones.
 
     Attributes:
-        name: before, dead or healed.
-        found: share of known prompts that were found and brought in time.
-        p50_ms: median time of a prompt.
-        p99_ms: time below which 99 of 100 prompts were dealt with.
-        offered: requests to the nodes of the other zones, over those of the first phase.
+        name: "before", "dead" or "healed".
+        found: share of known prompts fetched in time.
+        p50_ms: median prompt latency.
+        p99_ms: 99th percentile of prompt latency.
+        offered: requests to the surviving zones, relative to the first phase.
     """
 
     name: str
@@ -42,13 +42,13 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A zone's death and heal.
+    """The results of a zone outage.
 
     Attributes:
-        nodes: nodes of all zones.
-        phases: what workers saw.
-        lag: blocks that nodes could not bring to one another by the heal.
-        caught_up_s: seconds after the last store until every node had what it should hold.
+        nodes: nodes in all zones.
+        phases: the results of each phase.
+        lag: blocks queued for replication when the outage ends.
+        caught_up_s: seconds from the end of the load until the replication queues are empty.
     """
 
     nodes: int
@@ -58,7 +58,7 @@ class Outage:
 
 
 def outage(nodes: int, throughput: float, costs: Costs, seed: int) -> Outage:
-    """Simulate it with clusters that can serve `throughput` prompts a second."""
+    """Simulate an outage in a cluster that can serve `throughput` prompts per second."""
     shards = nodes // ZONES
 
     async def simulate() -> Outage:
@@ -71,30 +71,30 @@ def outage(nodes: int, throughput: float, costs: Costs, seed: int) -> Outage:
 
         async def phase(name: str) -> None:
             nonlocal first
-            workers.tally = tally = Tally()
+            workers.stats = stats = PromptStats()
             before = offered(cluster, others)
-            await workers.steadily(LOAD * throughput, PHASE_S)
+            await workers.run_open_loop(LOAD * throughput, PHASE_S)
             came = offered(cluster, others) - before
             first = first or came
             phases.append(
-                Phase(name, tally.found / tally.known, tally.ms(0.5), tally.ms(0.99), came / first)
+                Phase(name, stats.found / stats.known, stats.ms(0.5), stats.ms(0.99), came / first)
             )
 
-        async with working(cluster, workers):
-            await workers.steadily(LOAD * throughput, PHASE_S / 5)  # clients learn
+        async with connected(cluster, workers):
+            await workers.run_open_loop(LOAD * throughput, PHASE_S / 5)  # warm-up
             await phase("before")
-            network.silence(lost)
+            network.disconnect(lost)
             await phase("dead")
             lag = cluster.lag
             network.heal()
             await phase("healed")
             end = time.monotonic()
-            await settled(cluster)
+            await wait_replicated(cluster)
             return Outage(shards * ZONES, tuple(phases), lag, time.monotonic() - end)
 
     return clock.run(simulate(), seed)
 
 
 def offered(cluster: Cluster, zones: list[str]) -> int:
-    """Return the requests that came to the nodes of some zones so far."""
+    """Return the number of requests that the nodes of `zones` have received."""
     return sum(node.offered for node in cluster.nodes.values() if node.member.zone in zones)

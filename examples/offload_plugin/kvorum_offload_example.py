@@ -1,10 +1,9 @@
-"""An engine for a device, as a package of its own.
+"""An example offload engine, packaged as a plug-in.
 
-`Device` stands for a card and its driver: it has so many contexts, answers with status codes, and
-can be unplugged. `ExampleEngine` says what it does, and puts its answers into Kvorum's words.
-
-`ItemEngine` makes batches, futures, limits and the end of it, from one item at a time. A device
-with queues of its own implements `OffloadEngine` itself instead; the conformance suite is the same.
+`Device` simulates an accelerator and its driver: it has a fixed number of contexts, returns status
+codes and can be unplugged. `ExampleEngine` declares its capabilities and maps the status codes to
+Kvorum errors. The base class `ItemEngine` adds batching, futures, limits and shutdown. A device
+with its own queues should implement `OffloadEngine` directly; the same conformance suite applies.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ _CONTEXT_WAIT_S: Final = 1.0
 _CAPABILITIES: Final = Capabilities(
     name="example",
     version="0.1.0",
-    # What is not listed here is left to software. CRC-32C is best left there: it is faster than
-    # the way to a device and back.
+    # Algorithms not listed here run in software. Software CRC-32C is faster than a round trip to a
+    # device.
     algorithms=frozenset({Algorithm.DEFLATE}),
     batch_items_max=256,
     item_bytes_max=16 << 20,
@@ -32,7 +31,7 @@ _CAPABILITIES: Final = Capabilities(
 
 
 class Status(enum.IntEnum):
-    """What the driver answers."""
+    """Driver status codes."""
 
     DONE = 0
     BUSY = 1
@@ -41,14 +40,14 @@ class Status(enum.IntEnum):
 
 
 class Device:
-    """An opened device."""
+    """An open device handle."""
 
     def __init__(self) -> None:
         self._contexts = threading.BoundedSemaphore(CONTEXTS)
         self._is_open = True
 
     def deflate(self, data: memoryview, timeout_s: float) -> tuple[Status, bytes]:
-        """Compress; the bytes are empty unless it is done."""
+        """Compress `data`. The output is empty unless the status is `DONE`."""
         if not self._is_open:
             return Status.GONE, b""
         if not self._contexts.acquire(timeout=timeout_s):
@@ -60,7 +59,7 @@ class Device:
             self._contexts.release()
 
     def inflate(self, data: memoryview, size: int, timeout_s: float) -> tuple[Status, bytes]:
-        """Decompress what holds `size` bytes; the bytes are empty unless it is done."""
+        """Decompress `data` to `size` bytes. The output is empty unless the status is `DONE`."""
         if not self._is_open:
             return Status.GONE, b""
         if not self._contexts.acquire(timeout=timeout_s):
@@ -76,12 +75,12 @@ class Device:
         return (Status.DONE, raw) if is_whole else (Status.BAD_DATA, b"")
 
     def close(self) -> None:
-        """Give the device back."""
+        """Release the device."""
         self._is_open = False
 
 
 class ExampleEngine(ItemEngine):
-    """DEFLATE by the device."""
+    """Offloads DEFLATE to the device."""
 
     def __init__(self) -> None:
         super().__init__(workers=CONTEXTS)
@@ -89,43 +88,43 @@ class ExampleEngine(ItemEngine):
 
     @property
     def capabilities(self) -> Capabilities:
-        """What the device does."""
+        """The algorithms and limits of the device."""
         return _CAPABILITIES
 
-    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:  # noqa: ARG002  # one alone
+    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:  # noqa: ARG002  # DEFLATE only
         """Return `data` as a raw DEFLATE stream."""
         status, stream = self._device.deflate(data, _CONTEXT_WAIT_S)
         _check(status)
         return stream
 
-    def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:  # noqa: ARG002  # one alone
-        """Fill `into` to its last byte."""
+    def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:  # noqa: ARG002  # DEFLATE only
+        """Decompress `data`, filling `into` exactly."""
         status, raw = self._device.inflate(data, into.nbytes, _CONTEXT_WAIT_S)
         _check(status)
         if raw:
             into[:] = raw
 
     def close(self) -> None:
-        """Stop the threads, then let go of the device."""
+        """Stop the worker threads, then release the device."""
         super().close()
         self._device.close()
 
 
 def _check(status: Status) -> None:
-    """Translate what the driver answers.
+    """Raise the Kvorum error for a driver status.
 
     Raises:
-        ChecksumError: the data is at fault; software is asked for a second opinion.
+        ChecksumError: the data is malformed. Kvorum retries the item in software.
         OverloadedError: every context is in use.
-        UnavailableError: the device is gone. Software does the item, and if that happens again the
-            device is left alone until it passes its self-test.
+        UnavailableError: the device is unavailable. Kvorum falls back to software, and after
+            repeated failures disables the device until it passes its self-test.
     """
     match status:
         case Status.BAD_DATA:
-            raise ChecksumError("the device calls the data malformed", field="data")
+            raise ChecksumError("the device rejected the data as malformed", field="data")
         case Status.BUSY:
             raise OverloadedError("every context is in use", limit=f"{CONTEXTS} contexts")
         case Status.GONE:
-            raise UnavailableError("the device is gone")
+            raise UnavailableError("the device is unavailable")
         case Status.DONE:
             return

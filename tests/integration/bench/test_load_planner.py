@@ -46,7 +46,7 @@ def test_no_shard_bears_more_than_the_bound(skew: float, seed: int, sizes: list[
     capacities = dict(enumerate(sizes))
     made = plan_by_load(slots, loads, capacities)
     assert burdens(slots, made, loads, capacities).max() <= BOUND + 1e-9
-    assert made.burden <= BOUND + 1e-9
+    assert made.load_ratio <= BOUND + 1e-9
     assert made == plan_by_load(slots, loads, capacities)
     owners = apply(slots, made.moves).owners
     assert all(owners[slot] not in shards for slot, shards in made.readers.items())

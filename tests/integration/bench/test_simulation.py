@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bench.prefix_tree import Trace, coarsen, growing, join, load, runs, working_set
+from bench.prefix_tree import Trace, coarsen, join, load, merge_extensions, runs, working_set
 from bench.simulation import optimum, simulate
 from kvorum.node.engine.eviction.registry import POLICIES
 
@@ -105,9 +105,9 @@ def test_joined_runs_are_fewer_and_cover_the_same_blocks() -> None:
     leaf = np.array([1, 2, 3], np.int64)
     trace = Trace("t", SIZE, parent, leaf, leaf * 10, (leaf + 1) * SIZE)
     assert runs(trace).length == [2, 1, 1]
-    assert growing(runs(trace)).length == [4]
+    assert merge_extensions(runs(trace)).length == [4]
     again = Trace("t", SIZE, parent, leaf[::-1].copy(), leaf * 10, (leaf[::-1] + 1) * SIZE)
-    assert growing(runs(again)).length == [2, 1, 1]
+    assert merge_extensions(runs(again)).length == [2, 1, 1]
 
 
 def test_a_warm_trace_shares_blocks_only_if_one_tree_begins_the_other() -> None:
@@ -118,7 +118,7 @@ def test_a_warm_trace_shares_blocks_only_if_one_tree_begins_the_other() -> None:
     assert (np.diff(both.ts_ms) >= 0).all()
     other = Trace("v", SIZE, np.full(10, -1), one.leaf, one.ts_ms, one.input_tokens)
     assert len(join(one, other)[0].parent) == 20
-    with pytest.raises(ValueError, match="do not mix"):
+    with pytest.raises(ValueError, match="block size mismatch"):
         join(one, Trace("w", 2 * SIZE, one.parent, one.leaf, one.ts_ms, one.input_tokens))
 
 
@@ -134,5 +134,5 @@ def test_coarser_blocks_are_full_ones_only_and_the_working_set_is_what_requests_
 def test_a_file_that_is_no_trace_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "x.npz"
     np.savez(path, ts_ms=np.zeros(1))
-    with pytest.raises(ValueError, match="not a trace with blocks"):
+    with pytest.raises(ValueError, match="not a block trace"):
         load(path)
