@@ -34,14 +34,15 @@ SHARED: Final = 6
 """Blocks, and values, that all clients overwrite."""
 NODE: Final = f"""
 from kvorum.cli.main import main
-from kvorum.consensus.machines import moves as machine, passages
+from kvorum.consensus.machines.control import migrations
+from kvorum.consensus.machines.shard import slot_ownership
 from kvorum.node.migration import eventual
-from kvorum.node.service import passages as service
+from kvorum.node.service import migration as service
 from kvorum.placement import moves
 
-for module in (machine, passages, service, moves):
+for module in (migrations, slot_ownership, service, moves):
     module.BATCH_SLOTS_MAX = {limits.SLOTS // 4}
-eventual.REST_S = 0.5
+eventual.GRACE_S = 0.5
 main()
 """
 
