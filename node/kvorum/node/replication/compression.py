@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvorum.node.replication.wire_codec import CodedPart
 
 SHARE_MIN: Final = 0.05
-"""Minimum share of bytes saved, for a namespace and for a single part."""
+"""Minimum share of bytes saved in a namespace."""
 SAVED_PER_S_MIN: Final = 16 << 20
 """Minimum bytes saved per CPU second."""
 SAMPLE_BYTES: Final = 4 << 20
