@@ -15,20 +15,17 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvorum.core.backoff import Backoff
+from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId, Snapshot
 from kvorum.placement import Member, split_address
 from kvorum.v1 import replication_pb2
 
-if TYPE_CHECKING:
-    from kvorum.core.fingerprint import Fingerprint
-    from kvorum.node.replication.wire_codec import CodedPart
-
 SHARE_MIN: Final = 0.05
-"""Minimum share of bytes saved in a namespace."""
+"""Minimum share of bytes saved, for a namespace and for a single part."""
 SAVED_PER_S_MIN: Final = 16 << 20
 """Minimum bytes saved per CPU second."""
 SAMPLE_BYTES: Final = 4 << 20
@@ -44,6 +41,20 @@ WIRE_CODECS: Final = (replication_pb2.WIRE_CODEC_ZSTD, replication_pb2.WIRE_CODE
 _BLOCK_BYTES_MIN: Final = 4 << 10
 """Smaller blocks are not worth the 50 µs that it takes to pass one to the thread."""
 _BLOCK_BYTES_MAX: Final = 64 << 20
+
+
+class CodedPart(NamedTuple):
+    """A compressed part.
+
+    Attributes:
+        codec: a `kvorum.v1.WireCodec` value.
+        sizes: wire size of each frame; equal to the raw size if the frame is not compressed.
+        data: the concatenated frames.
+    """
+
+    codec: int
+    sizes: tuple[int, ...]
+    data: bytes
 
 
 class CompressionPolicy:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 import zstandard
 
@@ -16,30 +16,14 @@ from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame
 from kvorum.core.codecs.zstd import decompress
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.node.replication.compression import SHARE_MIN, CodedPart
 from kvorum.node.tiers.warm_codec import shape_of
 from kvorum.v1 import replication_pb2
-
-_SHARE_MIN: Final = 0.05
-"""A part that saves less than this share of its bytes is sent uncompressed."""
 
 Expand: TypeAlias = Callable[[memoryview, memoryview], None]
 """Decompresses the first argument into the second."""
 
 _WINDOW_LOG: Final = 26  # covers the largest frame
-
-
-class CodedPart(NamedTuple):
-    """A compressed part.
-
-    Attributes:
-        codec: a `kvorum.v1.WireCodec` value.
-        sizes: wire size of each frame; equal to the raw size if the frame is not compressed.
-        data: the concatenated frames.
-    """
-
-    codec: int
-    sizes: tuple[int, ...]
-    data: bytes
 
 
 def compress_part(
@@ -58,7 +42,7 @@ def compress_part(
         pieces.append(coded if len(coded) < size else frame)
         at += size
     sizes = tuple(map(len, pieces))
-    if sum(sizes) > (1 - _SHARE_MIN) * view.nbytes:
+    if sum(sizes) > (1 - SHARE_MIN) * view.nbytes:
         return None
     codec = (
         replication_pb2.WIRE_CODEC_ZSTD if shape is None else replication_pb2.WIRE_CODEC_LOSSLESS
