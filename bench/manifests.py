@@ -22,6 +22,7 @@ from kvorum.client import Client, NamespacePolicy
 
 CALL_BLOCKS: Final = 512
 _START_S: Final = 120.0
+_WARM_UP_CALLS: Final = 20
 
 
 def resident_bytes(pid: int) -> int:
@@ -58,12 +59,12 @@ def measure(blocks: int, folder: Path) -> dict[str, float]:
     with LocalCluster(settings) as cluster:
         name = cluster.members[0].name
         with _client(cluster) as client:
-            _fill(client, 20)
+            _fill(client, _WARM_UP_CALLS)
             before = resident_bytes(cluster.process(name).pid or 0)
             start = time.monotonic()
             _fill(client, calls)
             filled_s = time.monotonic() - start
-            stored = (calls - 20) * CALL_BLOCKS
+            stored = (calls - _WARM_UP_CALLS) * CALL_BLOCKS
             grown = resident_bytes(cluster.process(name).pid or 0) - before
         cluster.process(name).kill()
         start = time.monotonic()
@@ -91,6 +92,8 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=None)
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
+    if given.blocks < (least := (_WARM_UP_CALLS + 1) * CALL_BLOCKS):
+        parser.error(f"--blocks must be at least {least}")
     with tempfile.TemporaryDirectory(dir=given.folder) as scratch:
         figures = measure(given.blocks, Path(scratch))
     if given.json:

@@ -19,7 +19,7 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.staging import StagingBuffer
-from kvorum.node.handover import AREA, ForwardedPut, ForwardedPutResult
+from kvorum.node.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 
 FORWARDED_MAX: Final = 256

@@ -39,7 +39,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
-from kvorum.node.handover import ForwardedPut, ForwardedPutResult
+from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
     EndWrites,
     GetStatus,

@@ -35,7 +35,7 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Snapshot,
 )
-from kvorum.node.handover import AREA, ForwardedPut
+from kvorum.node.forwarded_put import AREA, ForwardedPut
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,

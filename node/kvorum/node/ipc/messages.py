@@ -20,7 +20,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
-from kvorum.node.handover import ForwardedPut, ForwardedPutResult
+from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.codec import Codec, reply_type
 
 

@@ -24,7 +24,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SegmentEvicted,
 )
-from kvorum.node.handover import ForwardedPut
+from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,

@@ -18,7 +18,7 @@ from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, 
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
-from kvorum.node.handover import ForwardedPut, ForwardedPutResult
+from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import miss_value

@@ -14,7 +14,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeEr
 from kvorum.node.bulk import strong_put
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
-from kvorum.node.handover import ForwardedPut, ForwardedPutResult
+from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.client import StagingMappings
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import Client, Rig, item, refused, running

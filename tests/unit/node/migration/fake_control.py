@@ -65,12 +65,14 @@ class Hands(TierMigrator):
         self.tokens: set[int] = set()
         self.fails: set[Action] = set()
         self.blocks: set[Action] = set()
+        self.blocked = 0
         self.broken_off = 0
 
     async def carry_out(self, order: Order) -> bool:
         assert isinstance(order.todo, Action)
         self.tokens.add(order.fence.token)
         if order.todo in self.blocks:
+            self.blocked += 1
             try:
                 await asyncio.Event().wait()
             finally:

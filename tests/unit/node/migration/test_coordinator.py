@@ -69,7 +69,7 @@ async def test_a_cancelled_batch_is_broken_off_and_given_back() -> None:
     eventual.blocks = {Action.CARRY}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
-        await control.until(lambda: control.log.entries[0].step is MoveStep.COPY)
+        await control.until(lambda: eventual.blocked == 1)
         await control.submit(Kind.CANCEL_MOVES, cancel_moves(), 1.0)
         await control.over()
     assert eventual.broken_off == 1
@@ -103,7 +103,7 @@ async def test_who_lost_the_lease_stops(monkeypatch: pytest.MonkeyPatch) -> None
     hands.blocks = {Action.CARRY}
     async with driving(control, hands, hands):
         control.log.plan(BATCHES[0])
-        await control.until(lambda: control.log.entries[0].step is MoveStep.COPY)
+        await control.until(lambda: hands.blocked == 1)
         control.is_cut = True
         await control.until(lambda: hands.broken_off == 1)
         control.is_cut, hands.blocks = False, set()
