@@ -35,7 +35,6 @@ def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) 
     It stays drained until it restarts. Exits with 1 if entries remain unreplicated.
     """
     remaining = run_admin(connection, lambda admin: admin.drain(node, timeout_s=wait_s))
-    lack = f"{remaining} entries" if remaining else "nothing"
-    text = f"{node} is drained: its peers lack {lack}"
+    text = f"{node} is drained: {remaining} entries remain unreplicated"
     print_result(as_json, {"node": node, "remaining_entries": remaining}, text)
     return ExitCode.FAILURE if remaining else ExitCode.OK

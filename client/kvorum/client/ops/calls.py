@@ -271,7 +271,7 @@ def check_hit(hit: Hit, namespace: str, *digests: bytes) -> Hit:
 
 
 def check_layers(
-    layers: tuple[int, int] | None, fingerprint: Fingerprint
+    layers: tuple[int, int] | range | None, fingerprint: Fingerprint
 ) -> tuple[int, int] | None:
     """Validate a layer range; None selects all layers."""
     if layers is None:
@@ -282,7 +282,9 @@ def check_layers(
         raise InvalidArgumentError(
             "opaque blocks have no layers", field="layers", limit="None for opaque blocks"
         )
-    if not isinstance(layers, Sequence) or len(layers) != 2:
+    if isinstance(layers, range) and layers.step == 1:
+        layers = layers.start, layers.stop
+    if not isinstance(layers, Sequence) or isinstance(layers, range) or len(layers) != 2:
         raise InvalidArgumentError(f"layers is {shown(layers)}", field="layers", limit=limit)
     begin, end = layers
     if not all(isinstance(at, int) and not isinstance(at, bool) for at in (begin, end)):

@@ -110,7 +110,7 @@ class Housekeeper:
         kind = type(error).__name__
         if self._failed.get(step) != kind:
             self._failed[step] = kind
-            _LOG.info("groups: step=%s: %s", step, error)
+            _LOG.info("group maintenance failed: step=%s: %s", step.lstrip("_"), error)
 
     # Every node
 

@@ -167,10 +167,11 @@ class ProposalRetrier:
             await asyncio.sleep(wait_s)
 
     def _final_error(self, last: Exception) -> OutcomeUnknownError | UnavailableError:
+        cause = last.message if isinstance(last, KvorumError) else last
         if self.in_doubt:
-            return OutcomeUnknownError(f"the command's outcome is unknown: {last}")
+            return OutcomeUnknownError(f"the command's outcome is unknown: {cause}")
         return UnavailableError(
-            f"the command was not committed: {last}", field="group", retry_after_s=0.5
+            f"the command was not committed: {cause}", field="group", retry_after_s=0.5
         )
 
 

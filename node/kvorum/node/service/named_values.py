@@ -19,6 +19,7 @@ from kvorum.core import limits
 from kvorum.core.checksum import crc32c, verify
 from kvorum.core.errors import (
     ChecksumError,
+    FingerprintError,
     InternalError,
     InvalidArgumentError,
     KvorumError,
@@ -102,6 +103,12 @@ class LastWriterValues:
             [item],
         )
         grant_id, (span,) = await self._driver.tell(event)
+        if isinstance(span, FingerprintError):
+            raise FingerprintError(
+                f"eventual namespace {record.id.name!r} cannot hold named values: {span.message}",
+                field="ref.namespace",
+                hint="use a strong namespace, or a fingerprint with layout 'opaque'",
+            )
         if isinstance(span, KvorumError):
             raise span
         if not isinstance(span, WriteSpan):

@@ -71,13 +71,17 @@ def test_the_error_names_field_and_limit(field: str, call: Callable[[], object])
     assert caught.value.limit
 
 
-@pytest.mark.parametrize("value", ["text", (1,), (1, 2, 3), (1.0, 2), None])
+@pytest.mark.parametrize("value", ["text", (1,), (1, 2, 3), (1.0, 2), range(0, 2, 2), None])
 def test_layers_are_two_integers(value: Any) -> None:
     if value is None:
         assert calls.check_layers(None, ONE) is None
         return
     with pytest.raises(InvalidArgumentError):
         calls.check_layers(value, ONE)
+
+
+def test_a_range_selects_all_of_its_layers():
+    assert calls.check_layers(range(2), ONE) == (0, 2)
 
 
 @pytest.mark.parametrize("value", ["5", True, None, object()])
