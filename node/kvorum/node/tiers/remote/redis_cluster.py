@@ -38,18 +38,26 @@ class RedisBackend:
                 f"cannot open the Redis Cluster: {type(error).__name__}", field="cold_store"
             ) from None  # the original message repeats the URL
 
+    async def _connected(self) -> RedisCluster:
+        # Until it has the slot map, redis-py 7 sends commands to a random node, and handling the
+        # MOVED replies leaks connections.
+        return await self._redis.initialize()
+
     async def put(self, path: str, data: bytes) -> None:
         """See `Backend`."""
-        await self._redis.set(_PREFIX + path, data)
+        redis = await self._connected()
+        await redis.set(_PREFIX + path, data)
 
     async def get(self, path: str) -> bytes | None:
         """See `Backend`."""
-        found = await self._redis.get(_PREFIX + path)
+        redis = await self._connected()
+        found = await redis.get(_PREFIX + path)
         return found.encode() if isinstance(found, str) else found
 
     async def delete(self, path: str) -> None:
         """See `Backend`."""
-        await self._redis.delete(_PREFIX + path)
+        redis = await self._connected()
+        await redis.delete(_PREFIX + path)
 
     async def paths(self, directory: str) -> AsyncIterator[str]:
         """See `Backend`."""
