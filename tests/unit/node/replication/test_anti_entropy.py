@@ -41,7 +41,7 @@ async def repairing(
     stream = SimpleNamespace(peer=MEMBERS[1], connected=True, queue=ReplicationQueue(100, 1 << 20))
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
     stream.offer = offered.put_nowait
-    record = SimpleNamespace(id=None, deleted=False, policy=Policy(2))
+    record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
     made = AntiEntropy(
         cast(
             "Any",
@@ -77,6 +77,7 @@ async def repairing(
     finally:
         running.cancel()
         await asyncio.wait((running,))
+    assert running.cancelled(), running.exception()
 
 
 async def test_who_goes_meanwhile_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,6 +99,9 @@ class Lacking(Endless):
     async def missing(self, *_: object) -> AsyncIterator[Any]:
         space = NamespaceId("t", "n")
         yield [Replicate(space, b"key", slot, 2, 0, 0, overwrite=False) for slot in (9_000, 3)]
+
+    async def differing_slots(self, *_):
+        return []
 
 
 async def test_standing_in_waits_for_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
