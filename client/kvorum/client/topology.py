@@ -179,6 +179,7 @@ class NodeStatus:
         namespaces: usage of the calling tenant's namespaces.
         groups: its replicas of consensus groups.
         hot_slots: blocks read in about the last two minutes, for its most-read slots.
+        http_url: URL of its probes, metrics and status page; empty if it serves no HTTP.
     """
 
     info: NodeInfo
@@ -200,6 +201,7 @@ class NodeStatus:
     namespaces: tuple[NamespaceUse, ...] = ()
     groups: tuple[GroupReplica, ...] = ()
     hot_slots: Mapping[int, int] = field(default_factory=dict)
+    http_url: str = ""
 
     @property
     def reachable(self) -> bool:

@@ -116,6 +116,9 @@ class NodeConfig:
         etcd_password_file: path of a file that contains the etcd password.
         payload_max: disk space for strong-tier payloads; 0 for half of the space free at startup.
         listen: host:port to listen on; empty for the member's address.
+        http_listen: host:port of the HTTP server for probes, metrics and the status page, or "off";
+            empty for the gRPC port plus 2000, or a free port if that one is taken.
+        metrics_token_file: path of a file with a token that gives access to /metrics only.
         memory: size of the arena, a hard limit.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
             MiB.
@@ -179,6 +182,8 @@ class NodeConfig:
     etcd_password_file: str = ""
     payload_max: int = 0
     listen: str = ""
+    http_listen: str = ""
+    metrics_token_file: str = ""
     memory: int = 512 * _MIB
     part_max: int = 0
     index_max: int = 0
@@ -380,10 +385,19 @@ class NodeConfig:
                 )
 
     def _check_listen(self) -> None:
+        if self.http_listen not in ("", "off"):
+            try:
+                split_address(self.http_listen)
+            except InvalidArgumentError as error:
+                raise InvalidArgumentError(
+                    f"invalid http_listen {shown(self.http_listen)}",
+                    field="http_listen",
+                    limit='host:port or "off"',
+                ) from error
         if not self.listen:
             return
         host, _ = split_address(self.listen)
-        if not self.tls and not _is_loopback(host):
+        if not self.tls and not is_loopback(host):
             raise InvalidArgumentError(
                 f"listen address {self.listen} is not loopback and TLS is off",
                 field="listen",
@@ -398,11 +412,12 @@ def _check(holds: bool, config: NodeConfig, name: str) -> None:
         )
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Whether a host name or IP address is certain to mean this machine."""
     if host == "localhost":
         return True
     try:
-        return ipaddress.ip_address(host).is_loopback
+        return ipaddress.ip_address(host.removeprefix("::ffff:")).is_loopback
     except ValueError:
         return False  # a host name may resolve to anything
 

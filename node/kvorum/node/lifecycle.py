@@ -31,6 +31,7 @@ class Lifecycle:
     Attributes:
         started_ms: Unix time of startup.
         draining: whether new writes are rejected.
+        http_url: URL of the HTTP server; empty if it is off.
         on_lag: called when `behind_since_ms` may have changed.
     """
 
@@ -38,6 +39,7 @@ class Lifecycle:
         self.identity = identity
         self.started_ms = clock.now_ms()
         self.draining = False
+        self.http_url = ""
         self._clock = clock
         self._announced_ms: dict[str, int] = {}
         self.on_lag: Callable[[], None] = lambda: None

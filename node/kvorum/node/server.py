@@ -40,6 +40,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.http import AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining, SetSlots
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
@@ -306,6 +307,10 @@ class Node:
                 self._membership,
             )
         )
+        self._authenticator = Authenticator(cluster)
+        self._routes: dict[str, Route] = {}
+        access = AccessPolicy(self._authenticator.require_admin, config.metrics_token_file)
+        self._http = HttpServer(config, access, self._routes)
         own = self._lifecycle.identity
         self._workers: dict[str, Worker] = {
             "heartbeats": self._heartbeats,
@@ -328,6 +333,7 @@ class Node:
             ),
             "strong tier": self._strong,
             "migration": self._migration,
+            "http": self._http,
         }
 
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
@@ -365,6 +371,8 @@ class Node:
         name = self._lifecycle.identity.member.name
         try:
             await server.start()
+            self._http.open(self._map_store.map)
+            self._lifecycle.http_url = self._http.url
             await self._groups.open()
             await self._strong.open()
             _LOG.info("node serving: name=%s address=%s", name, self.address)
@@ -372,6 +380,7 @@ class Node:
                 ready(name, self.address)
             await self._run(child)
         finally:
+            self._http.close()
             for service in streaming:
                 service.end()
             await self._groups.close()
@@ -421,7 +430,7 @@ class Node:
         await self._driver.tell(SetSlots(slot_runs(slots)))
 
     def _dependencies(self) -> ServerDependencies:
-        authorizer = Authorizer(self._lifecycle.identity, Authenticator(self._cluster))
+        authorizer = Authorizer(self._lifecycle.identity, self._authenticator)
         node = ServiceContext(
             self._cluster,
             self._map_store,

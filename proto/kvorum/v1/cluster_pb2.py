@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorum/v1/cluster.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"@\n\x12GetTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xb7\x01\n\x13GetTopologyResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nmap_digest\x18\x04 \x01(\x0c\x12\"\n\x07members\x18\x05 \x03(\x0b\x32\x11.kvorum.v1.Member\x12!\n\x05slots\x18\x06 \x03(\x0b\x32\x12.kvorum.v1.SlotRun\"W\n\x14WatchTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0b\x61\x66ter_epoch\x18\x02 \x01(\x04\"\\\n\x15WatchTopologyResponse\x12\x30\n\x08topology\x18\x01 \x01(\x0b\x32\x1e.kvorum.v1.GetTopologyResponse\x12\x11\n\thot_slots\x18\x02 \x03(\r\"\x80\x01\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\"\'\n\x07SlotRun\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\"B\n\x14GetNodeStatusRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\x92\x06\n\x15GetNodeStatusResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12%\n\x05state\x18\x02 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x10\n\x08uptime_s\x18\x03 \x01(\x01\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x12\n\nused_bytes\x18\x07 \x01(\x04\x12\x14\n\x0cpinned_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cstaged_bytes\x18\t \x01(\x04\x12\x16\n\x0eresident_bytes\x18\n \x01(\x04\x12\x0e\n\x06\x62locks\x18\x0b \x01(\x04\x12\x13\n\x0blookup_hits\x18\x0c \x01(\x04\x12\x15\n\rlookup_misses\x18\r \x01(\x04\x12<\n\x06misses\x18\x0e \x03(\x0b\x32,.kvorum.v1.GetNodeStatusResponse.MissesEntry\x12@\n\x08\x63ounters\x18\x0f \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.CountersEntry\x12$\n\x05peers\x18\x10 \x03(\x0b\x32\x15.kvorum.v1.PeerStatus\x12.\n\nnamespaces\x18\x11 \x03(\x0b\x32\x1a.kvorum.v1.NamespaceStatus\x12&\n\x06groups\x18\x12 \x03(\x0b\x32\x16.kvorum.v1.GroupStatus\x12\x41\n\thot_slots\x18\x13 \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.HotSlotsEntry\x1a-\n\x0bMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rHotSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x8f\x02\n\x0bGroupStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08is_voter\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x15\n\rapplied_index\x18\x07 \x01(\x04\x12\x11\n\tlog_bytes\x18\x08 \x01(\x04\x12\x0e\n\x06halted\x18\t \x01(\t\x12\x34\n\x07refused\x18\n \x03(\x0b\x32#.kvorum.v1.GroupStatus.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xec\x01\n\nPeerStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0blag_entries\x18\x04 \x01(\x04\x12\x11\n\tlag_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x06 \x01(\x04\x12\x1a\n\x12overflowed_entries\x18\x07 \x01(\x04\x12\x18\n\x10\x63\x61pacity_entries\x18\x08 \x01(\x04\x12\x16\n\x0e\x63\x61pacity_bytes\x18\t \x01(\x04\x12\x15\n\rpayload_bytes\x18\n \x01(\x04\x12\x12\n\nwire_bytes\x18\x0b \x01(\x04\"\x89\x01\n\x0fNamespaceStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x04 \x01(\x04\x12\x15\n\rlookup_misses\x18\x05 \x01(\x04\x12\x18\n\x10\x63ross_zone_bytes\x18\x06 \x01(\x04\"R\n\x10\x44rainNodeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\".\n\x11\x44rainNodeResponse\x12\x19\n\x11remaining_entries\x18\x01 \x01(\x04\"s\n\x13ReadmitVoterRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\x16\n\x14ReadmitVoterResponse*r\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fMEMBER_STATE_UP\x10\x01\x12\x15\n\x11MEMBER_STATE_DOWN\x10\x02\x12\x19\n\x15MEMBER_STATE_DRAINING\x10\x03\x32\xa1\x03\n\x0e\x43lusterService\x12L\n\x0bGetTopology\x12\x1d.kvorum.v1.GetTopologyRequest\x1a\x1e.kvorum.v1.GetTopologyResponse\x12T\n\rWatchTopology\x12\x1f.kvorum.v1.WatchTopologyRequest\x1a .kvorum.v1.WatchTopologyResponse0\x01\x12R\n\rGetNodeStatus\x12\x1f.kvorum.v1.GetNodeStatusRequest\x1a .kvorum.v1.GetNodeStatusResponse\x12\x46\n\tDrainNode\x12\x1b.kvorum.v1.DrainNodeRequest\x1a\x1c.kvorum.v1.DrainNodeResponse\x12O\n\x0cReadmitVoter\x12\x1e.kvorum.v1.ReadmitVoterRequest\x1a\x1f.kvorum.v1.ReadmitVoterResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorum/v1/cluster.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"@\n\x12GetTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xb7\x01\n\x13GetTopologyResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nmap_digest\x18\x04 \x01(\x0c\x12\"\n\x07members\x18\x05 \x03(\x0b\x32\x11.kvorum.v1.Member\x12!\n\x05slots\x18\x06 \x03(\x0b\x32\x12.kvorum.v1.SlotRun\"W\n\x14WatchTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0b\x61\x66ter_epoch\x18\x02 \x01(\x04\"\\\n\x15WatchTopologyResponse\x12\x30\n\x08topology\x18\x01 \x01(\x0b\x32\x1e.kvorum.v1.GetTopologyResponse\x12\x11\n\thot_slots\x18\x02 \x03(\r\"\x80\x01\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\"\'\n\x07SlotRun\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\"B\n\x14GetNodeStatusRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xa4\x06\n\x15GetNodeStatusResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12%\n\x05state\x18\x02 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x10\n\x08uptime_s\x18\x03 \x01(\x01\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x12\n\nused_bytes\x18\x07 \x01(\x04\x12\x14\n\x0cpinned_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cstaged_bytes\x18\t \x01(\x04\x12\x16\n\x0eresident_bytes\x18\n \x01(\x04\x12\x0e\n\x06\x62locks\x18\x0b \x01(\x04\x12\x13\n\x0blookup_hits\x18\x0c \x01(\x04\x12\x15\n\rlookup_misses\x18\r \x01(\x04\x12<\n\x06misses\x18\x0e \x03(\x0b\x32,.kvorum.v1.GetNodeStatusResponse.MissesEntry\x12@\n\x08\x63ounters\x18\x0f \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.CountersEntry\x12$\n\x05peers\x18\x10 \x03(\x0b\x32\x15.kvorum.v1.PeerStatus\x12.\n\nnamespaces\x18\x11 \x03(\x0b\x32\x1a.kvorum.v1.NamespaceStatus\x12&\n\x06groups\x18\x12 \x03(\x0b\x32\x16.kvorum.v1.GroupStatus\x12\x41\n\thot_slots\x18\x13 \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.HotSlotsEntry\x12\x10\n\x08http_url\x18\x14 \x01(\t\x1a-\n\x0bMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rHotSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x8f\x02\n\x0bGroupStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08is_voter\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x15\n\rapplied_index\x18\x07 \x01(\x04\x12\x11\n\tlog_bytes\x18\x08 \x01(\x04\x12\x0e\n\x06halted\x18\t \x01(\t\x12\x34\n\x07refused\x18\n \x03(\x0b\x32#.kvorum.v1.GroupStatus.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xec\x01\n\nPeerStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0blag_entries\x18\x04 \x01(\x04\x12\x11\n\tlag_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x06 \x01(\x04\x12\x1a\n\x12overflowed_entries\x18\x07 \x01(\x04\x12\x18\n\x10\x63\x61pacity_entries\x18\x08 \x01(\x04\x12\x16\n\x0e\x63\x61pacity_bytes\x18\t \x01(\x04\x12\x15\n\rpayload_bytes\x18\n \x01(\x04\x12\x12\n\nwire_bytes\x18\x0b \x01(\x04\"\x89\x01\n\x0fNamespaceStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x04 \x01(\x04\x12\x15\n\rlookup_misses\x18\x05 \x01(\x04\x12\x18\n\x10\x63ross_zone_bytes\x18\x06 \x01(\x04\"R\n\x10\x44rainNodeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\".\n\x11\x44rainNodeResponse\x12\x19\n\x11remaining_entries\x18\x01 \x01(\x04\"s\n\x13ReadmitVoterRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\x16\n\x14ReadmitVoterResponse*r\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fMEMBER_STATE_UP\x10\x01\x12\x15\n\x11MEMBER_STATE_DOWN\x10\x02\x12\x19\n\x15MEMBER_STATE_DRAINING\x10\x03\x32\xa1\x03\n\x0e\x43lusterService\x12L\n\x0bGetTopology\x12\x1d.kvorum.v1.GetTopologyRequest\x1a\x1e.kvorum.v1.GetTopologyResponse\x12T\n\rWatchTopology\x12\x1f.kvorum.v1.WatchTopologyRequest\x1a .kvorum.v1.WatchTopologyResponse0\x01\x12R\n\rGetNodeStatus\x12\x1f.kvorum.v1.GetNodeStatusRequest\x1a .kvorum.v1.GetNodeStatusResponse\x12\x46\n\tDrainNode\x12\x1b.kvorum.v1.DrainNodeRequest\x1a\x1c.kvorum.v1.DrainNodeResponse\x12O\n\x0cReadmitVoter\x12\x1e.kvorum.v1.ReadmitVoterRequest\x1a\x1f.kvorum.v1.ReadmitVoterResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,8 +40,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_options = b'8\001'
   _globals['_GROUPSTATUS_REFUSEDENTRY']._loaded_options = None
   _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_options = b'8\001'
-  _globals['_MEMBERSTATE']._serialized_start=2452
-  _globals['_MEMBERSTATE']._serialized_end=2566
+  _globals['_MEMBERSTATE']._serialized_start=2470
+  _globals['_MEMBERSTATE']._serialized_end=2584
   _globals['_GETTOPOLOGYREQUEST']._serialized_start=62
   _globals['_GETTOPOLOGYREQUEST']._serialized_end=126
   _globals['_GETTOPOLOGYRESPONSE']._serialized_start=129
@@ -57,29 +57,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETNODESTATUSREQUEST']._serialized_start=669
   _globals['_GETNODESTATUSREQUEST']._serialized_end=735
   _globals['_GETNODESTATUSRESPONSE']._serialized_start=738
-  _globals['_GETNODESTATUSRESPONSE']._serialized_end=1524
-  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_start=1381
-  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_end=1426
-  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_start=1428
-  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_end=1475
-  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_start=1477
-  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_end=1524
-  _globals['_GROUPSTATUS']._serialized_start=1527
-  _globals['_GROUPSTATUS']._serialized_end=1798
-  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_start=1752
-  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_end=1798
-  _globals['_PEERSTATUS']._serialized_start=1801
-  _globals['_PEERSTATUS']._serialized_end=2037
-  _globals['_NAMESPACESTATUS']._serialized_start=2040
-  _globals['_NAMESPACESTATUS']._serialized_end=2177
-  _globals['_DRAINNODEREQUEST']._serialized_start=2179
-  _globals['_DRAINNODEREQUEST']._serialized_end=2261
-  _globals['_DRAINNODERESPONSE']._serialized_start=2263
-  _globals['_DRAINNODERESPONSE']._serialized_end=2309
-  _globals['_READMITVOTERREQUEST']._serialized_start=2311
-  _globals['_READMITVOTERREQUEST']._serialized_end=2426
-  _globals['_READMITVOTERRESPONSE']._serialized_start=2428
-  _globals['_READMITVOTERRESPONSE']._serialized_end=2450
-  _globals['_CLUSTERSERVICE']._serialized_start=2569
-  _globals['_CLUSTERSERVICE']._serialized_end=2986
+  _globals['_GETNODESTATUSRESPONSE']._serialized_end=1542
+  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_start=1399
+  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_end=1444
+  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_start=1446
+  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_end=1493
+  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_start=1495
+  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_end=1542
+  _globals['_GROUPSTATUS']._serialized_start=1545
+  _globals['_GROUPSTATUS']._serialized_end=1816
+  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_start=1770
+  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_end=1816
+  _globals['_PEERSTATUS']._serialized_start=1819
+  _globals['_PEERSTATUS']._serialized_end=2055
+  _globals['_NAMESPACESTATUS']._serialized_start=2058
+  _globals['_NAMESPACESTATUS']._serialized_end=2195
+  _globals['_DRAINNODEREQUEST']._serialized_start=2197
+  _globals['_DRAINNODEREQUEST']._serialized_end=2279
+  _globals['_DRAINNODERESPONSE']._serialized_start=2281
+  _globals['_DRAINNODERESPONSE']._serialized_end=2327
+  _globals['_READMITVOTERREQUEST']._serialized_start=2329
+  _globals['_READMITVOTERREQUEST']._serialized_end=2444
+  _globals['_READMITVOTERRESPONSE']._serialized_start=2446
+  _globals['_READMITVOTERRESPONSE']._serialized_end=2468
+  _globals['_CLUSTERSERVICE']._serialized_start=2587
+  _globals['_CLUSTERSERVICE']._serialized_end=3004
 # @@protoc_insertion_point(module_scope)

@@ -359,6 +359,7 @@ class GetNodeStatusResponse(_message.Message):
     NAMESPACES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
+    HTTP_URL_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -383,6 +384,8 @@ class GetNodeStatusResponse(_message.Message):
     """Looked-up blocks that were present."""
     lookup_misses: _builtins.int
     """Looked-up blocks that were absent."""
+    http_url: _builtins.str
+    """URL of its probes, metrics and status page; empty if HTTP is off."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -435,10 +438,11 @@ class GetNodeStatusResponse(_message.Message):
         namespaces: _abc.Iterable[Global___NamespaceStatus] | None = ...,
         groups: _abc.Iterable[Global___GroupStatus] | None = ...,
         hot_slots: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        http_url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "resident_bytes", b"resident_bytes", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "resident_bytes", b"resident_bytes", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -82,6 +82,7 @@ def test_people_are_told_what_to_try(up: Up) -> None:
         lines.append(line_of(process).decode())
     assert lines[0] == "ready: 1 zone, 1 shard, 16.0 MiB per node\n"
     assert lines[1].startswith("  kvorum-a-0  zone a  shard 0  127.0.0.1:")
+    assert lines[2].startswith("status page: http://127.0.0.1:")
     (exported,) = [line for line in lines if "export" in line]
     endpoints = exported.strip().removeprefix("export KVORUM_ENDPOINTS=")
     assert call("status", endpoints=[endpoints]).code == 0

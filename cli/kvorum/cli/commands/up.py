@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -18,6 +19,7 @@ from kvorum.cli.local.cluster import DRAIN_S_DEFAULT, LocalCluster, LocalSetting
 from kvorum.cli.local.node_process import CancelledError
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
 from kvorum.cli.output import format_count, format_size, print_json
+from kvorum.client.admin import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.node.config import parse_size
 
@@ -147,9 +149,15 @@ def _watch(cluster: LocalCluster, stopped: Callable[[], bool]) -> None:
             raise UnavailableError("every node has exited")
 
 
+async def _http_urls(cluster: LocalCluster) -> dict[str, str]:
+    async with AsyncAdmin(cluster.endpoints) as admin:
+        return {node.info.name: node.http_url for node in await admin.status() if node.http_url}
+
+
 def _announce(cluster: LocalCluster, as_json: bool) -> None:
+    urls = asyncio.run(_http_urls(cluster))
     if as_json:
-        print_json(_value(cluster))
+        print_json(_value(cluster, urls))
         return
     endpoints = ",".join(cluster.endpoints)
     settings = cluster.settings
@@ -160,6 +168,7 @@ def _announce(cluster: LocalCluster, as_json: bool) -> None:
             f"  pid {cluster.process(member.name).pid}"
             for member in cluster.members
         ),
+        *([f"status page: {next(iter(urls.values()))}"] if urls else []),
         "try, in another terminal:",
         *([] if endpoints == ENDPOINTS_DEFAULT else [f"  export KVORUM_ENDPOINTS={endpoints}"]),
         "  kvorum status",
@@ -180,7 +189,7 @@ def _shape(settings: LocalSettings) -> str:
     )
 
 
-def _value(cluster: LocalCluster) -> dict[str, Any]:
+def _value(cluster: LocalCluster, urls: Mapping[str, str]) -> dict[str, Any]:
     kept = cluster.settings.cluster_file
     return {
         "ready": True,
@@ -192,6 +201,7 @@ def _value(cluster: LocalCluster) -> dict[str, Any]:
                 "zone": member.zone,
                 "shard": member.shard,
                 "address": member.address,
+                "http_url": urls.get(member.name),
                 "pid": cluster.process(member.name).pid,
             }
             for member in cluster.members

@@ -61,6 +61,7 @@ async def _status(
         namespaces=tuple(_use(use) for use in response.namespaces),
         groups=tuple(_group(group) for group in response.groups),
         hot_slots=dict(response.hot_slots),
+        http_url=response.http_url,
     )
 
 

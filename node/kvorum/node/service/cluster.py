@@ -151,6 +151,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             peers=[_peer_status(peer) for peer in peers],
             namespaces=[_namespace_status(use, caller.tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
+            http_url=lifecycle.http_url,
             groups=[_group_status(group.status()) for group in self._node.groups.all()],
         )
 

@@ -1,0 +1,7 @@
+"""The node's HTTP endpoint: probes, metrics and the status page."""
+
+from kvorum.node.http.access import AccessPolicy
+from kvorum.node.http.routes import Access, Request, Response, Route
+from kvorum.node.http.server import HttpServer
+
+__all__ = ["Access", "AccessPolicy", "HttpServer", "Request", "Response", "Route"]

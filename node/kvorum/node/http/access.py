@@ -1,0 +1,111 @@
+"""Decides whether an HTTP request may use a route."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.node.auth import Metadata, credentials
+from kvorum.node.config import is_loopback
+from kvorum.node.http.routes import Access, Request, Response
+
+_LOG: Final = logging.getLogger(__name__)
+
+TOKEN_BYTES_MAX: Final = 4_096
+_PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-forwarded-proto", "x-real-ip")
+_CHALLENGE: Final = (("www-authenticate", 'Basic realm="Kvorum", charset="UTF-8"'),)
+
+
+class AccessPolicy:
+    """Admits callers on loopback, and others that send a token over an encrypted connection.
+
+    Args:
+        require_admin: raises a `KvorumError` unless the metadata carries an admin token.
+        metrics_token_file: path of the metrics token; empty for none. It is read for each request,
+            so the token can be rotated.
+
+    Raises:
+        InvalidArgumentError: the metrics token cannot be read.
+    """
+
+    def __init__(self, require_admin: Callable[[Metadata], None], metrics_token_file: str) -> None:
+        self._require_admin = require_admin
+        self._metrics_token_file = metrics_token_file
+        if metrics_token_file:
+            self._metrics_token()
+
+    def refusal(self, access: Access, request: Request, peer: str, *, tls: bool) -> Response | None:
+        """Return the response that refuses a request from the IP address `peer`, or None."""
+        local = is_loopback(peer)
+        if access is Access.PUBLIC or (local and _is_addressed_to_loopback(request)):
+            return None
+        if not (tls or local):
+            return Response.text(f"{request.path} needs HTTPS and {access.value}", 403)
+        token = _token(request)
+        if token and self._accepts(access, token):
+            return None
+        text = f"{request.path} needs {access.value}, as a bearer token or a password"
+        return replace(Response.text(text, 401), headers=_CHALLENGE)
+
+    def _accepts(self, access: Access, token: str) -> bool:
+        if access is Access.METRICS and self._metrics_token_file:
+            try:
+                if hmac.compare_digest(token.encode(), self._metrics_token()):
+                    return True
+            except InvalidArgumentError as error:
+                _LOG.warning("metrics token unavailable: %s", error)
+        try:
+            self._require_admin(credentials(token))
+        except KvorumError:
+            return False
+        return True
+
+    def _metrics_token(self) -> bytes:
+        path = self._metrics_token_file
+        try:
+            with Path(path).open("rb") as file:
+                content = file.read(TOKEN_BYTES_MAX + 1)
+        except OSError as error:
+            raise InvalidArgumentError(
+                f"cannot read {path}: {error.strerror}", field="metrics_token_file"
+            ) from error
+        token = content.removeprefix(b"\xef\xbb\xbf").strip()
+        if not token or len(content) > TOKEN_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"{path} does not contain a token",
+                field="metrics_token_file",
+                limit=f"1 to {TOKEN_BYTES_MAX} bytes",
+            )
+        return token
+
+
+def _is_addressed_to_loopback(request: Request) -> bool:
+    """Whether the caller itself chose a loopback address.
+
+    A local browser also connects from loopback when a web site resolves its own name to 127.0.0.1
+    (DNS rebinding), and so does a local proxy for its remote callers.
+    """
+    if any(name in request.headers for name in _PROXY_HEADERS):
+        return False
+    host = request.headers.get("host", "").lower()
+    name, colon, port = host.rpartition(":")
+    return is_loopback((name if colon and port.isdigit() else host).strip("[]"))
+
+
+def _token(request: Request) -> str:
+    """Return the bearer token, or the password that a browser sends; empty if there is none."""
+    scheme, _, value = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        return value.strip()
+    if scheme.lower() == "basic":
+        try:
+            return base64.b64decode(value.strip(), validate=True).decode().partition(":")[2].strip()
+        except ValueError:
+            return ""
+    return ""

@@ -1,0 +1,74 @@
+"""Chooses and binds the HTTP port."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+from typing import Final
+
+from kvorum.core.errors import UnavailableError
+from kvorum.node.config import NodeConfig
+from kvorum.placement import ClusterMap, split_address
+
+_LOG: Final = logging.getLogger(__name__)
+
+PORT_OFFSET: Final = 2_000
+"""The default HTTP port is the gRPC port plus this."""
+
+_PORT_MAX: Final = 65_535
+_FREE_PORT_TRIES: Final = 16
+
+
+def bind(config: NodeConfig, cluster_map: ClusterMap) -> socket.socket | None:
+    """Return the listening socket; None if HTTP is off, or is not configured and has no port.
+
+    Raises:
+        UnavailableError: `http_listen` is set and cannot be bound.
+    """
+    if config.http_listen == "off":
+        return None
+    if config.http_listen:
+        try:
+            return _listen(*split_address(config.http_listen))
+        except OSError as error:
+            raise UnavailableError(
+                f"cannot listen on {config.http_listen}: {error.strerror}", field="http_listen"
+            ) from error
+    return _bind_default(config, cluster_map)
+
+
+def _bind_default(config: NodeConfig, cluster_map: ClusterMap) -> socket.socket | None:
+    """Bind the default port, or a free one, leaving the members' ports to them."""
+    own = cluster_map.member(config.name)
+    host, grpc_port = split_address(config.listen or own.address)
+    others = [split_address(one.address) for one in cluster_map.members if one.name != own.name]
+    reserved = {grpc_port, config.bulk_port, *(port for _, port in others)}
+    default = grpc_port + PORT_OFFSET
+    # Where this node has a fixed bulk port, so do its neighbours, and the map does not list theirs.
+    shares_host = any(other == split_address(own.address)[0] for other, _ in others)
+    if default <= _PORT_MAX and default not in reserved and not (config.bulk_port and shares_host):
+        with contextlib.suppress(OSError):
+            return _listen(host, default)
+    for _ in range(_FREE_PORT_TRIES):
+        with contextlib.suppress(OSError):
+            listener = _listen(host, 0)
+            if (port := listener.getsockname()[1]) not in reserved:
+                _LOG.warning(
+                    "default HTTP port unavailable, set http_listen: default=%d port=%d",
+                    default,
+                    port,
+                )
+                return listener
+            listener.close()
+    _LOG.warning("HTTP is off because no port is free, set http_listen: host=%s", host)
+    return None
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    family, _, _, _, address = min(found, key=lambda one: one[0] != socket.AF_INET)
+    dual_stack = host == "::" and socket.has_dualstack_ipv6()
+    listener = socket.create_server(address, family=family, dualstack_ipv6=dual_stack)
+    listener.setblocking(False)
+    return listener
