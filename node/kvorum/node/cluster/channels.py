@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import grpc
 import grpc.aio
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.auth import credentials
+from kvorum.node.cluster.reopening_channel import ReopeningChannel
 from kvorum.node.config import NodeConfig
 from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
@@ -41,37 +43,67 @@ _OPTIONS: Final = (
 
 
 class PeerChannels:
-    """Opens channels to peers and closes them all at shutdown.
+    """Opens channels that follow a peer's address, and closes them all at shutdown.
 
     Attributes:
-        metadata: the peer token, to send with every RPC.
+        metadata: the peer token, to send with every RPC. Updated in place when it is rotated.
         credentials: TLS credentials, or None without TLS.
         compressor: shared by all replication streams.
+        addresses: where each peer is dialed, by name.
 
     Raises:
         InvalidArgumentError: a TLS file cannot be read.
     """
 
     def __init__(self, config: NodeConfig, peer_token: str) -> None:
-        self.metadata = credentials(peer_token)
+        self.metadata = list(credentials(peer_token))
         self.credentials = _channel_credentials(config) if config.tls else None
         self.compressor = Compressor(config.pipe_compression)
-        self._open: list[grpc.aio.Channel] = []
+        self.addresses: dict[str, str] = {}
+        self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
+        self._closed = False
 
     def open(self, member: Member) -> grpc.aio.Channel:
         """Return a new channel to `member`. It connects on first use."""
+        channel = ReopeningChannel(
+            lambda: self.connect(self.addresses.get(member.name, member.address))
+        )
+        self._open[member.name].append(channel)
+        return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
+
+    def connect(self, address: str) -> grpc.aio.Channel:
+        """Return a channel to a fixed address, which the caller must close."""
+        if self._closed:
+            raise UnavailableError("the node is stopping", field="node")
         if self.credentials is None:
-            channel = grpc.aio.insecure_channel(member.address, options=_OPTIONS)
-        else:
-            channel = grpc.aio.secure_channel(member.address, self.credentials, options=_OPTIONS)
-        self._open.append(channel)
-        return channel
+            return grpc.aio.insecure_channel(address, options=_OPTIONS)
+        return grpc.aio.secure_channel(address, self.credentials, options=_OPTIONS)
+
+    def set_address(self, name: str, address: str) -> None:
+        """Dial the peer `name` at `address` from now on."""
+        if self.addresses.get(name) != address:
+            self.addresses[name] = address
+            self.reopen(name)
+
+    def reopen(self, name: str | None = None) -> None:
+        """Use new connections for later calls to one peer, or to all."""
+        for channel in self._all() if name is None else self._open[name]:
+            channel.reopen()
+
+    async def close_replaced(self) -> None:
+        """Close the connections that `reopen` replaced, once they are idle."""
+        for channel in self._all():
+            await channel.close_replaced()
 
     async def close(self) -> None:
         """Close every channel, cancelling in-flight RPCs."""
-        for channel in self._open:
+        self._closed = True
+        for channel in self._all():
             await channel.close()
         await self.compressor.close()
+
+    def _all(self) -> list[ReopeningChannel]:
+        return [channel for channels in self._open.values() for channel in channels]
 
 
 def request_context(map_digest: bytes, incarnation: int = 0) -> common_pb2.RequestContext:

@@ -12,7 +12,15 @@ import hmac
 import ipaddress
 import logging
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 from urllib.parse import unquote
@@ -130,11 +138,13 @@ class PeerConfig:
         addresses: host:port by peer name.
         credentials: TLS credentials, or None without TLS.
         metadata: sent with every call; carries the peer token.
+
+    The addresses and the metadata are read again for every connection, so they may be live views.
     """
 
-    addresses: dict[str, str]
+    addresses: Mapping[str, str]
     credentials: grpc.ChannelCredentials | None
-    metadata: tuple[tuple[str, str], ...]
+    metadata: Sequence[tuple[str, str]]
 
 
 class StreamLinks:
@@ -299,13 +309,17 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
     """Authenticates incoming Raft streams and routes each to its group's replica.
 
     The server needs `SERVER_OPTIONS` or equivalent. With TLS, `peer_token` is None and the server
-    must require client certificates.
+    must require client certificates. Without TLS, `is_peer_token` can be replaced to follow
+    token rotation.
 
     Raises:
         InvalidArgumentError: the token is empty.
     """
 
     def __init__(self, peer_token: str | None) -> None:
+        self.is_peer_token: Callable[[str], bool] = lambda token: hmac.compare_digest(
+            token.encode(), (peer_token or "").encode()
+        )
         if peer_token == "":
             raise InvalidArgumentError("the peer token is empty", field="peer_token")
         self._peer_token = peer_token
@@ -386,8 +400,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             raise PermissionDeniedError(
                 f"caller {address} is not on loopback and TLS is off", hint="enable TLS"
             )
-        expected = f"{_SCHEME}{self._peer_token}".encode()
-        if not hmac.compare_digest(header.encode(), expected):
+        if not (header.startswith(_SCHEME) and self.is_peer_token(header[len(_SCHEME) :])):
             raise UnauthenticatedError(
                 "missing or invalid peer token",
                 field="authorization",
