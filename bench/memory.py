@@ -29,7 +29,7 @@ from kvorum.cli.bench.results import KIB, MIB
 from kvorum.cli.output import format_size
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import OverloadedError
-from kvorum.node.config import parse_size
+from kvorum.core.parsing.values import parse_size
 from kvorum.node.engine.memory.allocator import granule_bytes
 
 REST_BYTES_MAX: Final = 150 * 1000 * 1000

@@ -1,4 +1,4 @@
-"""Connection, admin and size flags that several commands share."""
+"""Connection and admin flags that several commands share."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ import click
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.files import block_format
 from kvorum.cli.output import FunctionT, common_options
+from kvorum.cli.parameters import ADDRESSES, duration, read_file
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy, Tls
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.limits import CALL_S_MAX
-from kvorum.node.config import parse_size
+from kvorum.core.limits import CALL_S_MAX, CLUSTER_FILE_CHARS_MAX
+from kvorum.core.parsing.values import split_address
 from kvorum.placement import ClusterFile
 
 __all__ = [
@@ -116,7 +117,7 @@ class Connection:
             create=create,
             settings=ClientSettings(
                 call_deadline_s=self.timeout_s,
-                history=None if self.history is None else str(self.history),
+                history=self.history,
             ),
         )
 
@@ -133,6 +134,7 @@ def connection_options(function: FunctionT) -> FunctionT:
         "--endpoint",
         "endpoints",
         envvar="KVORUM_ENDPOINTS",
+        type=ADDRESSES,
         default=ENDPOINTS_DEFAULT,
         show_default=True,
         metavar="HOST:PORT,...",
@@ -144,10 +146,9 @@ def connection_options(function: FunctionT) -> FunctionT:
         "--timeout",
         "timeout_s",
         envvar="KVORUM_TIMEOUT",
-        type=click.FloatRange(0.01, CALL_S_MAX),
+        type=duration(0.01, CALL_S_MAX),
         default=10.0,
         show_default=True,
-        metavar="SECONDS",
         help="Timeout of each call.",
     )
     @click.option(
@@ -162,17 +163,23 @@ def connection_options(function: FunctionT) -> FunctionT:
         help="Record fetches and stores in this file, for `kvorum check`.",
     )
     @functools.wraps(function)
-    def wrapped(endpoints: str, **flags: object) -> object:
+    def wrapped(endpoints: tuple[str, ...], **flags: object) -> object:
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
-        nodes = tuple(word.strip() for word in endpoints.split(","))
-        connection = Connection(endpoints=nodes, **own)  # type: ignore[arg-type]  # click's types
+        connection = Connection(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
         try:
             result: object = function(connection=connection, **flags)
         except UnavailableError as error:
-            if endpoints != ENDPOINTS_DEFAULT or any(map(_listens, nodes)):
+            if ",".join(endpoints) != ENDPOINTS_DEFAULT or any(map(_listens, endpoints)):
                 raise
             raise UnavailableError(
                 error.message, hint="start a local cluster with `kvorum up`, or pass --endpoint"
+            ) from error
+        except UnauthenticatedError as error:
+            raise UnauthenticatedError(
+                error.message,
+                field="--token",
+                hint="pass a tenant's token in --token or KVORUM_TOKEN, or for admin commands the "
+                "admin token in --admin-token or KVORUM_ADMIN_TOKEN",
             ) from error
         return result
 
@@ -181,10 +188,9 @@ def connection_options(function: FunctionT) -> FunctionT:
 
 def _listens(node: str) -> bool:
     """Return whether a local address accepts connections."""
-    host, _, port = node.rpartition(":")
     with socket.socket() as probe:
         probe.settimeout(_LISTENS_S)
-        return probe.connect_ex((host, int(port))) == 0
+        return probe.connect_ex(split_address(node)) == 0
 
 
 def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]) -> T:
@@ -228,8 +234,8 @@ def _token_of(cluster: Path | None) -> str:
     if cluster is None:
         raise UsageError(
             "this command needs the admin token",
-            hint="pass --admin-token, or --cluster FILE as written by `kvorum up --cluster-file "
-            "FILE`",
+            hint="pass --admin-token, or --cluster FILE as written by `kvorum init` or "
+            "`kvorum up --cluster-file FILE`",
             field="--admin-token",
         )
     return read_cluster_file(cluster).admin_token
@@ -242,15 +248,4 @@ def read_cluster_file(path: Path) -> ClusterFile:
         FileError: it cannot be read.
         InvalidArgumentError: it is not a valid cluster file.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise FileError(f"cannot read {path}: {error.strerror}", field="--cluster") from error
-    except UnicodeDecodeError as error:
-        raise FileError(f"{path} is not UTF-8 text", field="--cluster") from error
-    return ClusterFile.parse(text)
-
-
-def parse_size_option(_: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    """Click callback that parses a size such as 512MiB; None if the flag was not given."""
-    return None if value is None else parse_size(value, param.opts[0])
+    return ClusterFile.parse(read_file(path, "--cluster", CLUSTER_FILE_CHARS_MAX))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -15,6 +16,7 @@ from kvorum.core import limits
 from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.values import parse_token
 
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
@@ -140,7 +142,7 @@ class ClientSettings:
     filter_age_s: float = 0.0
     offload: str = "software"
     calibration: Calibration | None = None
-    history: str | None = None
+    history: str | os.PathLike[str] | None = None
 
     def __post_init__(self) -> None:
         self.validate()
@@ -158,7 +160,7 @@ class ClientSettings:
                 field="settings.calibration",
                 limit="a Calibration",
             )
-        if not isinstance(self.history, str | None) or self.history == "":
+        if not isinstance(self.history, str | os.PathLike | None) or self.history == "":
             raise InvalidArgumentError(
                 f"history is {shown(self.history)}",
                 field="settings.history",
@@ -292,8 +294,4 @@ def call_metadata(token: str | None) -> Sequence[tuple[str, str]]:
     """Return the gRPC metadata for a token; raises `InvalidArgumentError` if it is malformed."""
     if token is None:
         return ()
-    if not isinstance(token, str) or not token or not (token.isascii() and token.isprintable()):
-        raise InvalidArgumentError(
-            "the token is not printable ASCII text", field="token", limit="1 or more characters"
-        )
-    return (("authorization", f"Bearer {token}"),)
+    return (("authorization", f"Bearer {parse_token(token)}"),)

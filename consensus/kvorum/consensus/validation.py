@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeError
+from kvorum.core.parsing.values import is_loopback_host
 
 
 def check_settings(rules: Iterable[tuple[str, bool, str]]) -> None:
@@ -45,8 +45,4 @@ def queue_error(
 
 def is_loopback(address: str) -> bool:
     """Return whether a host:port address is reachable only from this machine."""
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return is_loopback_host(address.rpartition(":")[0].strip("[]"))

@@ -123,6 +123,12 @@ ADDRESS_CHARS_MAX: Final = 256
 """A member's address."""
 CLUSTER_FILE_CHARS_MAX: Final = 4 << 20
 """A cluster file."""
+SETTINGS_FILE_BYTES_MAX: Final = 1 << 20
+"""A settings or password file."""
+PEM_FILE_BYTES_MAX: Final = 4 << 20
+"""A certificate chain, private key or CA bundle."""
+DOCUMENT_DEPTH_MAX: Final = 16
+"""Nesting of arrays, tables and dotted keys in a TOML or JSON file."""
 
 LEASE_S_DEFAULT: Final = 10.0
 """Default duration of a lease."""

@@ -9,7 +9,8 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.node.config import NodeConfig, load_config, parse_size
+    from kvorum.core.parsing.values import parse_size
+    from kvorum.node.config import NodeConfig, load_config
     from kvorum.node.main import run
     from kvorum.node.server import Node
 
@@ -19,7 +20,7 @@ _MODULES: Final = {
     "Node": "kvorum.node.server",
     "NodeConfig": "kvorum.node.config",
     "load_config": "kvorum.node.config",
-    "parse_size": "kvorum.node.config",
+    "parse_size": "kvorum.core.parsing.values",
     "run": "kvorum.node.main",
 }
 

@@ -2,15 +2,14 @@
 
 A setting has one name everywhere: `drain_s` in TOML, `--drain-s` as a flag and
 `KVORUM_NODE_DRAIN_S` in the environment. An unknown name is an error in all three, so that a
-misspelled limit does not silently keep its default.
+misspelled limit does not silently keep its default. Variables that Kubernetes injects for Services
+are ignored.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
@@ -19,9 +18,17 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.documents import parse_toml
+from kvorum.core.parsing.values import (
+    is_loopback_host,
+    parse_addresses,
+    parse_boolean,
+    parse_duration,
+    parse_size,
+    split_address,
+)
 from kvorum.core.validation import check_name
 from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
-from kvorum.placement import split_address
 
 _MIB: Final = 1 << 20
 _PARTS_MIN: Final = 4
@@ -78,21 +85,18 @@ SIZES: Final = frozenset(
         "pipe_bytes_max",
         "repair_max",
         "scrub_max",
+        "spread_max",
         "staging_max",
         "window",
     }
 )
 """Settings that take a size such as "512MiB"."""
 
-_UNITS: Final = {"": 1, "b": 1} | {
-    prefix + suffix: base**power
-    for suffix, base in (("b", 1000), ("ib", 1024))
-    for power, prefix in enumerate("kmgt", start=1)
-}
-_SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)", re.ASCII)
-
-
-_FLAGS: Final = {"true": True, "on": True, "1": True, "false": False, "off": False, "0": False}
+_SERVICE_LINK: Final = re.compile(
+    r"\w*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*"
+    r"|\w*_PORT=(tcp|udp|sctp)://.*"
+)
+"""NAME=VALUE as Kubernetes sets it in every pod for a Service named kvorum-node[-*]."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,6 +300,8 @@ class NodeConfig:
                 field="etcd_endpoints" if self.consensus == "etcd" else "consensus",
                 hint="set etcd_endpoints if and only if consensus is 'etcd'",
             )
+        if self.etcd_endpoints:
+            parse_addresses(self.etcd_endpoints, "etcd_endpoints")
         for one, other in (("etcd_cert", "etcd_key"), ("etcd_username", "etcd_password_file")):
             if bool(getattr(self, one)) != bool(getattr(self, other)):
                 missing = other if getattr(self, one) else one
@@ -396,7 +402,7 @@ class NodeConfig:
                 ) from error
         if not self.listen:
             return
-        host, _ = split_address(self.listen)
+        host, _ = split_address(self.listen, "listen")
         if not self.tls and not is_loopback(host):
             raise InvalidArgumentError(
                 f"listen address {self.listen} is not loopback and TLS is off",
@@ -414,35 +420,7 @@ def _check(holds: bool, config: NodeConfig, name: str) -> None:
 
 def is_loopback(host: str) -> bool:
     """Whether a host name or IP address is certain to mean this machine."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.removeprefix("::ffff:")).is_loopback
-    except ValueError:
-        return False  # a host name may resolve to anything
-
-
-def parse_size(text: str, field: str = "size") -> int:
-    """Parse a size such as "512MiB", "1.5 GB" or "65536" into bytes.
-
-    Raises:
-        InvalidArgumentError: the unit is not one of B, kB, MB, GB, TB, KiB, MiB, GiB and TiB, or
-            the result is not a whole number of bytes.
-    """
-    match = _SIZE.fullmatch(text.strip())
-    unit = _UNITS.get(match[2].lower()) if match else None
-    if match is None or unit is None:
-        raise InvalidArgumentError(
-            f"invalid size {text!r:.100}",
-            field=field,
-            hint="use a number and a unit, such as 512MiB",
-        )
-    size = float(match[1]) * unit if "." in match[1] else int(match[1]) * unit
-    if size != int(size):
-        raise InvalidArgumentError(
-            f"{text!r} is not a whole number of bytes", field=field, hint="use a smaller unit"
-        )
-    return int(size)
+    return is_loopback_host(host.removeprefix("::ffff:"))
 
 
 def load_config(
@@ -460,8 +438,8 @@ def load_config(
     """
     given = {name: value for name, value in flags.items() if value is not None}
     merged = (
-        _check_names(_from_toml(toml_text))
-        | _check_names(_from_environment(environment or {}))
+        _check_names(parse_toml(toml_text, "the settings file", "settings"))
+        | _from_environment(environment or {})
         | _check_names(given)
     )
     missing = [f.name for f in fields(NodeConfig) if f.default is MISSING and f.name not in merged]
@@ -473,31 +451,21 @@ def load_config(
     return NodeConfig(**values)  # type: ignore[arg-type]  # each parser returns its field's type
 
 
-def _from_toml(toml_text: str) -> Mapping[str, object]:
-    try:
-        return tomllib.loads(toml_text)
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidArgumentError(
-            f"the settings file is not valid TOML: {error}",
-            field="settings",
-            hint="use TOML 1.0 syntax",
-        ) from error
+def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
+    values: dict[str, object] = {}
+    for key, value in environment.items():
+        if key.startswith(ENVIRONMENT_PREFIX) and not _SERVICE_LINK.fullmatch(f"{key}={value}"):
+            name = key.removeprefix(ENVIRONMENT_PREFIX).lower()
+            values |= _check_names({name: value}, f" in the variable {key:.100}")
+    return values
 
 
-def _from_environment(environment: Mapping[str, str]) -> Mapping[str, object]:
-    return {
-        key.removeprefix(ENVIRONMENT_PREFIX).lower(): value
-        for key, value in environment.items()
-        if key.startswith(ENVIRONMENT_PREFIX)
-    }
-
-
-def _check_names(values: Mapping[str, object]) -> dict[str, object]:
+def _check_names(values: Mapping[str, object], source: str = "") -> dict[str, object]:
     names = {field.name for field in fields(NodeConfig)}
     for name in values:
         if name not in names:
             raise InvalidArgumentError(
-                f"unknown setting {name!r:.100}",
+                f"unknown setting {name!r:.100}{source}",
                 field=name[:100],
                 hint="known settings: " + ", ".join(sorted(names)),
             )
@@ -508,7 +476,7 @@ def _parse(name: str, value: object) -> object:
     types = {field.name: str(field.type) for field in fields(NodeConfig)}
     kind = "size" if name in SIZES else types[name]
     if isinstance(value, str):
-        return _FROM_TEXT[kind](name, value)
+        return _FROM_TEXT[kind](value, name)
     wanted: dict[str, type | tuple[type, ...]] = {
         "size": int,
         "int": int,
@@ -521,26 +489,19 @@ def _parse(name: str, value: object) -> object:
     return value
 
 
-def _number(name: str, text: str, parse: Callable[[str], object], kind: str) -> object:
+def _parse_integer(text: str, name: str) -> int:
     try:
-        return parse(text)
+        return int(text)
     except ValueError:
-        raise _type_error(name, kind) from None
-
-
-def _flag(name: str, text: str) -> bool:
-    found = _FLAGS.get(text.strip().lower())
-    if found is None:
-        raise _type_error(name, "bool")
-    return found
+        raise _type_error(name, "int") from None
 
 
 _FROM_TEXT: Final[Mapping[str, Callable[[str, str], object]]] = {
-    "size": lambda name, text: parse_size(text, name),
-    "int": lambda name, text: _number(name, text, int, "int"),
-    "float": lambda name, text: _number(name, text, float, "float"),
-    "bool": _flag,
-    "str": lambda _, text: text,
+    "size": parse_size,
+    "int": _parse_integer,
+    "float": parse_duration,
+    "bool": parse_boolean,
+    "str": lambda text, _: text.strip("\r\n"),  # a variable filled from a file ends in a newline
 }
 
 
@@ -551,7 +512,7 @@ def _type_error(name: str, kind: str) -> InvalidArgumentError:
         limit={
             "str": "text",
             "int": "an integer",
-            "float": "a number",
+            "float": "a duration",
             "size": "a size",
             "bool": "true or false",
         }[kind],

@@ -7,7 +7,6 @@ key is an error, so a misspelt setting never silently takes its default.
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
@@ -17,6 +16,7 @@ import msgspec
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.core.parsing.documents import parse_toml
 from kvorum.placement.tenancy import EVENTUAL
 
 FORMAT: Final = 1
@@ -105,12 +105,7 @@ def parse_document(text: str) -> ClusterDocument:
             field="cluster file",
             limit=f"{limits.CLUSTER_FILE_CHARS_MAX} characters",
         )
-    try:
-        values = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # ValueError also covers oversized integers
-        raise InvalidArgumentError(
-            f"the cluster file is not TOML: {error}", field="cluster file", limit="TOML 1.0"
-        ) from error
+    values = parse_toml(text, "the cluster file", "cluster file")
     version = _convert(values, _Versioned).format
     if version != FORMAT:
         raise InvalidArgumentError(

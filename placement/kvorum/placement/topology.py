@@ -6,8 +6,6 @@ Member i of every zone serves shard i, so a slot's replicas are always in distin
 from __future__ import annotations
 
 import hashlib
-import ipaddress
-import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -15,13 +13,12 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.core.parsing.values import is_loopback_host, split_address
 from kvorum.core.validation import check_name
 from kvorum.placement import canonical_encoding
 from kvorum.placement.slots import SlotMap, check_shard, is_integer
 
 _MAGIC: Final = b"kvorum.cluster-map.v1\0"
-_ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})", re.ASCII)
-_ADDRESS_RULE: Final = "host:port or [IPv6]:port, port 1 to 65535, at most 256 characters"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +49,7 @@ class Member:
     @property
     def is_loopback(self) -> bool:
         """Whether only processes on the same machine can reach its address."""
-        host, _ = split_address(self.address)
-        if host == "localhost":
-            return True
-        try:
-            return ipaddress.ip_address(host).is_loopback
-        except ValueError:
-            return False  # a host name may resolve to anything
+        return is_loopback_host(split_address(self.address)[0])
 
 
 @dataclass(frozen=True)
@@ -203,30 +194,6 @@ class ClusterMap:
     def digest(self) -> bytes:
         """Return SHA3-256 of the canonical bytes, 32 bytes."""
         return hashlib.sha3_256(self.canonical()).digest()
-
-
-def split_address(address: object) -> tuple[str, int]:
-    """Return (host, port), without the brackets of an IPv6 host.
-
-    Raises:
-        InvalidArgumentError: the address is not of the form host:port.
-    """
-    match = None
-    if isinstance(address, str) and len(address) <= limits.ADDRESS_CHARS_MAX:
-        match = _ADDRESS.fullmatch(address)
-    if match is None or not 1 <= int(match[3]) <= 65_535 or (match[1] and not _is_ipv6(match[1])):
-        raise InvalidArgumentError(
-            f"invalid address {shown(address)}", field="member.address", limit=_ADDRESS_RULE
-        )
-    return match[1] or match[2], int(match[3])
-
-
-def _is_ipv6(host: str) -> bool:
-    try:
-        ipaddress.IPv6Address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _check_members(members: Sequence[Member]) -> None:

@@ -11,7 +11,8 @@ from kvorum.cli.options import read_cluster_file
 
 
 @pytest.mark.parametrize(
-    ("content", "what"), [(None, "No such file or directory"), (b"\xff", "is not UTF-8 text")]
+    ("content", "what"),
+    [(None, "No such file or directory"), (b"\xff", "is not UTF-8 text: invalid byte in line 1")],
 )
 def test_a_file_that_cannot_be_read_is_named_once(
     tmp_path: Path, content: bytes | None, what: str

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.config import load_config, parse_size
+from kvorum.core.parsing.values import parse_size
+from kvorum.node.config import load_config
 
 MIB = 1 << 20
 
@@ -30,7 +31,7 @@ def test_a_size_is_read(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "MiB", "-1", "1e3", "1.5", "1.0000001kB", "12 parsecs", "1 2", "\u0661MiB", "1.GB"]
+    "text", ["", "MiB", "-1", "1e3", "1.5", "0.0001kB", "12 parsecs", "1 2", "\u0661MiB", "1.GB"]
 )
 def test_what_is_no_size_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
@@ -86,3 +87,27 @@ def test_what_is_unknown_missing_or_of_another_type_is_refused(
         load_config(flags, environment, text)
     assert caught.value.field == field
     assert caught.value.limit or caught.value.hint
+
+
+def test_sizes_and_durations_are_read_as_people_type_them() -> None:
+    text = '\ufeffmemory = "512Mi"\nspread_max = "32MiB"\ndrain_s = "5m"'
+    config = load_config({"name": "n", "poll_s": "50us"}, {"KVORUM_NODE_NAME": "m\n"}, text)
+    assert (config.memory, config.spread_max) == (512 << 20, 32 << 20)
+    assert (config.drain_s, config.poll_s) == (300, 50e-6)
+    assert load_config({}, {"KVORUM_NODE_NAME": "m\n"}).name == "m"
+
+
+def test_kubernetes_service_variables_are_ignored() -> None:
+    links = {
+        "KVORUM_NODE_SERVICE_HOST": "10.0.0.1",
+        "KVORUM_NODE_SERVICE_PORT": "7411",
+        "KVORUM_NODE_A_SERVICE_PORT_GRPC": "7411",
+        "KVORUM_NODE_PORT": "tcp://10.0.0.1:7411",
+        "KVORUM_NODE_PORT_7411_TCP": "tcp://10.0.0.1:7411",
+        "KVORUM_NODE_PORT_7411_TCP_PORT": "7411",
+        "KVORUM_NODE_BULK_PORT": "tcp://10.0.0.2:7412",  # of a Service named kvorum-node-bulk
+    }
+    assert load_config({"name": "n"}, links) == load_config({"name": "n"})
+    assert load_config({"name": "n"}, {"KVORUM_NODE_BULK_PORT": "7412"}).bulk_port == 7412
+    with pytest.raises(InvalidArgumentError, match="in the variable KVORUM_NODE_PORT"):
+        load_config({"name": "n"}, {"KVORUM_NODE_PORT": "7411"})

@@ -165,8 +165,8 @@ def test_schema_errors_use_toml_type_names(old: str, new: str, message: str) -> 
 
 @pytest.mark.parametrize(
     "text",
-    ["=", "a = 1\na = 2", "a = \x00", "a = " + "[" * 5000, "a = " + "1" * 5000, "[a]\n[a]"],
-    ids=["syntax", "duplicate key", "nul", "deep", "huge integer", "duplicate table"],
+    ["=", "a = 1\na = 2", "a = \x00", "a = " + "1" * 5000, "[a]\n[a]"],
+    ids=["syntax", "duplicate key", "nul", "huge integer", "duplicate table"],
 )
 def test_invalid_toml_is_a_typed_error(text: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:

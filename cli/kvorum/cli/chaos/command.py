@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -25,32 +24,15 @@ from kvorum.cli.chaos.workloads.eventual import BLOCKS_MAX
 from kvorum.cli.errors import ExitCode, FileError, UsageError
 from kvorum.cli.options import common_options
 from kvorum.cli.output import Table, is_terminal, print_json, print_result
+from kvorum.cli.parameters import duration
 
 DURATION_S_MIN: Final = 5.0
 DURATION_S_MAX: Final = 3_600.0
-_TEXT: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)\s*(s|m|h)?", re.ASCII)
-_UNITS: Final = {None: 1, "s": 1, "m": 60, "h": 3_600}
+_DURATION: Final = duration(DURATION_S_MIN, DURATION_S_MAX)
 
 _BUSY: Final = 2.0
 """Load average per core above which timings are unreliable."""
 _STYLES: Final = {"holds": "green", "DOES NOT HOLD": "bold red"}
-
-
-def parse_duration(text: str, field: str = "--duration") -> float:
-    """Parse a duration such as 90s, 5m or 1h into seconds.
-
-    Raises:
-        UsageError: it is malformed or out of range.
-    """
-    match = _TEXT.fullmatch(text.strip())
-    seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
-    if not DURATION_S_MIN <= seconds <= DURATION_S_MAX:
-        raise UsageError(
-            f"invalid duration {text!r:.50}",
-            field=field,
-            limit=f"{DURATION_S_MIN:g}s to {DURATION_S_MAX:g}s, such as 90s or 5m",
-        )
-    return seconds
 
 
 @click.group("chaos")
@@ -70,14 +52,16 @@ def show_list(*, as_json: bool) -> None:
 @click.argument("scenario", type=click.Choice(list(SCENARIOS)), metavar="SCENARIO")
 @click.option(
     "--duration",
-    metavar="TIME",
+    "duration_s",
+    type=_DURATION,
     default="60s",
     show_default=True,
     help="How long clients run, such as 90s or 5m; the fault lasts about a third of it.",
 )
 @click.option(
     "--fault",
-    metavar="TIME",
+    "fault_s",
+    type=_DURATION,
     help="How long the fault lasts instead; the run is extended as needed.",
 )
 @click.option(
@@ -123,8 +107,8 @@ def show_list(*, as_json: bool) -> None:
 def run(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     scenario: str,
-    duration: str,
-    fault: str | None,
+    duration_s: float,
+    fault_s: float | None,
     blocks: int,
     seed: int,
     shards: int,
@@ -141,8 +125,6 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     Starts a three-zone cluster on this machine unless --cluster is given. `kvorum chaos list`
     describes the scenarios.
     """
-    duration_s = parse_duration(duration)
-    fault_s = None if fault is None else parse_duration(fault, "--fault")
     chosen = SCENARIOS[scenario]
     if plot is not None:
         check_path(plot)

@@ -13,6 +13,7 @@ from kvorum.cli.options import (
     run_admin,
 )
 from kvorum.cli.output import print_result
+from kvorum.cli.parameters import duration
 from kvorum.core.limits import CALL_S_MAX
 
 
@@ -21,9 +22,8 @@ from kvorum.core.limits import CALL_S_MAX
 @click.option(
     "--for",
     "wait_s",
-    type=click.FloatRange(0, CALL_S_MAX),
+    type=duration(0, CALL_S_MAX),
     default=0.0,
-    metavar="SECONDS",
     help="Time allowed for flushing replication queues; 0 for the node's setting.",
 )
 @connection_options

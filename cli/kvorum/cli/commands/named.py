@@ -13,6 +13,7 @@ from kvorum.cli.files.block_format import FINGERPRINT
 from kvorum.cli.files.local_io import open_source, open_target
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
 from kvorum.cli.output import Table, format_size, print_json, print_result
+from kvorum.cli.parameters import duration
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
 from kvorum.client.ops.named import VALUE_BYTES_MAX
 from kvorum.core.errors import NamespaceNotFoundError
@@ -46,9 +47,7 @@ def command() -> None:
 @click.option(
     "--if-version", type=click.IntRange(1), metavar="N", help="Only if this is the current version."
 )
-@click.option(
-    "--ttl", "ttl_s", type=float, default=0.0, metavar="SECONDS", help="Lifetime; 0 for no limit."
-)
+@click.option("--ttl", "ttl_s", type=duration(), default=0.0, help="Lifetime; 0 for no limit.")
 @_options
 def put(  # noqa: PLR0913  # click gives each flag as an argument
     *,

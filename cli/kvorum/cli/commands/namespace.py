@@ -13,10 +13,10 @@ from kvorum.cli.options import (
     Connection,
     common_options,
     connection_options,
-    parse_size_option,
     run_admin,
 )
 from kvorum.cli.output import Table, format_size, print_result
+from kvorum.cli.parameters import SIZE, duration
 from kvorum.client import AsyncAdmin, NamespaceInfo
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.limits import REPLICAS_MAX
@@ -62,20 +62,17 @@ def show(*, name: str, connection: Connection, as_json: bool) -> None:
 @click.option(
     "--replicas", type=click.IntRange(0, REPLICAS_MAX), help="Zones that hold each block."
 )
-@click.option(
-    "--ttl", "ttl_s", type=float, metavar="SECONDS", help="A block's lifetime after its store."
-)
+@click.option("--ttl", "ttl_s", type=duration(), help="A block's lifetime after its store.")
 @click.option(
     "--idle-ttl",
     "idle_ttl_s",
-    type=float,
-    metavar="SECONDS",
+    type=duration(),
     help="A block's lifetime after its last use.",
 )
 @click.option(
     "--quota",
     "quota_bytes",
-    callback=parse_size_option,
+    type=SIZE,
     metavar="SIZE",
     help="Limit per node, such as 512MiB; 0 for none.",
 )

@@ -13,15 +13,16 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from kvorum.cli.errors import FileError
 from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.output import common_options, format_size, print_result
+from kvorum.cli.parameters import read_file
+from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.node.config import ENVIRONMENT_PREFIX, SIZES, NodeConfig, load_config
 from kvorum.node.main import run
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
-_METAVARS: Final = {"int": "NUMBER", "float": "SECONDS", "str": "TEXT", "bool": "BOOLEAN"}
+_METAVARS: Final = {"int": "NUMBER", "float": "DURATION", "str": "TEXT", "bool": "BOOLEAN"}
 
 _LEVELS: Final = ("debug", "info", "warning", "error")
 _FILE: Final = click.Path(path_type=Path)
@@ -119,8 +120,8 @@ def command(
     start_watchdog(parent_pid, log_bytes_max)
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
         logging.getLogger().setLevel(log_level.upper())
-    cluster_text = _read(cluster, "--cluster")
-    settings_text = _read(settings, "--settings") if settings else ""
+    cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX)
+    settings_text = read_file(settings, "--settings") if settings else ""
     config = load_config(flags, os.environ, settings_text)
 
     def ready(name: str, address: str) -> None:
@@ -128,12 +129,3 @@ def command(
         print_result(as_json, value, f"ready {name} {address}")
 
     run(config, cluster_text, ready=ready)
-
-
-def _read(path: Path, flag: str) -> str:
-    try:
-        return path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise FileError(f"cannot read {path}: {error.strerror}", field=flag) from error
-    except UnicodeDecodeError as error:
-        raise FileError(f"{path} is not UTF-8: {error}", field=flag) from error

@@ -9,10 +9,10 @@ from kvorum.cli.options import (
     admin_options,
     common_options,
     connection_options,
-    parse_size_option,
     run_admin,
 )
 from kvorum.cli.output import format_size, print_result
+from kvorum.cli.parameters import SIZE
 
 
 @click.group("quota")
@@ -33,7 +33,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 
 @command.command("set")
 @click.argument("tenant")
-@click.argument("quota_bytes", metavar="SIZE", callback=parse_size_option)
+@click.argument("quota_bytes", metavar="SIZE", type=SIZE)
 @connection_options
 @admin_options
 @common_options

@@ -24,7 +24,7 @@ from kvorum.client import AsyncAdmin
 from kvorum.client.admin import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.config import parse_size
+from kvorum.core.parsing.values import parse_size
 
 POLL_S: Final = 1.0
 """Interval between progress requests."""

@@ -13,6 +13,7 @@ import click
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import Connection, common_options, connection_options
 from kvorum.cli.output import Table, format_count, format_size, is_terminal, print_json
+from kvorum.cli.parameters import duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.core.errors import UnauthenticatedError
 
@@ -379,10 +380,9 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
 @click.option(
     "--interval",
     "interval_s",
-    type=click.FloatRange(0.1, 3_600),
+    type=duration(0.1, 3_600),
     default=2.0,
     show_default=True,
-    metavar="SECONDS",
     help="With --watch: seconds between refreshes.",
 )
 @click.option("--check", is_flag=True, help="Exit with 1 unless every node is up.")

@@ -19,9 +19,10 @@ from kvorum.cli.local.cluster import DRAIN_S_DEFAULT, LocalCluster, LocalSetting
 from kvorum.cli.local.node_process import CancelledError
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
 from kvorum.cli.output import format_count, format_size, print_json
+from kvorum.cli.parameters import duration
 from kvorum.client.admin import AsyncAdmin
 from kvorum.core.errors import UnavailableError
-from kvorum.node.config import parse_size
+from kvorum.core.parsing.values import parse_size
 
 _POLL_S: Final = 0.2
 
@@ -71,10 +72,9 @@ class StopSignals:
 @click.option(
     "--drain",
     "drain_s",
-    type=click.FloatRange(0, 3_600),
+    type=duration(0, 3_600),
     default=DRAIN_S_DEFAULT,
     show_default=True,
-    metavar="SECONDS",
     help="Time for nodes to flush their replication queues at shutdown.",
 )
 @click.option(

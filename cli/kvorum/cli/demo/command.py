@@ -11,6 +11,7 @@ from kvorum.cli.demo.report import plain_view, rich_view
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import common_options
 from kvorum.cli.output import is_terminal, print_json
+from kvorum.cli.parameters import duration
 from kvorum.core.limits import CALL_S_MAX
 
 
@@ -42,8 +43,7 @@ class _ModelName(click.Choice[str]):
 @click.option(
     "--lookup-budget",
     "lookup_budget_s",
-    type=click.FloatRange(0.001, CALL_S_MAX),
-    metavar="SECONDS",
+    type=duration(0.001, CALL_S_MAX),
     help="Fixed time limit for a lookup, instead of the client's default.",
 )
 @common_options

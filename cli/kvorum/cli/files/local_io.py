@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
+import math
 import os
 import shutil
 import sys
 import tempfile
+import tokenize
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
@@ -17,6 +18,8 @@ import numpy as np
 
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.files.block_format import TokenArray
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.parsing.documents import parse_json, read_bytes, read_text
 from kvorum.core.tokens import token_array
 
 if TYPE_CHECKING:
@@ -146,29 +149,36 @@ def _parse_list(text: str) -> list[int]:
 
 
 def _read_token_file(path: Path) -> list[int] | np.ndarray[tuple[int, ...], np.dtype[np.integer]]:
+    flag = "--token-file"
     try:
-        size = path.stat().st_size
-        if size > _TOKEN_FILE_BYTES_MAX:
-            raise FileError(
-                f"{path} has {size} bytes",
-                field="--token-file",
-                limit=f"{_TOKEN_FILE_BYTES_MAX} bytes",
-            )
-        if path.suffix == ".npy":
-            with path.open("rb") as file:
-                return np.lib.format.read_array(file, allow_pickle=False)
-        value = json.loads(path.read_text())
+        if path.suffix.lower() == ".npy":
+            return _parse_npy(read_bytes(path, _TOKEN_FILE_BYTES_MAX, flag))
+        value = parse_json(read_text(path, _TOKEN_FILE_BYTES_MAX, flag), str(path), flag, 1)
     except OSError as error:
-        raise FileError(f"cannot read {path}: {error.strerror}", field="--token-file") from error
-    except (ValueError, RecursionError) as error:
+        raise FileError(f"cannot read {path}: {error.strerror}", field=flag) from error
+    except InvalidArgumentError as error:
+        raise FileError(error.message, field=flag, limit=error.limit or ".json or .npy") from error
+    except (ValueError, RecursionError, tokenize.TokenError) as error:
         raise FileError(
-            f"cannot parse {path}: {error}", field="--token-file", limit=".json or .npy"
+            f"cannot parse {path}: {error}", field=flag, limit=".json or .npy"
         ) from error
     if not isinstance(value, list):
         raise FileError(
             f"{path} does not contain a list", field="--token-file", limit="a JSON list of integers"
         )
     return value
+
+
+def _parse_npy(data: bytes) -> np.ndarray[tuple[int, ...], np.dtype[np.integer]]:
+    """Parse a NumPy file. `numpy.load` would allocate whatever its header declares."""
+    file = io.BytesIO(data)
+    if np.lib.format.read_magic(file) == (1, 0):
+        shape, _, dtype = np.lib.format.read_array_header_1_0(file)
+    else:
+        shape, _, dtype = np.lib.format.read_array_header_2_0(file)
+    if math.prod(shape) * max(dtype.itemsize, 1) > len(data) or min(shape, default=0) < 0:
+        raise ValueError(f"the file is too short for the shape {shape!s:.100}")
+    return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
 
 
 class TransferProgress:

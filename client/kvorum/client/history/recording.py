@@ -141,7 +141,9 @@ class BlockRecorder:
         InvalidArgumentError: the codec class is lossy, or the file cannot be opened.
     """
 
-    def __init__(self, path: str | None, fingerprint: Fingerprint, part: int) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str] | None, fingerprint: Fingerprint, part: int
+    ) -> None:
         self._part = part
         self._recorder: Recorder | None = None
         if path is None:
@@ -153,7 +155,7 @@ class BlockRecorder:
                 limit="lossless blocks",
             )
         try:
-            self._recorder = Recorder(path, _client_name())
+            self._recorder = Recorder(os.fspath(path), _client_name())
         except OSError as error:
             raise InvalidArgumentError(
                 f"the history {path} cannot be opened: {error.strerror}",

@@ -35,9 +35,10 @@ from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import Chain
 from kvorum.core.layout import BlockLayout
+from kvorum.core.parsing.values import is_loopback_host, split_list
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
-from kvorum.placement import Member, split_address
+from kvorum.placement import split_address
 
 _ENDPOINTS_MAX: Final = 64
 _SECONDS_MAX: Final = 3_600.0
@@ -155,18 +156,13 @@ def check_endpoints(
     endpoints: str | Sequence[str], *, token: str | None, tls: Tls | None
 ) -> tuple[str, ...]:
     """Validate the endpoints and return them as a tuple."""
-    listed = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
+    listed = split_list(endpoints) if isinstance(endpoints, str) else tuple(endpoints)
     if not 1 <= len(listed) <= _ENDPOINTS_MAX:
         raise InvalidArgumentError(
             f"got {len(listed)} endpoints", field="endpoints", limit=f"1 to {_ENDPOINTS_MAX}"
         )
     for at, endpoint in enumerate(listed):
-        try:
-            split_address(endpoint)
-        except InvalidArgumentError as error:
-            raise InvalidArgumentError(
-                error.message, field=f"endpoints[{at}]", limit=error.limit, hint=error.hint
-            ) from None
+        split_address(endpoint, f"endpoints[{at}]")
         check_token_transport(endpoint, f"endpoints[{at}]", token=token, tls=tls)
     return listed
 
@@ -175,7 +171,7 @@ def check_token_transport(address: str, field: str, *, token: str | None, tls: T
     """Reject sending a token in plain text to another machine."""
     if token is None or tls is not None:
         return
-    if not Member(name="endpoint", zone="any", shard=0, address=address).is_loopback:
+    if not is_loopback_host(split_address(address)[0]):
         raise InvalidArgumentError(
             f"refusing to send a token to {address} in plain text",
             field=field,

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.consensus.validation import check_settings, is_loopback
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.parsing.values import split_address
 
 FORMAT_VERSION: Final = 1
 """Version of the value encoding."""
@@ -118,7 +120,7 @@ class EtcdSettings:
     def _etcd_rules(self) -> tuple[tuple[str, bool, str], ...]:
         return (
             ("endpoints", 0 < len(self.endpoints) <= ENDPOINTS_MAX, f"1 to {ENDPOINTS_MAX}"),
-            ("endpoints", all(map(_has_port, self.endpoints)), "host:port"),
+            ("endpoints", all(map(_is_address, self.endpoints)), "host:port"),
             (
                 "endpoints",
                 self.tls is not None or all(map(is_loopback, self.endpoints)),
@@ -165,6 +167,9 @@ def _is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
 
 
-def _has_port(endpoint: str) -> bool:
-    host, _, port = endpoint.rpartition(":")
-    return bool(host) and port.isascii() and port.isdecimal() and 0 < int(port) < 65_536
+def _is_address(endpoint: str) -> bool:
+    try:
+        split_address(endpoint)
+    except InvalidArgumentError:
+        return False
+    return True

@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError, shown
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.parsing.documents import parse_json
 
 VERSION: Final = 1
 SHARE_DEFAULT: Final = 0.2
@@ -88,10 +89,7 @@ class Calibration:
                 field="calibration",
                 limit=f"{limits.CALIBRATION_CHARS_MAX} characters",
             )
-        try:
-            document = json.loads(text)
-        except (ValueError, RecursionError) as error:
-            raise _invalid("calibration", f"not JSON: {error}", "a JSON object") from error
+        document = parse_json(text, "the calibration", "calibration")
         if not isinstance(document, dict) or sorted(document) != sorted(_KEYS):
             raise _invalid("calibration", "missing or unknown keys", ", ".join(_KEYS))
         if document["version"] != VERSION:

@@ -15,6 +15,7 @@ from kvorum.consensus.etcd import startup
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from kvorum.consensus.machines import Change, ControlMachine, Machine, ShardMachine
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.parsing.values import parse_addresses
 from kvorum.node.cluster.channels import PeerChannels, read_setting_file
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
@@ -86,7 +87,7 @@ class Backends:
             group=group,
             node=config.name,
             voters=tuple(member.name for member in members),
-            endpoints=tuple(word.strip() for word in config.etcd_endpoints.split(",")),
+            endpoints=parse_addresses(config.etcd_endpoints, "etcd_endpoints"),
             prefix=config.etcd_prefix,
             tls=tls,
             username=config.etcd_username,

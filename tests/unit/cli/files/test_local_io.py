@@ -115,7 +115,7 @@ def test_ids_out_of_range_are_refused(text: str) -> None:
     assert caught.value.field == "tokens"
 
 
-@pytest.mark.parametrize("text", ["[1, 2.5]", "[true]", '["1"]', "[]", "[[1]]"])
+@pytest.mark.parametrize("text", ["[1, 2.5]", "[true]", '["1"]', "[]"])
 def test_json_that_is_no_list_of_integers_is_refused(tmp_path: Path, text: str) -> None:
     path = tmp_path / "t.json"
     path.write_text(text)
@@ -152,3 +152,21 @@ def test_numpy_files_with_objects_are_refused(tmp_path: Path) -> None:
 def test_two_lists_are_bad_usage(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="exclusive"):
         read_tokens("1", tmp_path / "t.json")
+
+
+def test_a_token_file_may_have_a_byte_order_mark_but_no_nesting(tmp_path: Path) -> None:
+    path = tmp_path / "t.json"
+    path.write_text("[1, 2]\r\n", encoding="utf-16")
+    assert np.array_equal(read_tokens(None, path), [1, 2])
+    path.write_text("[[1]]")
+    with pytest.raises(FileError, match="nested too deeply"):
+        read_tokens(None, path)
+
+
+def test_a_numpy_header_cannot_make_the_reader_allocate(tmp_path: Path) -> None:
+    path = tmp_path / "t.npy"
+    with path.open("wb") as file:
+        header = {"descr": "<i8", "fortran_order": False, "shape": (1 << 50,)}
+        np.lib.format.write_array_header_1_0(file, header)
+    with pytest.raises(FileError, match="too short"):
+        read_tokens(None, path)

@@ -1,0 +1,77 @@
+"""Click parameter types for sizes, durations and addresses, and reading of files named by flags.
+
+This module does not import the client, so that `kvorum node` does not load it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import click
+
+from kvorum.cli.errors import FileError
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.parsing.documents import read_text
+from kvorum.core.parsing.values import parse_addresses, parse_duration, parse_size, parse_token
+
+
+class _Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
+    """A value that one of the parsers in `kvorum.core.parsing.values` reads."""
+
+    def __init__(self, name: str, parse: Callable[[str, str], object]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> object:
+        """Parse text; a default may be parsed already."""
+        del ctx
+        if not isinstance(value, str):
+            return value
+        return self._parse(value, param.opts[0] if param else self.name)
+
+
+SIZE: Final = _Parsed("size", parse_size)
+"""Bytes, from text such as 512MiB."""
+ADDRESSES: Final = _Parsed("host:port,...", parse_addresses)
+"""A tuple of addresses, from a comma-separated list."""
+TOKEN: Final = _Parsed("token", parse_token)
+"""A bearer token, without surrounding white space."""
+
+
+def duration(min_s: float = 0.0, max_s: float = math.inf) -> _Parsed:
+    """Return the type of a number of seconds within a range, from text such as 90 or 5m."""
+
+    def parse(text: str, field: str) -> float:
+        seconds = parse_duration(text, field)
+        if not min_s <= seconds <= max_s:
+            raise InvalidArgumentError(
+                f"{field} is {seconds:g} s",
+                field=field,
+                limit=f"{min_s:g} to {max_s:g} s" if max_s < math.inf else f"at least {min_s:g} s",
+            )
+        return seconds
+
+    return _Parsed("duration", parse)
+
+
+def read_file(path: Path, flag: str, bytes_max: int = limits.SETTINGS_FILE_BYTES_MAX) -> str:
+    """Return the text of the file that `flag` names.
+
+    Raises:
+        FileError: it cannot be read, or is not text.
+        TooLargeError: it is larger than `bytes_max`.
+    """
+    try:
+        return read_text(path, bytes_max, flag)
+    except OSError as error:
+        raise FileError(f"cannot read {path}: {error.strerror}", field=flag) from error
+    except TooLargeError:
+        raise
+    except InvalidArgumentError as error:
+        raise FileError(error.message, field=flag) from error

@@ -1,0 +1,1 @@
+"""The parsers of typed values and text files that all flags, settings and files share."""

@@ -1,0 +1,164 @@
+"""Parsers of values that people type: sizes, durations, booleans, addresses and tokens."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import math
+import re
+from fractions import Fraction
+from typing import Final
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, shown
+
+_NUMBER: Final = r"([0-9]{1,30}(?:\.[0-9]{1,30})?|\.[0-9]{1,30})"
+_SIZE: Final = re.compile(rf"{_NUMBER}\s*([A-Za-z]*)")
+_BYTES: Final[dict[str, int]] = {"": 1, "b": 1} | {
+    prefix + suffix: base**power
+    for suffix, base in (("", 1000), ("b", 1000), ("i", 1024), ("ib", 1024))
+    for power, prefix in enumerate("kmgtp", start=1)
+}
+_SECONDS: Final = {
+    unit: seconds
+    for units, seconds in (
+        ("us µs", Fraction(1, 1_000_000)),
+        ("ms", Fraction(1, 1_000)),
+        ("s sec secs second seconds", Fraction(1)),
+        ("m min mins minute minutes", Fraction(60)),
+        ("h hr hrs hour hours", Fraction(3_600)),
+        ("d day days", Fraction(86_400)),
+        ("w week weeks", Fraction(604_800)),
+    )
+    for unit in units.split()
+}
+_DURATION_TERM: Final = re.compile(rf"{_NUMBER}\s*({'|'.join(_SECONDS)})(?![a-z])\s*")
+_DURATION: Final = re.compile(rf"(?:{_DURATION_TERM.pattern}){{1,7}}")
+_BOOLEANS: Final = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(
+    ("false", "off", "no", "0"), False
+)
+_ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})", re.ASCII)
+_ADDRESS_RULE: Final = "host:port or [IPv6]:port, port 1 to 65535, at most 256 characters"
+
+
+def parse_size(text: str, field: str = "size") -> int:
+    """Parse a size such as "512MiB", "512Mi", "1.5 GB", "1G" or "65536" into bytes.
+
+    Units with an "i" are powers of 1024 and the others powers of 1000, as in Kubernetes. Case does
+    not matter. The result is rounded to whole bytes.
+
+    Raises:
+        InvalidArgumentError: the text is not a size.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    unit = _BYTES.get(match[2].lower()) if match else None
+    if match is None or unit is None:
+        raise InvalidArgumentError(
+            f"invalid size {shown(text)}",
+            field=field,
+            hint="use a number and a unit, such as 512MiB",
+        )
+    size = Fraction(match[1]) * unit
+    # "1.5" has lost its unit, and rounding down to 0 would select a setting's "no limit".
+    if size.denominator != 1 and (unit == 1 or size < 1):
+        raise InvalidArgumentError(
+            f"{shown(text)} is not a whole number of bytes",
+            field=field,
+            hint="use a number and a unit, such as 1.5GiB",
+        )
+    return round(size)
+
+
+def parse_duration(text: str, field: str = "duration") -> float:
+    """Parse a duration such as "250ms", "5m", "1h30m" or "7d" into seconds; "1.5" is in seconds.
+
+    Raises:
+        InvalidArgumentError: the text is not a duration, or is negative.
+    """
+    text = text.strip()
+    if _DURATION.fullmatch(text):
+        terms = _DURATION_TERM.findall(text)
+        return float(sum(Fraction(number) * _SECONDS[unit] for number, unit in terms))
+    with contextlib.suppress(ValueError):
+        if 0 <= (seconds := float(text)) < math.inf:
+            return seconds
+    raise InvalidArgumentError(
+        f"invalid duration {shown(text)}",
+        field=field,
+        hint="use seconds, or a number and one of ms, s, m, h, d and w, such as 5m",
+    )
+
+
+def parse_boolean(text: str, field: str) -> bool:
+    """Parse true, on, yes or 1, or their opposites; raises `InvalidArgumentError` otherwise."""
+    value = _BOOLEANS.get(text.strip().lower())
+    if value is None:
+        raise InvalidArgumentError(
+            f"invalid boolean {shown(text)}", field=field, limit="true or false"
+        )
+    return value
+
+
+def parse_token(text: object, field: str = "token") -> str:
+    """Return a bearer token without the byte order mark and white space that a file adds.
+
+    Raises:
+        InvalidArgumentError: it is empty or not printable ASCII. The error does not contain it.
+    """
+    token = text.removeprefix("\ufeff").strip() if isinstance(text, str) else ""
+    if not token or not (token.isascii() and token.isprintable()):
+        raise InvalidArgumentError(
+            "the token is not printable ASCII text", field=field, limit="1 or more characters"
+        )
+    return token
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """Split at commas, dropping white space around the items and empty items."""
+    return tuple(item for word in text.split(",") if (item := word.strip()))
+
+
+def parse_addresses(text: str, field: str = "endpoints") -> tuple[str, ...]:
+    """Parse one or more comma-separated host:port addresses.
+
+    Raises:
+        InvalidArgumentError: there is none, or one is malformed.
+    """
+    addresses = split_list(text)
+    if not addresses:
+        raise InvalidArgumentError("no address given", field=field, limit=_ADDRESS_RULE)
+    for address in addresses:
+        split_address(address, field)
+    return addresses
+
+
+def split_address(address: object, field: str = "member.address") -> tuple[str, int]:
+    """Return (host, port), without the brackets of an IPv6 host.
+
+    Raises:
+        InvalidArgumentError: the address is not of the form host:port.
+    """
+    match = None
+    if isinstance(address, str) and len(address) <= limits.ADDRESS_CHARS_MAX:
+        match = _ADDRESS.fullmatch(address)
+    if match is None or not 1 <= int(match[3]) <= 65_535 or (match[1] and not _is_ipv6(match[1])):
+        raise InvalidArgumentError(
+            f"invalid address {shown(address)}", field=field, limit=_ADDRESS_RULE
+        )
+    return match[1] or match[2], int(match[3])
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether only processes on this machine can reach `host`."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"  # any other name may resolve to anything
+
+
+def _is_ipv6(host: str) -> bool:
+    try:
+        ipaddress.IPv6Address(host)
+    except ValueError:
+        return False
+    return True
