@@ -129,9 +129,6 @@ class Cluster:
         if any(word in reason for word in DAMAGED) and self._can_spare(host.name):
             host.disk.wipe()
             self.lost_disk(host)
-        # What happened to the new disk since may be the excuse by now.
-        if host.excuse == DISK_LOST or "rejected this incarnation" in reason:
-            host.rejoins = True
 
     def _operate(self) -> None:
         """What an operator does about voters that lost their disks, until they have a vote."""

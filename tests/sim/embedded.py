@@ -120,9 +120,15 @@ class EmbeddedNode:
         )
 
     def readmit(self, node: str, incarnation: int) -> None:
-        """Do what an operator does for a voter that lost its disk; here on the leader."""
-        if self._replica is not None:
-            self._replica.propose_readmission(node, incarnation, DEADLINE_S, lambda _: None)
+        """Readmit a voter that lost its disk; here on the leader.
+
+        One started with `rejoin` has an operator, who does not check. The others request it.
+        """
+        replica = self._replica
+        if replica is not None and (
+            self._cluster.hosts[node].rejoins or not replica.readmission_blocker(node, incarnation)
+        ):
+            replica.propose_readmission(node, incarnation, DEADLINE_S, lambda _: None)
 
     def state(self) -> bytes:
         return self._subject.digest(self.watched.inner)

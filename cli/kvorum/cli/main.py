@@ -19,6 +19,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "up": ("kvorum.cli.commands.up", "Run a cluster on this machine"),
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
     "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
+    "health": ("kvorum.cli.commands.health", "Check whether nodes are ready or safe to stop"),
     "demo": ("kvorum.cli.demo", "Serve a real model's KV from a three-zone cluster"),
     "put": ("kvorum.cli.commands.put", "Store a file under a name or a token list"),
     "get": ("kvorum.cli.commands.get", "Read a file back, verified"),

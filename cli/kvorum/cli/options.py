@@ -210,7 +210,15 @@ def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any
 
 def admin_options(function: FunctionT) -> FunctionT:
     """Add `--admin-token` and `--cluster`, which set the token in `connection`."""
+    return _token_options(function, required=True)
 
+
+def observer_options(function: FunctionT) -> FunctionT:
+    """Like `admin_options`, for a command that also accepts a tenant's token."""
+    return _token_options(function, required=False)
+
+
+def _token_options(function: FunctionT, *, required: bool) -> FunctionT:
     @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The admin token.")
     @click.option(
         "--cluster",
@@ -223,7 +231,7 @@ def admin_options(function: FunctionT) -> FunctionT:
     def wrapped(
         admin_token: str | None, cluster: Path | None, connection: Connection, **flags: object
     ) -> object:
-        token = admin_token or _token_of(cluster)
+        token = admin_token or (_token_of(cluster) if required or cluster else connection.token)
         result: object = function(connection=replace(connection, token=token), **flags)
         return result
 

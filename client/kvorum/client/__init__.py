@@ -3,6 +3,7 @@
 from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
 from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
 from kvorum.client.client import AsyncClient
+from kvorum.client.cluster.checks import NodeHealth
 from kvorum.client.named import AsyncNamedValues, NamedValues
 from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
 from kvorum.client.results import (
@@ -64,6 +65,7 @@ __all__ = [
     "NamespaceInfo",
     "NamespacePolicy",
     "NamespaceUse",
+    "NodeHealth",
     "NodeInfo",
     "NodeLease",
     "NodeState",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 import grpc.aio
 from google.protobuf.message import Message
 
+from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.status import node_statuses
@@ -24,6 +26,7 @@ from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.validation import check_name
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
@@ -432,14 +435,25 @@ class AsyncAdmin:
         cluster_map, digest = await self._discovery.current(None)
         return await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
 
+    async def health(self, *nodes: str) -> list[NodeHealth]:
+        """Return the checks of the named nodes, or of all. Any valid token is accepted.
+
+        Raises:
+            InvalidArgumentError: a node does not exist.
+        """
+        cluster_map, digest = await self._discovery.current(None)
+        members = [_member(cluster_map, name) for name in nodes] or cluster_map.members
+        checks = (node_health(self._rpc, one, digest, self._timeout_s) for one in members)
+        return await asyncio.gather(*checks)
+
     async def drain(self, node: str, *, timeout_s: float = 0.0) -> int:
-        """Make a node reject new work, transfer leadership and flush its replication queues.
+        """Make a node reject new work, transfer leadership and copy what only it holds to peers.
 
         The node stays drained until it is restarted.
 
         Args:
             node: name of the node.
-            timeout_s: time limit for flushing, in seconds; 0 uses the node's setting.
+            timeout_s: time limit for the copies, in seconds; 0 uses the node's setting.
 
         Returns:
             The number of entries that its peers have not received.
@@ -456,7 +470,7 @@ class AsyncAdmin:
         )
         method = self._rpc.link(member).cluster.DrainNode
         response = await self._rpc.unary_untracked(
-            member.name, method, request, max(self._timeout_s, wait_s + self._timeout_s)
+            member.name, method, request, (wait_s or CALL_S_MAX) + self._timeout_s
         )
         return response.remaining_entries
 

@@ -107,8 +107,10 @@ class NodeConfig:
         name: this node's member name in the cluster file.
         state_dir: directory for durable state, such as consensus logs and snapshots; empty for
             NAME.kvorum in the working directory.
-        rejoin: set after the node lost its `state_dir`; it then waits to be readmitted to its
-            groups. See docs/guides/operations.md.
+        rejoin: start an empty `state_dir` as the replacement of a lost one. Rarely needed: the node
+            learns that from its peers.
+        auto_readmit: after losing its `state_dir`, the node requests its own readmission to its
+            groups. If false, it waits for `kvorum readmit`.
         consensus: consensus backend: "embedded", or "etcd" to keep the logs in an external etcd
             cluster (needs the `etcd` extra). Must be the same on all nodes.
         etcd_endpoints: comma-separated host:port addresses of one etcd cluster.
@@ -170,12 +172,13 @@ class NodeConfig:
             other zones; 0 disables extra copies.
         scrub_max: bytes per second for background checksum verification, with at most one pass per
             half hour; 0 disables scrubbing.
-        drain_s: timeout for flushing the replication queues at shutdown.
+        drain_s: time at shutdown for giving peers copies of the blocks that only this node holds.
     """
 
     name: str
     state_dir: str = ""
     rejoin: bool = False
+    auto_readmit: bool = True
     consensus: str = "embedded"
     etcd_endpoints: str = ""
     etcd_prefix: str = "kvorum"
@@ -316,7 +319,7 @@ class NodeConfig:
             )
 
     def _check_flags(self) -> None:
-        for name in ("bulk", "rejoin", "share_arena_across_tenants"):
+        for name in ("auto_readmit", "bulk", "rejoin", "share_arena_across_tenants"):
             value = getattr(self, name)
             if not isinstance(value, bool):
                 raise InvalidArgumentError(

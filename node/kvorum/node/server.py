@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 import grpc.aio
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvorum.core.errors import KvorumError, UnavailableError
@@ -40,6 +40,8 @@ from kvorum.node.engine.events import (
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.health.monitor import HealthContext, HealthMonitor
+from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.http import AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining, SetSlots
@@ -56,6 +58,7 @@ from kvorum.node.service.interceptor import Admission, CallInterceptor
 from kvorum.node.service.migration import MoveService, PassageService, ShardService
 from kvorum.node.service.named_values import NamedService
 from kvorum.node.service.namespaces import NamespaceService
+from kvorum.node.service.node_health import NodeHealthService
 from kvorum.node.service.replication import ReplicationService
 from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
 from kvorum.node.strong.peer_service import StrongService
@@ -75,6 +78,8 @@ from kvorum.v1 import (
     named_pb2_grpc,
     namespace_pb2,
     namespace_pb2_grpc,
+    node_health_pb2,
+    node_health_pb2_grpc,
     raft_pb2,
     raft_pb2_grpc,
     replication_pb2,
@@ -108,6 +113,7 @@ SERVICES: Final = tuple(
         group_pb2,
         named_pb2,
         namespace_pb2,
+        node_health_pb2,
         raft_pb2,
         replication_pb2,
         shard_pb2,
@@ -120,9 +126,6 @@ _LOG: Final = logging.getLogger(__name__)
 
 STOP_GRACE_S: Final = 1.0
 """Grace period for in-flight RPCs at shutdown."""
-
-HEALTH_S: Final = 1.0
-"""Timeout for notifying health watchers."""
 
 
 class StreamingService(Protocol):
@@ -144,6 +147,7 @@ class ServerDependencies:
     strong: StrongHost
     migration: MigrationHost
     drain: Drain
+    health: HealthMonitor
 
 
 def make_server(
@@ -213,9 +217,12 @@ def _add_services(
             **deps.replicator.counters(),
             **deps.anti_entropy.counters(),
             **deps.migration.streams.counters(),
+            **deps.health.counters(),
         },
     )
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
+    checks = NodeHealthService(node, deps.membership, deps.health)
+    node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
     moves = MoveService(node.authorizer, deps.migration.executor)
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
     shards = ShardService(node.authorizer, deps.migration.rebalancer)
@@ -250,7 +257,7 @@ class Node:
         self._cluster = cluster
         self._draining = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._health = health.aio.HealthServicer()
+        self._probes = GrpcProbes(SERVICES)
         self._admission = Admission(config)
         self._lifecycle = Lifecycle(NodeIdentity(member, incarnation, cluster.digest()), clock)
         others = tuple(one for one in cluster.map.members if one is not member)
@@ -311,6 +318,22 @@ class Node:
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(self._authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
+        self.health = HealthMonitor(
+            HealthContext(
+                config,
+                self._lifecycle,
+                self._membership,
+                self._served_slots,
+                self._channels,
+                self._driver,
+                self._groups,
+                self._strong,
+                self._replicator,
+                self._anti_entropy,
+            ),
+            self._probes,
+        )
+        self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
         own = self._lifecycle.identity
         self._workers: dict[str, Worker] = {
             "heartbeats": self._heartbeats,
@@ -334,6 +357,7 @@ class Node:
             "strong tier": self._strong,
             "migration": self._migration,
             "http": self._http,
+            "health": self.health,
         }
 
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
@@ -365,9 +389,9 @@ class Node:
     ) -> None:
         for spec in self._cluster.namespaces:
             await self._driver.tell(ApplyNamespace(_first_record(spec)))
-        server, streaming = make_server(self._dependencies(), self.address, child, self._health)
-        for service in SERVICES:
-            await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
+        deps = self._dependencies()
+        server, streaming = make_server(deps, self.address, child, self._probes.servicer)
+        await self.health.publish()
         name = self._lifecycle.identity.member.name
         try:
             await server.start()
@@ -451,16 +475,17 @@ class Node:
             self._strong,
             self._migration,
             self.drain,
+            self.health,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:
-        """Reject new stores, keep serving reads and flush the replication queues.
+        """Reject new stores, keep serving reads, and give every block a copy on a peer.
 
         Args:
-            timeout_s: timeout for the flush; None for the `drain_s` setting.
+            timeout_s: timeout for the copies; None for the `drain_s` setting.
 
         Returns:
-            The number of entries that peers have not acknowledged.
+            The number of entries that peers have not acknowledged or may lack.
         """
         if not self._lifecycle.draining:
             self._lifecycle.draining = True
@@ -471,15 +496,12 @@ class Node:
             except KvorumError as error:
                 _LOG.warning("failed to drain the bulk plane: %s", error)
         await self._groups.hand_over()
-        try:
-            async with asyncio.timeout(HEALTH_S):
-                await self._health.enter_graceful_shutdown()
-        except TimeoutError:
-            # Statuses are set one service at a time, and each waits for its watchers.
-            _LOG.warning("health watcher stalled: some services do not report NOT_SERVING")
-        return await self._replicator.flush(
-            self._config.drain_s if timeout_s is None else timeout_s
-        )
+        await self.health.publish()
+        loop = asyncio.get_running_loop()
+        ends_s = loop.time() + (self._config.drain_s if timeout_s is None else timeout_s)
+        await self._replicator.flush(ends_s - loop.time())
+        uncopied = await self.health.backfill.evacuate(ends_s - loop.time())
+        return max(uncopied, await self._replicator.flush(ends_s - loop.time()))
 
     def shut_down(self) -> None:
         """Drain, then stop. A second call stops immediately."""

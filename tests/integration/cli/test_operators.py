@@ -180,7 +180,7 @@ def test_a_node_is_drained_by_whoever_has_the_operators_token() -> None:
         assert states[name] == "draining"
 
 
-def test_a_lost_disk_is_let_back_in_as_the_procedure_says(tmp_path: Path) -> None:
+def test_an_operator_readmits_a_lost_disk(tmp_path: Path) -> None:
     with LocalCluster(SMALL) as cluster:
         eventually(cluster, "named", "put", "x", "-", stdin=b"kept")
         name = cluster.members[2].name
@@ -188,7 +188,7 @@ def test_a_lost_disk_is_let_back_in_as_the_procedure_says(tmp_path: Path) -> Non
         process.kill()
         state = next(each for each in cluster.cluster_file.parent.glob(f"state/{name}"))
         state.rename(tmp_path / "lost")
-        process._command.append("--rejoin=true")
+        process._command.append("--auto-readmit=false")
         process.start()
         process.wait_ready(time.monotonic() + PATIENCE_S)
         file = ("--cluster", str(cluster.cluster_file))

@@ -224,7 +224,6 @@ class ScenarioRun:
             watcher=self._watcher,
             marker=self._prompts.marker,
             span_s=plan.span_s,
-            restored=self._restored,
             rng=random.Random(plan.seed),  # noqa: S311  # no secret
             begin=lambda: timeline.injections.append(self._now_s()),
             down=self._down,

@@ -17,8 +17,9 @@ from typing import Final
 from kvorum.cli.chaos.faults.partition import Link
 from kvorum.cli.chaos.faults.processes import is_stopped, send
 from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster, TargetCluster
+from kvorum.cli.commands.health import passes, wait_for
 from kvorum.cli.errors import UnsupportedError
-from kvorum.client import AsyncClient, NodeStatus
+from kvorum.client import AsyncAdmin, AsyncClient, NodeStatus
 from kvorum.core.errors import DeadlineError
 
 SLOW_SHARE: Final = 0.1
@@ -27,6 +28,7 @@ _SLOW_TURN_S: Final = 0.1
 _FLAP_S: Final = 0.5
 _SKEW_S: Final = 3_600.0
 _LEADER_S: Final = 60.0
+_READY_S: Final = 120.0
 _NOTICE_S: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -45,7 +47,6 @@ class FaultInjector:
         watcher: a client for status requests.
         marker: the prefix of every block in the run's prompts.
         span_s: how long the fault lasts.
-        restored: waits until every block has all its copies.
         rng: selects the affected nodes.
         begin: records the start of an injection.
         down: records an outage of some nodes while it is entered.
@@ -56,7 +57,6 @@ class FaultInjector:
     watcher: AsyncClient
     marker: bytes
     span_s: float
-    restored: Callable[[], Awaitable[object]]
     rng: random.Random
     begin: Callable[[], None]
     down: Callable[[Collection[str]], AbstractContextManager[None]]
@@ -119,13 +119,15 @@ async def all_at_once(fault: FaultInjector) -> None:
 
 
 async def rolling_restart(fault: FaultInjector) -> None:
-    """Restart the nodes one by one, waiting for their copies in between."""
-    for name in fault.others(()):
-        fault.begin()
-        with fault.down([name]):
-            await fault.restart([name])
-        fault.confirm()
-        await fault.restored()
+    """Restart the nodes one by one, waiting only for readiness in between."""
+    async with AsyncAdmin([member.address for member in fault.target.members]) as admin:
+        for name in fault.others(()):
+            fault.begin()
+            with fault.down([name]):
+                await fault.restart([name])
+            if not passes(await wait_for(admin, [name], ["ready"], _READY_S), ["ready"]):
+                raise DeadlineError(f"{name} did not become ready", limit=f"{_READY_S:g} s")
+            fault.confirm()
 
 
 async def pause(fault: FaultInjector) -> None:

@@ -24,15 +24,16 @@ from kvorum.core.limits import CALL_S_MAX
     "wait_s",
     type=duration(0, CALL_S_MAX),
     default=0.0,
-    help="Time allowed for flushing replication queues; 0 for the node's setting.",
+    help="Time allowed for the copies; 0 for the node's setting.",
 )
 @connection_options
 @admin_options
 @common_options
 def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) -> int:
-    """Make NODE reject new work, transfer leadership and flush its replication queues.
+    """Make NODE reject new work, transfer leadership and copy what only it holds to its peers.
 
-    It stays drained until it restarts. Exits with 1 if entries remain unreplicated.
+    SIGTERM does the same. The node stays drained until it restarts. Exits with 1 if entries remain
+    unreplicated; running it again continues.
     """
     remaining = run_admin(connection, lambda admin: admin.drain(node, timeout_s=wait_s))
     text = f"{node} is drained: {remaining} entries remain unreplicated"

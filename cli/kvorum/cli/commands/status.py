@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import click
@@ -42,11 +42,11 @@ class Health(enum.StrEnum):
     """The overall health of the cluster."""
 
     OK = "ok"
-    """Every node is up."""
+    """Every node is ready, and every group has a leader and all its voters."""
     DEGRADED = "degraded"
-    """Every shard has a node up, but a node is down or draining, or a group replica has halted."""
+    """Everything is served, but a node is down or not ready, or a group lacks a voter."""
     DOWN = "down"
-    """A shard has no node that is up: its blocks cannot be read."""
+    """A shard has no node that is up, or a group has no leader."""
 
 
 def report(
@@ -58,9 +58,12 @@ def report(
     """
     ordered = sorted(nodes, key=lambda node: (node.info.zone, node.info.shard))
     shards = sorted({node.info.shard for node in nodes})
+    # Shard 0 hosts the control group, so it is needed even without slots.
+    idle = {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
     return {
         "cluster": topology.cluster,
-        "health": health(nodes).value,
+        "health": health(nodes, idle).value,
+        "problems": [text for _, text in _problems(ordered, idle)],
         "epoch": topology.epoch,
         "zones": [
             {"zone": zone, **_sums(node for node in nodes if node.info.zone == zone)}
@@ -86,17 +89,38 @@ def report(
     }
 
 
-def health(nodes: Iterable[NodeStatus]) -> Health:
-    """Derive the cluster's health from the nodes' statuses."""
-    up_by_shard: dict[int, int] = {}
-    all_up = True
-    for node in nodes:
-        up = node.reachable and node.info.state is not NodeState.DRAINING
-        all_up &= up and not any(replica.halted for replica in node.groups)
-        up_by_shard[node.info.shard] = up_by_shard.get(node.info.shard, 0) + up
-    if not up_by_shard or not all(up_by_shard.values()):
-        return Health.DOWN
-    return Health.OK if all_up else Health.DEGRADED
+def health(nodes: Iterable[NodeStatus], idle: Collection[int] = ()) -> Health:
+    """Derive the cluster's health from the nodes' statuses, ignoring the `idle` shards."""
+    found = {severity for severity, _ in _problems(nodes, idle)}
+    return next((one for one in (Health.DOWN, Health.DEGRADED) if one in found), Health.OK)
+
+
+def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tuple[Health, str]]:
+    needed = [node for node in nodes if node.info.shard not in idle]
+    if not needed:
+        yield Health.DOWN, "the cluster has no nodes"
+    served = {node.info.shard for node in needed if state_of(node) == "up"}
+    for shard in sorted({node.info.shard for node in needed} - served):
+        yield Health.DOWN, f"shard {shard} has no node that is up"
+    for group in _groups(needed):
+        yield from _group_problems(group)
+    for node in needed:
+        name = node.info.name
+        if state_of(node) != "up":
+            yield Health.DEGRADED, f"node {name} is {state_of(node)}"
+        elif node.counters.get("strong_disk_failed"):
+            yield Health.DEGRADED, f"the payload disk of {name} failed"
+        elif not node.counters.get("ready", 1):  # older releases do not report it
+            yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
+
+
+def _group_problems(group: dict[str, Any]) -> Iterator[tuple[Health, str]]:
+    if group["leader"] is None:
+        yield Health.DOWN, f"group {group['group']} has no leader"
+    for replica in group["replicas"]:
+        if replica["halted"] or not replica["is_voter"]:
+            what = "has halted" if replica["halted"] else "does not vote"
+            yield Health.DEGRADED, f"node {replica['node']} {what} in group {group['group']}"
 
 
 def state_of(node: NodeStatus) -> str:
@@ -270,7 +294,8 @@ def tables(report: dict[str, Any]) -> list[Table]:
         [_namespace_row(use) for use in report["namespaces"]],
         _LEFT,
     )
-    return [table for table in (nodes, zones, shards, groups, namespaces) if table.rows]
+    problems = Table("Problems", ("trouble",), [(text,) for text in report["problems"]], _LEFT)
+    return [table for table in (problems, nodes, zones, shards, groups, namespaces) if table.rows]
 
 
 def _sum_cells(sums: dict[str, Any]) -> tuple[str, ...]:
@@ -385,7 +410,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     show_default=True,
     help="With --watch: seconds between refreshes.",
 )
-@click.option("--check", is_flag=True, help="Exit with 1 unless every node is up.")
+@click.option("--check", is_flag=True, help="Exit with 1 unless the health is ok.")
 @click.option(
     "--gib-price",
     type=click.FloatRange(0),

@@ -26,6 +26,7 @@ from kvorum.v1 import (
     common_pb2,
     named_pb2_grpc,
     namespace_pb2_grpc,
+    node_health_pb2_grpc,
     shard_pb2_grpc,
 )
 from kvorum.v1.frames import get_frames, put_frames
@@ -71,6 +72,7 @@ class NodeStubs:
         self.bulk = bulk_pb2_grpc.BulkServiceStub(control)
         self.cache = cache_pb2_grpc.CacheServiceStub(control)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(control)
+        self.health = node_health_pb2_grpc.NodeHealthServiceStub(control)
         self.namespaces = namespace_pb2_grpc.NamespaceServiceStub(control)
         self.shards = shard_pb2_grpc.ShardServiceStub(control)
         self.filters = bulk_pb2_grpc.BulkServiceStub(payload[0])

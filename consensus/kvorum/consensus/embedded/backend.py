@@ -15,7 +15,7 @@ from kvorum.consensus.embedded.storage.local_disk import LocalDisk
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService, StreamLinks
 from kvorum.consensus.interface import Applied, StateMachine, Status, Subscriber
 from kvorum.consensus.validation import check_deadline, is_loopback
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 
 _T = TypeVar("_T")
 
@@ -64,6 +64,17 @@ class EmbeddedConsensus:
             self.replica.propose_readmission(node, incarnation, deadline_s, done)
 
         await _await_callback(start_call)
+
+    async def readmit_if_safe(self, node: str, incarnation: int, deadline_s: float) -> None:
+        """Readmit a voter at its own request, if `Replica.readmission_blocker` allows it.
+
+        Raises:
+            UnavailableError: it is not safe now, or this replica is not the leader.
+            KvorumError: see `Consensus.propose`.
+        """
+        if blocker := self.replica.readmission_blocker(node, incarnation):
+            raise UnavailableError(blocker, field="group")
+        await self.readmit(node, incarnation, deadline_s)
 
     def leader(self) -> str | None:
         """See `Consensus.leader`."""

@@ -31,7 +31,7 @@ from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.storage import identity as identities
 from kvorum.consensus.embedded.storage import wal
 from kvorum.consensus.embedded.storage.wal import WalJournal
-from kvorum.consensus.embedded.storage.wal_format import Admission, VoterState
+from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission, VoterState
 from kvorum.consensus.embedded.transport.handshake import Handshakes
 from kvorum.consensus.embedded.transport.messages import Message, RaftMessage, decode, encode
 from kvorum.consensus.interface import (
@@ -47,6 +47,9 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError, ReplicaStopped
 
 WAITING_MAX: Final = 4_096
 """Frames queued per peer. Beyond it, the connection is closed."""
+
+READMISSION_SILENCE_S: Final = 3.0
+"""How long a voter's previous disk must be silent before a new one is readmitted automatically."""
 
 log = logging.getLogger(__name__)
 
@@ -412,6 +415,33 @@ class Replica:
                 entry, self._absolute(deadline_s), done
             ),
         )
+
+    @property
+    def awaits_readmission(self) -> bool:
+        """Whether this replica replaces a lost disk and has not applied its readmission."""
+        return self.wal.voter_state is VoterState.JOINING and not self.stopped
+
+    def readmission_blocker(self, node: str, incarnation: int) -> str:
+        """Return why this leader should not readmit a voter without an operator; "" if it may.
+
+        The previous disk must be out of contact, and the other voters must be a healthy majority.
+        """
+        raft, known = self.raft, self.wal.admissions.get(node)
+        if not raft.is_leader or node not in self.settings.peers:
+            return f"{self.settings.node} does not lead a group that includes {node}"
+        if known is not None and known.incarnation == incarnation:
+            if known.index > FOUNDED:
+                return f"{node} is already readmitted"
+        elif raft.connected(node) or raft.silent_s(node) < READMISSION_SILENCE_S:
+            return f"the previous disk of {node} may still be in use"
+        healthy = 1 + sum(
+            raft.connected(peer) and raft.silent_s(peer) < self.settings.quorum_silence_s
+            for peer in self.settings.peers
+            if peer != node
+        )
+        if healthy < self.settings.quorum:
+            return f"only {healthy} of {len(self.settings.voters)} voters are healthy"
+        return ""
 
     def read_barrier(self, deadline_s: float, done: BarrierDone) -> None:
         """Request a read barrier; `done` receives the read index or an error."""

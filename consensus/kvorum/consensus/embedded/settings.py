@@ -31,6 +31,7 @@ class EmbeddedSettings:
         voters: names of all replicas, fixed for the group's lifetime. An even number tolerates no
             more failures than one voter fewer.
         rejoin: whether this replica starts with an empty disk after losing its previous one.
+            Without it, the replica finds that out from the first peer that knew the previous disk.
         heartbeat_s: interval between the leader's heartbeats.
         election_min_s, election_max_s: range of the randomized election timeout.
         quorum_silence_s: time without responses from a quorum after which a leader steps down.

@@ -313,6 +313,11 @@ class ReplicaGroup(Generic[M]):
             )
         await self._consensus.readmit(node, incarnation, deadline_s)
 
+    @property
+    def embedded(self) -> EmbeddedConsensus | None:
+        """The embedded backend, whose replicas have disks; None with etcd."""
+        return self._consensus if isinstance(self._consensus, EmbeddedConsensus) else None
+
     async def close(self) -> None:
         """Stop this replica."""
         await self._consensus.close()

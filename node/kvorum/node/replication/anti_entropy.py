@@ -63,6 +63,7 @@ class AntiEntropy:
             stream.peer.name: (DeleteAuditor(comparer, driver), DeleteAuditor(comparer, driver))
             for stream, comparer in self._peers
         }
+        self._repaired = dict.fromkeys(replicator.streams, 0)
         own = lifecycle.identity.member
         self._handoff = (
             None
@@ -73,6 +74,10 @@ class AntiEntropy:
     def counters(self) -> dict[str, int]:
         """Return the handoff counters."""
         return {"unreturned_blocks": 0 if self._handoff is None else self._handoff.kept_blocks}
+
+    def unrepaired(self, stream: ReplicationStream) -> int:
+        """Return the entries that a peer missed since its last complete repair round began."""
+        return 0 if self._throttle is None else _lost(stream) - self._repaired[stream.peer.name]
 
     async def run(self) -> None:
         """Run until cancelled, or return immediately if repair is disabled."""
@@ -98,22 +103,20 @@ class AntiEntropy:
             # A new absence starts a round early.
             await wait_for_event(self._absence_found, self._interval_s)
             self._absence_found.clear()
-            if self._lifecycle.draining:
-                continue
             for stream, comparer in self._peers:
                 try:
                     await self._repair(stream, comparer, throttle)
                     await self._audit(stream, throttle)
                 except KvorumError as error:
                     _LOG.info("anti-entropy round failed: peer=%s: %s", stream.peer.name, error)
-            if not self._absences.names:
+            if not self._absences.names and not self._lifecycle.draining:
                 await self._hand_off()
 
     async def _hand_off(self) -> None:
         """Hand off the blocks that this node holds on behalf of other members."""
         if self._handoff is None:
             return
-        records = [record for record in self._driver.records() if _is_spread(record)]
+        records = [record for record in self._driver.records() if is_spread(record)]
         self._handoff.retain([record.id for record in records])
         try:
             for record in records:
@@ -125,8 +128,9 @@ class AntiEntropy:
         self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
     ) -> None:
         """Send one peer the blocks that it lacks."""
+        lost = _lost(stream)
         for record in self._driver.records():
-            if not _is_spread(record):
+            if not is_spread(record):
                 continue
             if not stream.connected or throttle.is_congested(stream):
                 return
@@ -142,10 +146,11 @@ class AntiEntropy:
             if count:
                 name = stream.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
+        self._repaired[stream.peer.name] = lost
 
     async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""
-        records = [record for record in self._driver.records() if _is_spread(record)]
+        records = [record for record in self._driver.records() if is_spread(record)]
         shared, hot = self._auditors[stream.peer.name]
         for auditor in (hot, shared):
             auditor.retain([record.id for record in records])
@@ -185,7 +190,11 @@ class AntiEntropy:
         return slots
 
 
-def _is_spread(record: NamespaceRecord) -> bool:
+def _lost(stream: ReplicationStream) -> int:
+    return stream.queue.overflowed + stream.queue.refused
+
+
+def is_spread(record: NamespaceRecord) -> bool:
     """Whether a namespace is live and its replicas are placed by slot alone."""
     policy = record.policy
     return not record.deleted and policy.tier == _EVENTUAL and not policy.at_writer

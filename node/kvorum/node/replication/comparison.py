@@ -21,6 +21,7 @@ import grpc.aio
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BUCKETS,
@@ -104,6 +105,7 @@ class ReplicaComparer:
         self._peer = peer
         self._metadata = channels.metadata
         self._driver = driver
+        self._lifecycle = lifecycle
         self._request_context = request_context(lifecycle.identity.map_digest)
         self._stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
             replication_pb2_grpc.ReplicationServiceStub(channels.open(peer))
@@ -151,6 +153,23 @@ class ReplicaComparer:
         ours = (await self._driver.tell(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple(slot for slot in slots if slot % BUCKETS in buckets)
+
+    async def buckets_behind(self, namespace: NamespaceId) -> set[int]:
+        """Return the buckets in which the peer may hold blocks that this node lacks."""
+        theirs = (await self._fetch_digest(namespace)).sums
+        ours = (await self._driver.tell(GetDigest(namespace))).sums
+        return {at for at in range(BUCKETS) if theirs[at] not in (0, ours[at])}
+
+    async def announce_drain(self) -> bool:
+        """Send a heartbeat that says that this node drains; return whether the peer does too."""
+        request = replication_pb2.HelloRequest(
+            context=self._request_context, caller=self._lifecycle.answerer(), draining=True
+        )
+        with rpc_errors(self._peer.name):
+            response = await self._stub.Hello(
+                request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
+            )
+        return response.draining
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
         """Return the peer's findings on `claims`; none if it does not implement audits."""

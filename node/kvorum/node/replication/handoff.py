@@ -155,7 +155,8 @@ class Handoff:
         left = deque([[slot for slot in slots if contents.sums[slot % BUCKETS]]])
         kept = list[Replicate]()
         dropped = 0
-        while left and all(stream.connected for stream in self._streams):
+        # A draining peer is about to lose its blocks, and has sent some here for that reason.
+        while left and all(one.connected and not one.is_draining for one in self._streams):
             batch = left.popleft()
             if not batch:
                 continue

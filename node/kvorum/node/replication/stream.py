@@ -309,12 +309,18 @@ class ReplicationStream:
         self._lifecycle = lifecycle
         self._membership = membership
         self._wake = asyncio.Event()
+        self._reconnect = asyncio.Event()
         self._in_flight: deque[tuple[int, bool]] = deque()
 
     @property
     def is_up(self) -> bool:
         """Whether the peer responds to heartbeats."""
         return self._membership.state(self.peer.name) in (MemberState.UP, MemberState.DRAINING)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the peer is about to stop."""
+        return self._membership.state(self.peer.name) is MemberState.DRAINING
 
     @property
     def peer_incarnation(self) -> int:
@@ -335,7 +341,12 @@ class ReplicationStream:
                 if await self._run_connection():
                     backoff.reset()
                 delay_s = backoff.next_s()
-            await asyncio.sleep(delay_s)
+            self._reconnect.clear()
+            await wait_for_event(self._reconnect, delay_s)
+
+    def reconnect_now(self) -> None:
+        """End the backoff, because the peer is known to be back."""
+        self._reconnect.set()
 
     async def _run_connection(self) -> bool:
         """Replicate until the connection breaks; return whether the peer ever responded."""

@@ -128,6 +128,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         caller = self._node.authorizer.caller(request.context, context)
         lifecycle, status = self._node.lifecycle, await self._node.driver.status()
         peers, sent_bytes = self._replicator.reports(), self._replicator.sent_bytes()
+        counters = dict(self._counters())
         shown = [use for use in status.namespaces if caller.tenant in (None, use.id.tenant)]
         return cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
@@ -146,8 +147,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             misses={miss.name: count for miss, count in status.misses.items()},
             counters=dict(status.counters)
             | {name: getattr(status, name) for name in _GAUGES}
-            | self._edge_counters(peers)
-            | dict(self._counters()),
+            | self._edge_counters(peers, counters.get("refill_unsent_blocks", 0))
+            | counters,
             peers=[_peer_status(peer) for peer in peers],
             namespaces=[_namespace_status(use, caller.tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
@@ -192,7 +193,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             incarnation=incarnation,
         )
 
-    def _edge_counters(self, peers: Iterable[PeerReport]) -> dict[str, int]:
+    def _edge_counters(self, peers: Iterable[PeerReport], unsent: int) -> dict[str, int]:
         admission = self._node.admission
         queued = sum(peer.lag_entries for peer in peers)
         lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)
@@ -202,8 +203,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             "refused_puts": admission.puts.refused,
             "replication_queued_entries": queued,
             "replication_lost_entries": lost,
-            # Copies known to be missing: still queued, dropped from a queue or rejected by a peer.
-            "under_replicated_copies": queued + lost,
+            # Copies known to be missing: still queued, dropped from a queue, rejected by a peer, or
+            # waiting to be sent to a peer that restarted.
+            "under_replicated_copies": queued + lost + unsent,
         }
 
 

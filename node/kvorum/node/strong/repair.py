@@ -156,10 +156,25 @@ class PayloadRepair:
         self._revision = self._machine.revision
         self._queue = RepairQueue()
         self._scan_requested = asyncio.Event()
+        self._rounds = 0
 
     def request_scan(self) -> None:
         """Start a scan now, because a local payload was lost."""
         self._scan_requested.set()
+
+    async def catch_up(self) -> None:
+        """Return once every payload that is missing now was fetched, or could not be."""
+        while True:
+            fetched = self.fetched
+            missing = await self._scan()
+            if not missing:
+                return
+            await asyncio.sleep(DELAY_S)  # some may have been scheduled for later
+            rounds = self._rounds + 2  # the current round may have begun before the scan
+            while self._rounds < rounds:  # noqa: ASYNC110  # rounds are polled anyway
+                await asyncio.sleep(_POLL_S)
+            if missing < QUEUED_MAX or self.fetched == fetched:
+                return
 
     async def run(self) -> NoReturn:
         """Repair until cancelled."""
@@ -168,6 +183,7 @@ class PayloadRepair:
             while True:
                 self._poll_changes()
                 await self._repair_due()
+                self._rounds += 1
                 await asyncio.sleep(_POLL_S)
 
     # Finding missing payloads
@@ -175,15 +191,23 @@ class PayloadRepair:
     async def _scan_loop(self) -> NoReturn:
         while True:
             self._scan_requested.clear()
-            for part in range(PARTS):
-                for key, manifest in list(self._machine.manifests.items(part)):
-                    if self._needs_repair(manifest):
-                        self._queue.add((BLOCK, key))
-                await asyncio.sleep(STEP_S if len(self._machine.manifests) > PARTS else 0)
-            for key, record in named_records(self._machine):
-                if self._named_needs_repair(record):
-                    self._queue.add((NAMED, key))
+            await self._scan()
             await wait_for_event(self._scan_requested, ROUND_S)
+
+    async def _scan(self) -> int:
+        """Queue every entry that needs repair, and return their number."""
+        count = 0
+        for part in range(PARTS):
+            for key, manifest in list(self._machine.manifests.items(part)):
+                if self._needs_repair(manifest):
+                    self._queue.add((BLOCK, key))
+                    count += 1
+            await asyncio.sleep(STEP_S if len(self._machine.manifests) > PARTS else 0)
+        for key, record in named_records(self._machine):
+            if self._named_needs_repair(record):
+                self._queue.add((NAMED, key))
+                count += 1
+        return count
 
     def _poll_changes(self) -> None:
         """Queue repairs for the changes applied since the last call."""

@@ -86,6 +86,10 @@ class StrongTier:
             for task in self._background_puts:
                 task.cancel()
 
+    async def catch_up(self) -> None:
+        """Fetch the payloads that this node lacks; see `PayloadRepair.catch_up`."""
+        await self._repair.catch_up()
+
     def _on_lost(self, _payload_id: PayloadId) -> None:
         self._repair.request_scan()
 

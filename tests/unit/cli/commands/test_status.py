@@ -75,11 +75,23 @@ def topology(nodes: list[NodeStatus]) -> Topology:
         ([node("a", 0), dead("a", 1)], Health.DOWN),
         ([draining("a", 0)], Health.DOWN),
         ([node("a", 0), node("b", 0, groups=(replica(halted="disk"),))], Health.DEGRADED),
+        ([node("a", 0), node("b", 0, groups=(replica(is_voter=False),))], Health.DEGRADED),
+        ([node("a", 0), node("b", 0, counters={"ready": 0})], Health.DEGRADED),
+        ([node("a", 0, counters={"strong_disk_failed": 1})], Health.DEGRADED),
+        ([node("a", 0, groups=(replica(leader=""),))], Health.DOWN),
         ([], Health.DOWN),
     ],
 )
 def test_health_is_that_of_the_worst_shard(nodes: list[NodeStatus], expected: Health) -> None:
     assert health(nodes) is expected
+
+
+def test_a_stopped_shard_matters_only_if_it_has_slots_or_the_control_group() -> None:
+    nodes = [node("a", 0), node("a", 1), dead("a", 2)]
+    assert report(topology(nodes), nodes)["health"] == "ok"
+    nodes = [dead("a", 0), node("a", 1)]
+    emptied = replace(topology(nodes), slots_by_shard={1: 16_384})
+    assert report(emptied, nodes)["problems"][0] == "shard 0 has no node that is up"
 
 
 def test_nodes_that_refuse_a_token_are_not_called_dead() -> None:

@@ -55,6 +55,7 @@ class Home:
     """
 
     connected = True
+    is_draining = False
 
     def __init__(self, peer: Member, refuses: set[bytes]) -> None:
         self.peer = peer

@@ -2,7 +2,8 @@
 
 A replica records each peer's incarnation durably before welcoming it, and rejects any other
 incarnation under that name until the group readmits it. A bootstrapping replica does not
-participate until all peers have welcomed it, so a later loss of its disk is always detected.
+participate until all peers have welcomed it, so a later loss of its disk is always detected. If
+one rejects its incarnation instead, it waits to be readmitted.
 
 A readmitted replica sends the index of its readmission entry, and the higher index wins. A peer
 that missed that entry can therefore accept it immediately, which matters because it may be the
@@ -225,9 +226,18 @@ class Handshakes:
             or self._wal.voter_state is VoterState.JOINING
         ):
             return
+        if self._wal.voter_state is VoterState.BOOTSTRAPPING:
+            # This disk has never voted, and the peer knows an earlier one: that one was lost.
+            log.warning(
+                "not voting until readmitted: group=%s node=%s incarnation=%d",
+                own.group,
+                own.node,
+                own.incarnation,
+            )
+            self.set_voter_state(VoterState.JOINING)
+            return
         self._lost_disk.add(peer)
-        is_bootstrapping = self._wal.voter_state is VoterState.BOOTSTRAPPING
-        if is_bootstrapping or len(self._lost_disk) > len(self._identity.voters) // 2:
+        if len(self._lost_disk) > len(self._identity.voters) // 2:
             self._host.halt(f"peers rejected this incarnation: {message.text}")
 
     def readmit(self, node: str, admission: Admission) -> None:

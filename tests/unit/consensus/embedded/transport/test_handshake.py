@@ -156,7 +156,7 @@ def lose_disk(world: World, name: str) -> None:
     world.disks[name] = MemoryDisk(world.clock)
 
 
-def test_a_voter_that_lost_its_disk_is_refused_and_stops() -> None:
+def test_a_voter_that_lost_its_disk_is_refused_and_waits_for_readmission() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -165,9 +165,42 @@ def test_a_voter_that_lost_its_disk_is_refused_and_stops() -> None:
     lose_disk(world, lost)
     world.boot(lost)
     world.run(2.0)
-    assert "lost its disk" in world.replicas[lost].halted
+    assert world.replicas[lost].awaits_readmission
+    assert not world.replicas[lost].status().is_voter
     assert world.machines[lost].values == {}
     world.write(leader, "b=2")
+
+
+def test_automatic_readmission_needs_a_silent_old_disk_and_a_healthy_majority() -> None:
+    world = World()
+    world.boot()
+    name = world.leader()
+    leader = world.replicas[name]
+    lost, other = [one for one in world.names if one != name]
+    assert "still be in use" in leader.readmission_blocker(lost, 777)
+    lose_disk(world, lost)
+    world.boot(lost)
+    fresh = world.replicas[lost].identity.incarnation
+    world.run(1.0)
+    assert "still be in use" in leader.readmission_blocker(lost, fresh)
+    world.run(3.0)
+    assert leader.readmission_blocker(lost, fresh) == ""
+    assert "does not lead" in world.replicas[other].readmission_blocker(lost, fresh)
+    world.crash(other)
+    world.run(0.1)
+    assert leader.readmission_blocker(lost, fresh) == "only 1 of 3 voters are healthy"
+
+
+def test_two_empty_disks_never_outvote_the_one_that_has_the_data() -> None:
+    world = World()
+    world.boot()
+    world.write(world.leader(), "a=1")
+    for name in ("n0", "n1"):
+        lose_disk(world, name)
+    world.boot("n0", "n1")
+    world.run(10.0)
+    assert not any(replica.raft.is_leader for replica in world.replicas.values())
+    assert [world.replicas[name].awaits_readmission for name in VOTERS] == [True, True, False]
 
 
 def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:

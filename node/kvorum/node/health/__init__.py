@@ -1,0 +1,1 @@
+"""Liveness, readiness and "safe to stop", and the recovery that makes a restarted node ready."""

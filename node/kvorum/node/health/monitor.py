@@ -1,0 +1,210 @@
+"""Collects the facts for a node's health checks, and runs the steps that make it ready."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
+
+from kvorum.consensus import Status
+from kvorum.core.errors import KvorumError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.config import NodeConfig
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.groups import Groups
+from kvorum.node.groups.group import Group
+from kvorum.node.groups.replica import CoalescedCall
+from kvorum.node.health.checks import Checks, Facts, GroupFacts, PeerFacts, decide
+from kvorum.node.health.peers import ShardPeers
+from kvorum.node.health.probes import GrpcProbes
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.node.replication.refill import Backfill, Refill
+from kvorum.node.replication.replicator import Replicator
+from kvorum.node.strong.tier import StrongHost
+
+_LOG: Final = logging.getLogger(__name__)
+
+_PUBLISH_S: Final = 0.25
+_POLL_S: Final = 1.0
+_PING_S: Final = 5.0
+_BARRIER_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class HealthContext:
+    """The components whose state decides a node's health."""
+
+    config: NodeConfig
+    lifecycle: Lifecycle
+    membership: Membership
+    served_slots: ServedSlots
+    channels: PeerChannels
+    driver: AsyncDriver
+    groups: Groups
+    strong: StrongHost
+    replicator: Replicator
+    anti_entropy: AntiEntropy
+
+
+class HealthMonitor:
+    """A node's health checks.
+
+    Attributes:
+        backfill: sends blocks to restarted peers, and before this node stops.
+    """
+
+    def __init__(self, node: HealthContext, probes: GrpcProbes) -> None:
+        config, served, channels = node.config, node.served_slots, node.channels
+        self.backfill = Backfill(
+            config, served, node.replicator, node.driver, channels, node.lifecycle
+        )
+        self._refill = Refill(
+            config, served, node.driver, channels, node.lifecycle, node.membership
+        )
+        self._node = node
+        self._probes = probes
+        members = [stream.peer for stream in node.replicator.streams.values()]
+        self._peers = ShardPeers(members, channels, node.lifecycle)
+        self._polls = CoalescedCall(self._peers.poll)
+        self._started = False
+        self._caught_up: set[str] = set()
+        self._has_payloads = False
+        self._leaderless_since_ms: dict[str, int] = {}
+        self._pinged_ms: int | None = None
+        self._was_ready = False
+
+    def checks(self) -> Checks:
+        """Return the checks, with the peers' readiness as of the last second."""
+        return decide(self._facts())
+
+    async def fresh_checks(self) -> Checks:
+        """Return the checks after polling the peers."""
+        await self._polls.join()
+        return self.checks()
+
+    def counters(self) -> dict[str, int]:
+        """Return 1 or 0 for each check, and the copies that restarted peers still need."""
+        checks = self.checks()
+        return {
+            "live": int(not checks.not_live),
+            "ready": int(not checks.not_ready),
+            "safe_to_stop": int(not checks.not_safe_to_stop),
+            "refill_unsent_blocks": self.backfill.unsent_blocks,
+        }
+
+    async def run(self) -> None:
+        """Run until cancelled. The groups and the strong tier must be open."""
+        self._started = True
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.backfill.run(), name="backfill")
+            group.create_task(self._refill_arena(), name="refill")
+            group.create_task(self._catch_up(), name="catching up")
+            group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
+            group.create_task(_repeat(self._peers.poll, _POLL_S), name="peer readiness")
+            group.create_task(_repeat(self._ping, _PING_S), name="data process liveness")
+            if self._node.config.auto_readmit:
+                group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
+
+    async def _refill_arena(self) -> None:
+        # Blocks of a namespace that was recreated meanwhile would be acknowledged and discarded.
+        control = self._node.groups.control
+        if control is not None:
+            await _pass_barrier(control)
+        revision = 0 if control is None else control.machine.revision
+        await self._node.groups.view.wait_applied(max(revision, 1))
+        await self._refill.run()
+
+    async def _catch_up(self) -> None:
+        """Apply what the groups committed while this node was down, then fetch the payloads."""
+        for group in self._node.groups.all():
+            await _pass_barrier(group)
+            self._caught_up.add(group.name)
+        await self._node.strong.tier.catch_up()
+        self._has_payloads = True
+
+    async def _rejoin(self) -> None:
+        for group in self._node.groups.all():
+            if group.embedded is not None and group.embedded.replica.awaits_readmission:
+                incarnation = group.embedded.replica.identity.incarnation
+                await self._peers.request_readmission(group.name, incarnation)
+
+    async def _ping(self) -> None:
+        if self._pinged_ms is None:
+            self._pinged_ms = self._node.driver.clock.now_ms()
+        with contextlib.suppress(KvorumError):  # the silence continues
+            await self._node.driver.status()
+            self._pinged_ms = None
+
+    async def publish(self) -> None:
+        """Update the gRPC health service, and log a change of readiness."""
+        checks = self.checks()
+        if self._was_ready == bool(checks.not_ready):
+            self._was_ready = not checks.not_ready
+            if self._was_ready:
+                _LOG.info("node ready")
+            elif not self._node.lifecycle.draining:
+                _LOG.warning("node not ready: %s", "; ".join(checks.not_ready))
+        await self._probes.publish(checks, draining=self._node.lifecycle.draining)
+
+    def _facts(self) -> Facts:
+        node = self._node
+        if not self._started:
+            return Facts(started=False)
+        now_ms, groups = node.driver.clock.now_ms(), node.groups
+        statuses = [group.status() for group in groups.all()]
+        synced = groups.view.revision > 0 and groups.shard.machine.ownership.epoch > 0
+        caught_up = len(self._caught_up) == len(statuses)
+        return Facts(
+            draining=node.lifecycle.draining,
+            synced=synced,
+            is_needed=groups.control is not None
+            or node.lifecycle.identity.member.shard in node.served_slots.slots.counts(),
+            disk_failure=str(node.strong.store.failure or ""),
+            data_silent_s=0.0 if self._pinged_ms is None else (now_ms - self._pinged_ms) / 1000,
+            refills=self._refill.pending if synced else {},
+            fetching_payloads=caught_up and not self._has_payloads,
+            groups=tuple(self._group_facts(status, now_ms) for status in statuses),
+            peers=tuple(
+                PeerFacts(
+                    name,
+                    self._peers.not_ready[name],
+                    stream.queue.lag(now_ms).ms / 1000,
+                    node.anti_entropy.unrepaired(stream),
+                )
+                for name, stream in node.replicator.streams.items()
+            ),
+        )
+
+    def _group_facts(self, status: Status, now_ms: int) -> GroupFacts:
+        if status.leader is None:
+            since_ms = self._leaderless_since_ms.setdefault(status.group, now_ms - 1)
+        else:
+            self._leaderless_since_ms.pop(status.group, None)
+            since_ms = now_ms
+        return GroupFacts(
+            status.group,
+            status.is_voter,
+            status.halted,
+            next((peer.refused for peer in status.peers.values() if peer.refused), ""),
+            (now_ms - since_ms) / 1000,
+            status.group in self._caught_up,
+        )
+
+
+async def _pass_barrier(group: Group[Any]) -> None:
+    while True:
+        with contextlib.suppress(KvorumError):
+            return await group.barrier(_BARRIER_S)
+        await asyncio.sleep(_PUBLISH_S)
+
+
+async def _repeat(step: Callable[[], Awaitable[object]], interval_s: float) -> NoReturn:
+    while True:
+        await step()
+        await asyncio.sleep(interval_s)

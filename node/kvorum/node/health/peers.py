@@ -1,0 +1,80 @@
+"""Calls from the health monitor to the other members of the shard."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from kvorum.core.errors import KvorumError, ProtocolVersionError
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.placement import Member
+from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
+
+_LOG: Final = logging.getLogger(__name__)
+
+POLL_TIMEOUT_S: Final = 0.8
+"""Timeout for a peer's readiness; below the default timeout of a Kubernetes probe."""
+_REJOIN_TIMEOUT_S: Final = 3.0
+
+
+class ShardPeers:
+    """Polls the peers' readiness, and sends them this node's readmission requests.
+
+    Attributes:
+        not_ready: why each peer was not ready at the last poll; "" if it was.
+    """
+
+    def __init__(
+        self, members: Sequence[Member], channels: PeerChannels, lifecycle: Lifecycle
+    ) -> None:
+        self.not_ready = {member.name: "it has not responded yet" for member in members}
+        self._channels = channels
+        self._lifecycle = lifecycle
+        self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {
+            member.name: node_health_pb2_grpc.NodeHealthServiceStub(channels.open(member))
+            for member in members
+        }
+
+    async def poll(self) -> int:
+        """Update `not_ready` and return the number of ready peers."""
+        reasons = await asyncio.gather(*map(self._poll, self._stubs))
+        self.not_ready = dict(zip(self._stubs, reasons, strict=True))
+        return reasons.count("")
+
+    async def _poll(self, name: str) -> str:
+        request = node_health_pb2.GetHealthRequest(
+            context=request_context(self._lifecycle.identity.map_digest)
+        )
+        try:
+            with rpc_errors(name):
+                response = await self._stubs[name].GetHealth(
+                    request, timeout=POLL_TIMEOUT_S, metadata=self._channels.metadata
+                )
+        except ProtocolVersionError:
+            return ""  # an older release, which is ready whenever it responds
+        except KvorumError as error:
+            return f"it does not respond ({error.code.name})"
+        return "; ".join(response.not_ready)
+
+    async def request_readmission(self, group: str, disk_incarnation: int) -> None:
+        """Send the request to each peer, because a rejected replica does not know the leader."""
+        request = node_health_pb2.RejoinRequest(
+            context=request_context(self._lifecycle.identity.map_digest),
+            caller=self._lifecycle.answerer(),
+            group=group,
+            disk_incarnation=disk_incarnation,
+        )
+        for name, stub in self._stubs.items():
+            try:
+                with rpc_errors(name):
+                    await stub.Rejoin(
+                        request, timeout=_REJOIN_TIMEOUT_S, metadata=self._channels.metadata
+                    )
+            except KvorumError as error:
+                _LOG.debug("not readmitted: group=%s peer=%s: %s", group, name, error)
+            else:
+                _LOG.info("readmitted: group=%s by=%s", group, name)
+                return

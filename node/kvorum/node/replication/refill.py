@@ -1,0 +1,333 @@
+"""Keeps the eventual tier's blocks across a restart, in both directions.
+
+`Backfill` sends blocks: to a peer that has restarted, and from this node before it stops. Unlike
+periodic repair it runs at once, includes old blocks, ignores how full the peer is, and waits for
+acknowledgements. `Refill` runs on a node that has just started and tracks its peers' backfills.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.config import NodeConfig
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord
+from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.replication.anti_entropy import is_spread
+from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
+from kvorum.node.replication.replicator import Replicator
+from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.runtime import wait_for_event
+from kvorum.placement import Member
+from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
+
+_LOG: Final = logging.getLogger(__name__)
+
+PEER_WAIT_S: Final = 10.0
+"""Silence after which a starting node no longer waits for a peer's copies to become ready."""
+
+STALL_S: Final = 60.0
+"""Time without progress after which a starting node no longer waits for a peer's copies."""
+
+PASSES_MAX: Final = 3
+"""Comparisons per refill. Another one follows if blocks were rejected or dropped from the queue."""
+
+_RESPONSE_WAIT_S: Final = 0.5
+_RETRY_S: Final = 0.1
+_POLL_S: Final = 0.02
+
+
+@dataclass(slots=True)
+class Transfer:
+    """Progress of a backfill to one peer, in blocks.
+
+    Attributes:
+        incarnation: the run of the peer that it is for.
+        unsent: found missing and not queued yet.
+    """
+
+    incarnation: int = 0
+    sent: int = 0
+    unsent: int = 0
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Backfill:
+    """Sends the other members of the shard the blocks that they need around a restart."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        served_slots: ServedSlots,
+        replicator: Replicator,
+        driver: AsyncDriver,
+        channels: PeerChannels,
+        lifecycle: Lifecycle,
+    ) -> None:
+        self._throttle = BackfillThrottle(config, config.repair_max) if config.repair_max else None
+        self._served_slots = served_slots
+        self._driver = driver
+        self._lifecycle = lifecycle
+        self._streams = replicator.streams
+        self._comparers = {
+            name: ReplicaComparer(stream.peer, channels, driver, lifecycle)
+            for name, stream in self._streams.items()
+        }
+        self._refills: dict[str, Transfer] = {}
+        self._requested = {name: asyncio.Event() for name in self._streams}
+
+    @property
+    def unsent_blocks(self) -> int:
+        """Blocks that restarted peers are known to lack and that are not queued yet."""
+        return sum(transfer.unsent for transfer in self._refills.values())
+
+    async def refill(self, peer: str, incarnation: int) -> Transfer:
+        """Start refilling an incarnation of a peer, once; wait briefly and return the progress."""
+        transfer = self._refills.get(peer) or Transfer()
+        if self._throttle is None or peer not in self._streams:
+            transfer.done.set()
+        elif transfer.incarnation != incarnation:
+            transfer = self._refills[peer] = Transfer(incarnation)
+            self._requested[peer].set()
+        await wait_for_event(transfer.done, _RESPONSE_WAIT_S)
+        return transfer
+
+    async def run(self) -> None:
+        """Serve refill requests until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for name in self._streams:
+                group.create_task(self._serve(name), name=f"refill of {name}")
+
+    async def _serve(self, name: str) -> None:
+        stream, requested = self._streams[name], self._requested[name]
+        while True:
+            await requested.wait()
+            requested.clear()
+            transfer = self._refills[name]
+            try:
+                for _ in range(PASSES_MAX):
+                    if not await self._send(stream, self._is_home(stream.peer), transfer):
+                        break
+            except KvorumError as error:
+                _LOG.debug("refill interrupted: peer=%s: %s", name, error)
+                # The peer's next request starts over, so a peer that is gone costs nothing.
+                transfer.incarnation = transfer.unsent = 0
+            else:
+                transfer.done.set()
+                _LOG.info("refill sent: peer=%s blocks=%d", name, transfer.sent)
+
+    def _is_home(self, peer: Member) -> Callable[[NamespaceRecord, int], bool]:
+        served = self._served_slots
+        return lambda record, slot: peer.name in _homes(served, peer, slot, record.policy.replicas)
+
+    async def evacuate(self, timeout_s: float) -> int:
+        """Give every block a copy on a peer that stays; return how many may still lack one.
+
+        The count is a lower bound if the timeout ends the comparison.
+        """
+        if self._throttle is None or not self._streams:
+            return 0
+        transfers = {name: Transfer() for name in self._streams}
+        try:
+            async with asyncio.timeout(timeout_s):
+                staying = await asyncio.gather(*map(self._announce_drain, self._streams))
+                names = [name for name, stays in zip(self._streams, staying, strict=True) if stays]
+                away = {self._lifecycle.identity.member.name, *self._streams} - set(names)
+                if not names:
+                    return (await self._driver.status()).blocks
+                lost = 0
+                for name in names:
+                    wanted = self._is_first(self._streams[name].peer, away)
+                    lost += await self._send(self._streams[name], wanted, transfers[name])
+                return lost
+        except (KvorumError, TimeoutError) as error:
+            _LOG.warning("blocks may have no copy on a peer: %s", str(error) or "drain timed out")
+        return max(sum(transfer.unsent for transfer in transfers.values()), 1)
+
+    def _is_first(
+        self, peer: Member, away: Collection[str]
+    ) -> Callable[[NamespaceRecord, int], bool]:
+        return lambda _, slot: peer.name in _homes(self._served_slots, peer, slot, 1, away)
+
+    async def _announce_drain(self, name: str) -> bool:
+        """Return whether a peer stays. It learns of the drain first, and so keeps the copies."""
+        try:
+            return self._streams[name].is_up and not await self._comparers[name].announce_drain()
+        except KvorumError:
+            return False
+
+    async def _send(
+        self,
+        stream: ReplicationStream,
+        wanted: Callable[[NamespaceRecord, int], bool],
+        transfer: Transfer,
+    ) -> int:
+        """Send a peer what it lacks in the wanted slots; return the entries that it did not store.
+
+        Raises:
+            KvorumError: the comparison failed or the stream is broken.
+        """
+        assert self._throttle is not None  # noqa: S101  # checked by the callers
+        queue, name, shard = stream.queue, stream.peer.name, stream.peer.shard
+        await _wait_connected(stream)
+        lost = queue.overflowed + queue.refused
+        for record in list(filter(is_spread, self._driver.records())):
+            slots = _slots(len(self._streams) + 1, record, wanted)
+            # Migration fills incoming slots.
+            slots = [slot for slot in slots if self._served_slots.map.shard_of(slot) == shard]
+            async for found in self._comparers[name].missing(record.id, slots, releasing=True):
+                transfer.unsent = len(found)
+                for block in found:
+                    _require_connected(stream)
+                    await self._throttle.offer(stream, block)
+                    transfer.sent, transfer.unsent = transfer.sent + 1, transfer.unsent - 1
+        last = queue.last
+        while len(queue) and queue.acknowledged < last:
+            _require_connected(stream)
+            await asyncio.sleep(_POLL_S)
+        return queue.overflowed + queue.refused - lost
+
+
+def _homes(
+    served_slots: ServedSlots, peer: Member, slot: int, count: int, away: Collection[str] = ()
+) -> set[str]:
+    return {member.name for member in served_slots.map.homes(peer.shard, slot, count, away)}
+
+
+def _slots(
+    members: int, record: NamespaceRecord, wanted: Callable[[NamespaceRecord, int], bool]
+) -> list[int]:
+    """Return the wanted slots. Placement repeats every `members` slots."""
+    firsts = [first for first in range(members) if wanted(record, first)]
+    return [slot for first in firsts for slot in range(first, limits.SLOTS, members)]
+
+
+async def _wait_connected(stream: ReplicationStream) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CALL_S):
+            while not stream.connected:
+                stream.reconnect_now()
+                await asyncio.sleep(_RETRY_S)
+    _require_connected(stream)
+
+
+def _require_connected(stream: ReplicationStream) -> None:
+    if not stream.connected:
+        raise UnavailableError(f"no replication stream to {stream.peer.name}", field="pipe")
+
+
+class Refill:
+    """Requests this node's copies from the other members of its shard after a start.
+
+    Attributes:
+        pending: blocks received so far from each peer that readiness waits for. A peer that is down
+            or stalls is removed for good, but its copies are still requested.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        served_slots: ServedSlots,
+        driver: AsyncDriver,
+        channels: PeerChannels,
+        lifecycle: Lifecycle,
+        membership: Membership,
+    ) -> None:
+        own = lifecycle.identity.member
+        self._peers = [
+            one for one in served_slots.map.shard_members(own.shard) if one.name != own.name
+        ]
+        self.pending = {peer.name: 0 for peer in self._peers}
+        self._config = config
+        self._served_slots = served_slots
+        self._driver = driver
+        self._channels = channels
+        self._lifecycle = lifecycle
+        self._membership = membership
+        self._progress_ms: dict[str, int] = {}
+
+    async def run(self) -> None:
+        """Return once every peer has refilled this node. Call it when the namespaces are known."""
+        async with asyncio.TaskGroup() as group:
+            for peer in self._peers:
+                group.create_task(self._refill_from(peer), name=f"refill from {peer.name}")
+
+    async def _refill_from(self, peer: Member) -> None:
+        self._progress_ms[peer.name] = self._driver.clock.now_ms()
+        stub: node_health_pb2_grpc.NodeHealthServiceAsyncStub = (
+            node_health_pb2_grpc.NodeHealthServiceStub(self._channels.open(peer))
+        )
+        while True:
+            request = node_health_pb2.RefillRequest(
+                context=request_context(self._lifecycle.identity.map_digest),
+                caller=self._lifecycle.answerer(),
+            )
+            try:
+                with rpc_errors(peer.name):
+                    response = await stub.Refill(
+                        request, timeout=CALL_S, metadata=self._channels.metadata
+                    )
+            except ProtocolVersionError:
+                await self._wait_for_repair(peer)
+                break
+            except KvorumError as error:
+                _LOG.debug("refill request failed: peer=%s: %s", peer.name, error)
+            else:
+                if response.done:
+                    break
+                self._record(peer.name, response.sent_blocks)
+            is_waiting = self._keep_waiting(peer.name, STALL_S)
+            await asyncio.sleep(_RETRY_S if is_waiting else self._config.heartbeat_s)
+        self.pending.pop(peer.name, None)
+
+    async def _wait_for_repair(self, peer: Member) -> None:
+        """Wait for the periodic repair of a peer whose release has no `Refill`.
+
+        Stores continue meanwhile, so it is enough that each shared bucket has been equal once.
+        """
+        comparer = ReplicaComparer(peer, self._channels, self._driver, self._lifecycle)
+        differing: dict[NamespaceId, set[int]] = {}
+        stall_s = STALL_S if self._config.repair_max else 0.0
+        while self._keep_waiting(peer.name, stall_s):
+            with contextlib.suppress(KvorumError):
+                records = list(filter(is_spread, self._driver.records()))
+                for record in records:
+                    shared = self._shared_buckets(peer, record)
+                    left = differing.setdefault(record.id, shared)
+                    before = len(left)
+                    left &= await comparer.buckets_behind(record.id)
+                    if len(left) < before:
+                        self._progress_ms[peer.name] = self._driver.clock.now_ms()
+                if not any(differing[record.id] for record in records):
+                    return
+            await asyncio.sleep(self._config.heartbeat_s)
+
+    def _shared_buckets(self, peer: Member, record: NamespaceRecord) -> set[int]:
+        both, replicas = {peer.name, self._config.name}, record.policy.replicas
+        return {
+            at for at in range(BUCKETS) if both <= _homes(self._served_slots, peer, at, replicas)
+        }
+
+    def _record(self, name: str, blocks: int) -> None:
+        if blocks and self.pending.get(name, blocks) != blocks:
+            self.pending[name] = blocks
+            self._progress_ms[name] = self._driver.clock.now_ms()
+
+    def _keep_waiting(self, name: str, stall_s: float) -> bool:
+        """Stop waiting for a peer that is down or stalls; return whether readiness still waits."""
+        is_down = self._membership.silent_ms(name) > PEER_WAIT_S * 1000
+        has_stalled = self._driver.clock.now_ms() - self._progress_ms[name] >= stall_s * 1000
+        if (is_down or has_stalled) and self.pending.pop(name, None) is not None:
+            why = "it is down" if is_down else "the refill stalled"
+            _LOG.warning("not waiting for copies: peer=%s: %s", name, why)
+        return name in self.pending
