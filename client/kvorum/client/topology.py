@@ -145,6 +145,8 @@ class NamespaceUse:
         lookup_hits: looked-up blocks that were present.
         lookup_misses: looked-up blocks that were missing.
         cross_zone_bytes: eventual-tier payload replicated to other zones since the node started.
+        generation: one more than the number of its invalidations; 0 if unknown.
+        predates_restart: whether an earlier run of the node knew it.
     """
 
     name: str
@@ -153,6 +155,8 @@ class NamespaceUse:
     lookup_hits: int
     lookup_misses: int
     cross_zone_bytes: int = 0
+    generation: int = 0
+    predates_restart: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,6 +184,8 @@ class NodeStatus:
         groups: its replicas of consensus groups.
         hot_slots: blocks read in about the last two minutes, for its most-read slots.
         http_url: URL of its probes, metrics and status page; empty if it serves no HTTP.
+        loop_delay_s: recent 90th percentile of the time that work waited for its event loops.
+        round_trip_s: recent 90th percentile of its heartbeats' round trips, by member.
     """
 
     info: NodeInfo
@@ -202,6 +208,8 @@ class NodeStatus:
     groups: tuple[GroupReplica, ...] = ()
     hot_slots: Mapping[int, int] = field(default_factory=dict)
     http_url: str = ""
+    loop_delay_s: float = 0.0
+    round_trip_s: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def reachable(self) -> bool:

@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import common_pb2 as _common_pb2
+from kvorum.v1 import shard_pb2 as _shard_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -257,6 +258,9 @@ class GetNodeStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
+    WITH_ACTIVITY_FIELD_NUMBER: _builtins.int
+    with_activity: _builtins.bool
+    """Whether to return `activity`. Ignored for tenants."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -265,10 +269,11 @@ class GetNodeStatusRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
+        with_activity: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "with_activity", b"with_activity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -340,6 +345,26 @@ class GetNodeStatusResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RoundTripSEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ANSWERER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     UPTIME_S_FIELD_NUMBER: _builtins.int
@@ -360,6 +385,9 @@ class GetNodeStatusResponse(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
     HTTP_URL_FIELD_NUMBER: _builtins.int
+    LOOP_DELAY_S_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_S_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -386,6 +414,8 @@ class GetNodeStatusResponse(_message.Message):
     """Looked-up blocks that were absent."""
     http_url: _builtins.str
     """URL of its probes, metrics and status page; empty if HTTP is off."""
+    loop_delay_s: _builtins.float
+    """90th percentile, over 30 seconds, of the time that work waited for its two event loops."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -416,6 +446,14 @@ class GetNodeStatusResponse(_message.Message):
         last two minutes.
         """
 
+    @_builtins.property
+    def round_trip_s(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """90th percentile, over 30 seconds, of its heartbeats' round trips, by member."""
+
+    @_builtins.property
+    def activity(self) -> Global___NodeActivity:
+        """What the status page shows besides the fields above; only if requested."""
+
     def __init__(
         self,
         *,
@@ -439,14 +477,89 @@ class GetNodeStatusResponse(_message.Message):
         groups: _abc.Iterable[Global___GroupStatus] | None = ...,
         hot_slots: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         http_url: _builtins.str = ...,
+        loop_delay_s: _builtins.float = ...,
+        round_trip_s: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        activity: Global___NodeActivity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "resident_bytes", b"resident_bytes", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetNodeStatusResponse: _TypeAlias = GetNodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class NodeActivity(_message.Message):
+    """The recent activity of one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___TrafficSample]:
+        """Its traffic in the last 15 minutes, oldest first."""
+
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[_shard_pb2.MoveBatch]:
+        """Unfinished migration batches; empty unless it has a replica of the control group."""
+
+    def __init__(
+        self,
+        *,
+        samples: _abc.Iterable[Global___TrafficSample] | None = ...,
+        moves: _abc.Iterable[_shard_pb2.MoveBatch] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves", b"moves", "samples", b"samples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeActivity: _TypeAlias = NodeActivity  # noqa: Y015
+
+@_typing.final
+class TrafficSample(_message.Message):
+    """The traffic of one node in five seconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNIX_S_FIELD_NUMBER: _builtins.int
+    LOOKUP_HITS_FIELD_NUMBER: _builtins.int
+    LOOKUP_MISSES_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    P50_S_FIELD_NUMBER: _builtins.int
+    P99_S_FIELD_NUMBER: _builtins.int
+    unix_s: _builtins.int
+    """End of the interval, in Unix time."""
+    lookup_hits: _builtins.int
+    """Looked-up blocks that were present."""
+    lookup_misses: _builtins.int
+    """Looked-up blocks that were absent."""
+    requests: _builtins.int
+    """Data requests that ended."""
+    p50_s: _builtins.float
+    """Their median duration."""
+    p99_s: _builtins.float
+    """The 99th percentile of their duration."""
+    def __init__(
+        self,
+        *,
+        unix_s: _builtins.int = ...,
+        lookup_hits: _builtins.int = ...,
+        lookup_misses: _builtins.int = ...,
+        requests: _builtins.int = ...,
+        p50_s: _builtins.float = ...,
+        p99_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "p50_s", b"p50_s", "p99_s", b"p99_s", "requests", b"requests", "unix_s", b"unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrafficSample: _TypeAlias = TrafficSample  # noqa: Y015
 
 @_typing.final
 class GroupStatus(_message.Message):
@@ -602,6 +715,8 @@ class NamespaceStatus(_message.Message):
     LOOKUP_HITS_FIELD_NUMBER: _builtins.int
     LOOKUP_MISSES_FIELD_NUMBER: _builtins.int
     CROSS_ZONE_BYTES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PREDATES_RESTART_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
     blocks: _builtins.int
@@ -616,6 +731,10 @@ class NamespaceStatus(_message.Message):
     """Eventual-tier payload bytes replicated from this node to other zones since it started, after
     compression and including retransmissions.
     """
+    generation: _builtins.int
+    """One more than the number of its invalidations; 0 if unknown."""
+    predates_restart: _builtins.bool
+    """Whether an earlier run of the node knew it. That run's blocks in memory were lost."""
     def __init__(
         self,
         *,
@@ -625,10 +744,12 @@ class NamespaceStatus(_message.Message):
         lookup_hits: _builtins.int = ...,
         lookup_misses: _builtins.int = ...,
         cross_zone_bytes: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        predates_restart: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "generation", b"generation", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "predates_restart", b"predates_restart", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,6 +62,8 @@ async def _status(
         groups=tuple(_group(group) for group in response.groups),
         hot_slots=dict(response.hot_slots),
         http_url=response.http_url,
+        loop_delay_s=response.loop_delay_s,
+        round_trip_s=dict(response.round_trip_s),
     )
 
 
@@ -115,4 +117,6 @@ def _use(use: cluster_pb2.NamespaceStatus) -> NamespaceUse:
         lookup_hits=use.lookup_hits,
         lookup_misses=use.lookup_misses,
         cross_zone_bytes=use.cross_zone_bytes,
+        generation=use.generation,
+        predates_restart=use.predates_restart,
     )

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from time import perf_counter
 from typing import Final
 
 from kvorum.core.backoff import Backoff
@@ -25,6 +26,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnauthenticatedError,
 )
+from kvorum.core.histogram import Histogram
 from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Frame, Inbox, SocketWatcher
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.fast_path import FastPath
@@ -129,6 +131,9 @@ class RequestScheduler:
 
     def __len__(self) -> int:
         return len(self._tasks)
+
+    def __contains__(self, request_id: int) -> bool:
+        return request_id in self._tasks
 
     @property
     def ready(self) -> bool:
@@ -258,6 +263,7 @@ class Connection:
         self._tasks = RequestScheduler(context.settings.requests_max, wake)
         self._receiver: PayloadReceiver | None = None
         self._put_request: Request | None = None
+        self._timers: dict[int, tuple[Histogram, float]] = {}  # of the requests in `_tasks`
         self._begun_s = self._progress_s = self._time()
         self._close_at_s: float | None = None  # close deadline, set after a fatal error
         self._ack_poller = AckPoller(context.loop, self._reap, self._writable)
@@ -371,6 +377,7 @@ class Connection:
 
     def _handle(self, arrived: Frame) -> None:
         header, body = arrived
+        started_s = perf_counter()
         self._context.counters.frames_in += 1
         if self._outbox.has_unacked or self._outbox.has_pins:
             self._outbox.on_peer_frame()
@@ -387,6 +394,18 @@ class Connection:
             self._refuse(header.request_id, error)
             if header.payload_bytes:
                 self._receiver = DiscardReceiver(header.payload_bytes, self._context.scratch)
+        durations = self._context.durations.get(header.opcode)
+        if durations is None:
+            return
+        if header.request_id in self._tasks:
+            self._timers.setdefault(header.request_id, (durations, started_s))
+        else:
+            durations.observe(perf_counter() - started_s)
+
+    def _stop_timer(self, request_id: int) -> None:
+        if (timer := self._timers.pop(request_id, None)) is not None:
+            durations, started_s = timer
+            durations.observe(perf_counter() - started_s)
 
     def _check_caller(self, header: bulk.Header) -> None:
         session = self._handler.session
@@ -456,6 +475,7 @@ class Connection:
         self._tasks.remove(task)
         if receiver.failure is not None:
             self._refuse(task.request_id, receiver.failure)
+            self._stop_timer(task.request_id)
             return
         results = receiver.results()
         body = (
@@ -466,6 +486,7 @@ class Connection:
         self._outbox.send_now(
             reply(self._context.role, _PUT, task.request_id, body, count=len(results))
         )
+        self._stop_timer(task.request_id)
 
     # Sending
 
@@ -516,6 +537,8 @@ class Connection:
             self._refuse(request_id, made)
         elif made is not None:
             self._outbox.push(made)
+        if request_id not in self._tasks:
+            self._stop_timer(request_id)
 
     def _reap(self) -> bool:
         if self._closed:

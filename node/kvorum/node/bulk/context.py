@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from kvorum.core.busy_poll import PollBudget
+from kvorum.core.histogram import Histogram
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
 from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
@@ -19,12 +20,14 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import EndRead, NamespaceId
+from kvorum.v1.bulk import Opcode
 
 _now: Final = time.monotonic
 Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
 """Reads cold blocks back into the arena, skipping any that are corrupt or do not fit."""
 
 SCRATCH_BYTES = 256 << 10
+_TIMED: Final = (Opcode.LOOKUP, Opcode.GET, Opcode.VIEW, Opcode.PUT, Opcode.COMMIT)
 
 
 class BusyPoller:
@@ -68,6 +71,7 @@ class ServerContext:
         promote: None if there is no cold tier.
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
+        durations: time from a data request's header to its last response frame, by opcode.
         scratch: receives discarded payload.
         background: work that may outlive its connection; awaited at shutdown.
     """
@@ -84,6 +88,9 @@ class ServerContext:
     granted: GrantLimit
     staged: ByteLimit
     counters: Counters = field(default_factory=Counters)
+    durations: dict[int, Histogram] = field(
+        default_factory=lambda: {int(opcode): Histogram() for opcode in _TIMED}
+    )
     scratch: memoryview = field(default_factory=lambda: memoryview(bytearray(SCRATCH_BYTES)))
     background: set[asyncio.Future[Any]] = field(default_factory=set)
     pins: SendfilePins = field(init=False)

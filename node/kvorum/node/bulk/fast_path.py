@@ -7,6 +7,7 @@ and scheduler and defers all it can until the response is sent. Anything unusual
 
 from __future__ import annotations
 
+from time import perf_counter
 from typing import Final
 
 from kvorum.core.errors import KvorumError
@@ -53,7 +54,7 @@ class FastPath:
         size = len(data)
         if size < bulk.HEADER_BYTES or outbox.frames:
             return False
-        opcode = data[_OPCODE_AT]
+        opcode, started_s = data[_OPCODE_AT], perf_counter()
         try:
             if opcode == _LOOKUP:
                 answer: bytes | OutgoingFrame | None = self._lookup(data)
@@ -73,6 +74,7 @@ class FastPath:
             outbox.send_now(answer)
         self._inbox.skip(size)
         self._counters.frames_in += 1
+        self._context.durations[opcode].observe(perf_counter() - started_s)
         return True
 
     def _ns(self, epoch: int, incarnation: int, handle: int, now_ms: int) -> NamespaceHandle | None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from kvorum.core.histogram import Histogram
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
 from kvorum.node.bulk.connection import Connection
@@ -27,6 +28,7 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.driver import Driver
+from kvorum.v1.bulk import Opcode
 
 _PREFIX: Final = "kvorum-"
 _DIRECTORIES_MAX: Final = 1_024
@@ -219,6 +221,14 @@ class BulkServer:
                 "sessions": len(self._sessions),
             }
         )
+
+    def durations(self) -> dict[str, Histogram]:
+        """Return the durations of data requests by operation. A COMMIT counts as a put."""
+        timed = {} if self._context is None else self._context.durations
+        found = {Opcode(opcode).name.lower(): one for opcode, one in timed.items()}
+        if found:
+            found["put"] = Histogram.merged((found["put"], found.pop("commit")))
+        return found
 
     def _listen_tcp(self) -> str:
         settings = self._settings

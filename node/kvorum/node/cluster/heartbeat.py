@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import statistics
+import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NoReturn
 
@@ -23,6 +25,7 @@ from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 from kvorum.node.engine.events import SetSkew
 from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.metrics.latency import LatencyWindow
 from kvorum.placement import Member
 from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
 
@@ -101,6 +104,7 @@ class Heartbeats:
         interval_s: float,
         skew_estimator: ClockSkewEstimator,
     ) -> None:
+        self.round_trips: defaultdict[str, LatencyWindow] = defaultdict(LatencyWindow)
         self._members = members
         self._metadata = channels.metadata
         self._lifecycle = lifecycle
@@ -126,6 +130,8 @@ class Heartbeats:
             try:
                 await self._send(member)
             except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
                 self._log_change(member, status.from_rpc_error(error, member.name))
             except KvorumError as error:
                 self._log_change(member, error)
@@ -140,11 +146,11 @@ class Heartbeats:
             draining=self._lifecycle.draining,
         )
         loop = asyncio.get_running_loop()
-        started_s = loop.time()
+        started_s = time.perf_counter()  # the loop's clock counts whole milliseconds
         response = await self._stubs[member.name].Hello(
             request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
         )
-        answerer = response.answerer
+        took_s, answerer = time.perf_counter() - started_s, response.answerer
         if answerer.node != member.name:
             raise UnavailableError(
                 f"expected {member.name} at {member.address}, got {answerer.node}", field="address"
@@ -153,9 +159,9 @@ class Heartbeats:
             member.name, answerer.incarnation, draining=response.draining
         )
         self._membership.hot.record_report(member.name, response.hot_slots)
+        self.round_trips[member.name].record(loop.time(), took_s)
         if response.unix_ms:
-            took_ms = 1_000 * (loop.time() - started_s)
-            self._skew_estimator.record_sample(member.name, response.unix_ms, took_ms)
+            self._skew_estimator.record_sample(member.name, response.unix_ms, 1_000 * took_s)
 
     def _log_change(self, member: Member, error: KvorumError | None) -> None:
         """Log only changes of state, not every failed heartbeat."""

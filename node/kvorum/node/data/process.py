@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from array import array
 from collections.abc import Awaitable, Iterable
 from dataclasses import replace
@@ -43,6 +44,7 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
     EndWrites,
     GetStatus,
+    GetTimings,
     OpenSession,
     PromoteCold,
     SetBehind,
@@ -53,6 +55,7 @@ from kvorum.node.ipc.messages import (
     TakeSnapshot,
 )
 from kvorum.node.ipc.server import Handlers, IpcServer
+from kvorum.node.metrics.requests import DataTimings
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
@@ -174,6 +177,9 @@ class DataProcess:
         sessions = self._sessions
         return {
             GetStatus: lambda _: self._status(),
+            GetTimings: lambda _: DataTimings(
+                time.process_time(), {} if self._bulk is None else self._bulk.durations()
+            ),
             PromoteCold: self._fetch_cold,
             TakeSnapshot: self._snapshot,
             Delete: self._delete,

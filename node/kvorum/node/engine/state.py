@@ -122,7 +122,7 @@ class State:
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
         self.access_buffer = AccessBuffer(self.retention, self.store)
-        self.sweeper = Sweeper(self.store, self.namespaces, clock)
+        self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
         run_reuse = RunReuse(context, self.retention, self.history, self.store)
         self.reservations = Reservations(
             settings, context, self.retention, self.store, self.sweeper, run_reuse

@@ -22,6 +22,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.codec import Codec, reply_type
+from kvorum.node.metrics.requests import DataTimings
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,11 @@ class Ping(Event[None]):
 @dataclass(frozen=True, slots=True)
 class GetStatus(Event[EngineStatus]):
     """Return the engine's status, with the bulk and tier counters added to `counters`."""
+
+
+@dataclass(frozen=True, slots=True)
+class GetTimings(Event[DataTimings]):
+    """Return the data process's CPU time and request durations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +143,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     Boot,
     Ping,
     GetStatus,
+    GetTimings,
     TakeSnapshot,
     PromoteCold,
     OpenSession,

@@ -92,7 +92,8 @@ class CacheService(cache_pb2_grpc.CacheServiceServicer):
     ) -> cache_pb2.LookupResponse:
         shards = self._shards(keys, record)
         if self._strong.is_strong(record):
-            return await self._strong.lookup(request, record, keys, shards, context)
+            stats = self._node.admission.stats
+            return await self._strong.lookup(request, record, keys, shards, context, stats=stats)
         owned = tuple(shard == self._shard for shard in shards)
         digest = request.namespace.fingerprint_digest
         mode, successors = LookupMode(request.mode), tuple(request.successor_keys)

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -36,6 +38,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import not_synced
+from kvorum.node.metrics.requests import CallStats
 from kvorum.v1 import status
 
 RETRY_AFTER_S: Final = 0.05
@@ -53,6 +56,7 @@ ENDS_S: Final[ContextVar[float | None]] = ContextVar("ENDS_S", default=None)
 _PREFIX: Final = "/kvorum.v1."
 _GET: Final = "/kvorum.v1.CacheService/Get"
 _PUT: Final = "/kvorum.v1.CacheService/Put"
+_TIMED: Final = ("/kvorum.v1.CacheService/", "/kvorum.v1.NamedService/")
 _LONG_LIVED: Final = frozenset(
     {
         "/kvorum.v1.ClusterService/WatchTopology",
@@ -108,9 +112,13 @@ class ConcurrencyLimit:
 
 
 class Admission:
-    """A node's concurrency limits. Gets and puts count against `calls` and their own limit."""
+    """A node's concurrency limits and call counts.
+
+    Gets and puts count against `calls` and their own limit.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
+        self.stats = CallStats()
         self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
         self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
         self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
@@ -161,10 +169,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             for streaming in (handler.request_streaming, handler.response_streaming)
         )
         serve: _Serve = getattr(handler, kind)
-        limits = self._limits(method)
+        limits, operation = self._limits(method), _operation(method)
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
             with ExitStack() as stack:
+                if operation:
+                    stack.callback(self._record_duration, operation, time.perf_counter())
                 try:
                     for concurrency in limits:
                         stack.enter_context(concurrency.enter())
@@ -173,9 +183,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                         _check_readable(request)
                         return await serve(request, context)
                 except KvorumError as error:
-                    await _abort(context, self._client_error(error))
+                    await self._fail(context, self._client_error(error))
                 except TimeoutError:
-                    await _abort(context, DeadlineError("deadline exceeded"))
+                    await self._fail(context, DeadlineError("deadline exceeded"))
                 except grpc.aio.InternalError as error:
                     # The caller disconnected during a send. Treat it as a cancellation, or gRPC
                     # logs a traceback for every such call.
@@ -184,7 +194,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                     raise  # the call was aborted, or gRPC was misused
                 except Exception:  # noqa: BLE001  # a bug fails the call, not the node
                     _LOG.exception("call failed: method=%s", method)
-                    await _abort(context, InternalError("internal error; see the node's log"))
+                    await self._fail(context, InternalError("internal error; see the node's log"))
 
         build = getattr(grpc, f"{kind}_rpc_method_handler")
         read = _strict if handler.request_streaming else _lenient
@@ -194,6 +204,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             response_serializer=handler.response_serializer,
         )
         return wrapped
+
+    def _record_duration(self, operation: str, started_s: float) -> None:
+        self._admission.stats.durations[operation].observe(time.perf_counter() - started_s)
+
+    async def _fail(self, context: Context, error: KvorumError) -> NoReturn:
+        self._admission.stats.errors[error.code.name] += 1
+        await _abort(context, error)
 
     def _client_error(self, error: KvorumError) -> KvorumError:
         """Make "namespace not found" retryable until the node has synced."""
@@ -213,6 +230,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if method in _LONG_LIVED:
             return remaining
         return self._call_s_max if remaining is None else min(remaining, self._call_s_max)
+
+
+def _operation(method: str) -> str:
+    """Return the metrics label of a data request, such as "get_named"; empty for other calls."""
+    if not method.startswith(_TIMED) or method in _LONG_LIVED:
+        return ""
+    return re.sub(r"(?<=.)([A-Z])", r"_\1", method.rpartition("/")[2]).lower()
 
 
 async def _abort(context: Context, error: KvorumError) -> NoReturn:

@@ -20,6 +20,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.metrics.requests import CallStats
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import miss_value
 from kvorum.node.service.put_stream import check_frame
@@ -88,8 +89,10 @@ class StrongBlocks:
         keys: Sequence[bytes],
         shards: Sequence[int],
         context: Context,
+        *,
+        stats: CallStats,
     ) -> cache_pb2.LookupResponse:
-        """Find the longest prefix that is present."""
+        """Find the longest prefix that is present, and count this shard's blocks in `stats`."""
         entry, tier = self.entry(record), self._host.tier
         tokens = record.fingerprint.block_tokens
         size, own = blocks_per_segment(tokens), self._lifecycle.identity.member.shard
@@ -101,6 +104,9 @@ class StrongBlocks:
         else:
             miss = miss_value(Miss.FINGERPRINT)
             states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
+        for state, shard in zip(states, shards, strict=True):
+            if shard == own:
+                stats.count_strong_block(record.id, state.miss)
         return cache_pb2.LookupResponse(
             answerer=self.answerer(staleness_ms),
             present_blocks=manifest_ops.present_prefix(states),

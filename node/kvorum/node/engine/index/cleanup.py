@@ -10,14 +10,17 @@ from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Effect, Miss, Refetch
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
-from kvorum.node.engine.index.store import BlockStore
+from kvorum.node.engine.index.store import BlockStore, MissHistory
 from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, REACHABLE
 
 
 class Sweeper:
     """Drops expired blocks and those of deleted namespaces, a bounded number per call."""
 
-    def __init__(self, store: BlockStore, namespaces: Namespaces, clock: Clock) -> None:
+    def __init__(
+        self, store: BlockStore, namespaces: Namespaces, history: MissHistory, clock: Clock
+    ) -> None:
+        self._retired = history.retired
         self._store = store
         self._namespaces = namespaces
         self._clock = clock
@@ -28,6 +31,8 @@ class Sweeper:
         """Queue a deleted namespace, whose memory `reclaim` frees later."""
         self._rechecks.pop(namespace, None)
         self._deleted.append(namespace)
+        if namespace.rows:
+            self._retired[namespace.name_tag] = namespace
 
     def recheck(self, namespace: Namespace) -> None:
         """Queue all blocks of a namespace for rescheduling after its TTLs changed."""
@@ -44,6 +49,8 @@ class Sweeper:
                 count += len(self._store.drop(row, Miss.INVALIDATED))
             else:
                 self._namespaces.forget(self._deleted.popleft())
+                if self._retired.get(namespace.name_tag) is namespace:
+                    del self._retired[namespace.name_tag]
         return count
 
     def expire(self, count_max: int) -> int:

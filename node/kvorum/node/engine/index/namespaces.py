@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from array import array
 from collections import OrderedDict, deque
@@ -78,6 +79,7 @@ class Namespace:
         has_fast_path: whether blocks are eventual, single-part and never expire.
         adaptive: whether the idle TTL is predicted per block.
         number: unique within this engine and never reused; `tag` is its 8-byte form.
+        name_tag: 8 bytes that stay the same when the namespace is invalidated or recreated.
         digest: the 64-byte fingerprint digest.
         frame_sizes: required frame sizes of a part; None if any are allowed.
         rows: visible blocks by key.
@@ -98,6 +100,7 @@ class Namespace:
         "has_ttl",
         "lookup_hits",
         "lookup_misses",
+        "name_tag",
         "number",
         "orphan_queue",
         "orphans",
@@ -116,6 +119,8 @@ class Namespace:
         self.define(record)
         self.number = serial
         self.tag = serial.to_bytes(8, "little")
+        name = f"{record.id.tenant}/{record.id.name}".encode()
+        self.name_tag = hashlib.blake2b(name, digest_size=8).digest()
         self.digest = record.fingerprint.digest()
         self.blocks_per_segment = blocks_per_segment(record.fingerprint.block_tokens)
         self.frame_sizes = _expected_frames(record)

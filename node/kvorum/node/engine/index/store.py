@@ -123,9 +123,13 @@ class MissHistory:
 
     A key is queued once per drop and only its last entry counts. Serial number and reason share one
     integer, because the garbage collector would scan tuples.
+
+    Attributes:
+        retired: by name tag, deleted or invalidated namespaces whose blocks are being dropped.
     """
 
     def __init__(self, blocks_max: int) -> None:
+        self.retired: dict[bytes, Namespace] = {}
         self._blocks_max = blocks_max
         self._reasons: dict[bytes, int] = {}
         self._queue: deque[tuple[int, bytes]] = deque()
@@ -138,7 +142,7 @@ class MissHistory:
         """Record why a block was dropped."""
         if not self._blocks_max:
             return
-        name = namespace.tag + key
+        name = namespace.name_tag + key
         self._serial += 1
         self._reasons[name] = self._serial << _REASON_BITS | reason
         self._queue.append((self._serial, name))
@@ -151,14 +155,17 @@ class MissHistory:
     def forget(self, namespace: Namespace, keys: Iterable[bytes]) -> None:
         """Remove the entries of `keys`."""
         if self._reasons:
-            tag, reasons = namespace.tag, self._reasons
+            tag, reasons = namespace.name_tag, self._reasons
             for key in keys:
                 reasons.pop(tag + key, None)
 
     def reason(self, namespace: Namespace, key: bytes) -> Miss:
         """Return the recorded reason, or NEVER_STORED."""
-        known = self._reasons.get(namespace.tag + key)
-        return Miss.NEVER_STORED if known is None else _REASONS[known & _REASON_MASK]
+        known = self._reasons.get(namespace.name_tag + key)
+        if known is not None:
+            return _REASONS[known & _REASON_MASK]
+        retired = self.retired.get(namespace.name_tag)
+        return Miss.INVALIDATED if retired and key in retired.rows else Miss.NEVER_STORED
 
 
 @dataclass(slots=True)
@@ -432,8 +439,7 @@ class BlockStore:
         self._counters.drop(reason, self.arena_bytes(row), is_named=not namespace.deleted)
         self.drop_copy(row)
         self._detach(namespace, row)
-        if not namespace.deleted:
-            self._history.record(namespace, key, reason)
+        self._history.record(namespace, key, Miss.INVALIDATED if namespace.deleted else reason)
         self.copies.unmark_cold(row)
         if not rows.holds[row]:
             rows.close(row)

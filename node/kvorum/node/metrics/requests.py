@@ -1,0 +1,54 @@
+"""Counts that the request paths of both processes keep for the metrics."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+
+from kvorum.core.histogram import Histogram
+from kvorum.node.engine.events import Miss, NamespaceId
+
+
+@dataclass(frozen=True, slots=True)
+class DataTimings:
+    """The data process's CPU time, and the durations of its bulk requests by operation."""
+
+    cpu_s: float
+    requests: Mapping[str, Histogram]
+
+
+@dataclass(slots=True)
+class CallStats:
+    """Counts of the control process's gRPC calls.
+
+    Attributes:
+        durations: of clients' data requests, by operation.
+        errors: of all calls, by error code.
+        strong_hits: blocks that strong-tier lookups found.
+        strong_hit_blocks: their total, including deleted namespaces.
+        strong_misses: blocks that they did not find.
+        strong_miss_reasons: the same blocks by reason.
+    """
+
+    durations: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
+    errors: Counter[str] = field(default_factory=Counter)
+    strong_hits: Counter[NamespaceId] = field(default_factory=Counter)
+    strong_hit_blocks: int = 0
+    strong_misses: Counter[NamespaceId] = field(default_factory=Counter)
+    strong_miss_reasons: Counter[Miss] = field(default_factory=Counter)
+
+    def count_strong_block(self, namespace: NamespaceId, miss: int) -> None:
+        """Count one block of a strong-tier lookup; `miss` is 0 if it was found."""
+        if miss:
+            self.strong_misses[namespace] += 1
+            self.strong_miss_reasons[Miss(miss)] += 1
+        else:
+            self.strong_hits[namespace] += 1
+            self.strong_hit_blocks += 1
+
+    def keep_namespaces(self, live: Container[NamespaceId]) -> None:
+        """Drop the counts of deleted namespaces."""
+        for counts in (self.strong_hits, self.strong_misses):
+            for name in [name for name in counts if name not in live]:
+                del counts[name]
