@@ -17,6 +17,8 @@ from kvorum.cli.output import report
 # Imported lazily, so that a node does not load torch and `version` does not load gRPC.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "up": ("kvorum.cli.commands.up", "Run a cluster on this machine"),
+    "init": ("kvorum.cli.commands.init", "Write a cluster file, a CA and certificates"),
+    "certs": ("kvorum.cli.commands.certs", "Issue and renew certificates, and replace the CA"),
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
     "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
     "health": ("kvorum.cli.commands.health", "Check whether nodes are ready or safe to stop"),

@@ -16,7 +16,13 @@ from kvorum.cli.errors import FileError
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.parsing.documents import read_text
-from kvorum.core.parsing.values import parse_addresses, parse_duration, parse_size, parse_token
+from kvorum.core.parsing.values import (
+    parse_addresses,
+    parse_duration,
+    parse_host,
+    parse_size,
+    parse_token,
+)
 
 
 class _Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
@@ -40,6 +46,8 @@ SIZE: Final = _Parsed("size", parse_size)
 """Bytes, from text such as 512MiB."""
 ADDRESSES: Final = _Parsed("host:port,...", parse_addresses)
 """A tuple of addresses, from a comma-separated list."""
+HOST: Final = _Parsed("host", parse_host)
+"""A DNS name or an IP address."""
 TOKEN: Final = _Parsed("token", parse_token)
 """A bearer token, without surrounding white space."""
 

@@ -6,7 +6,7 @@ import enum
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Final, Self
 
@@ -17,6 +17,8 @@ from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_token
+from kvorum.v1.channels import channel_credentials
+from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
@@ -173,20 +175,20 @@ class ClientSettings:
                 field="settings.offload",
                 limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
             )
-        for field in fields(self):
-            is_unset = field.name == "lookup_budget_s" and self.lookup_budget_s is None
-            if is_unset or field.name in ("transport", "calibration", "offload", "history"):
+        for setting in fields(self):
+            is_unset = setting.name == "lookup_budget_s" and self.lookup_budget_s is None
+            if is_unset or setting.name in ("transport", "calibration", "offload", "history"):
                 continue
-            if field.name in _COUNTS:
-                self._check_count(field.name, *_COUNTS[field.name])
-            elif field.name == "filter_age_s" and self.filter_age_s:
-                self._check_number(field.name, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX)
-            elif field.name in _OPTIONAL_WAITS_S_MAX:
-                self._check_number(field.name, 0.0, _OPTIONAL_WAITS_S_MAX[field.name])
-            elif field.name in ("filter_age_s", "hedge_quantile", "hedge_budget", "retry_budget"):
-                self._check_number(field.name, 0.0, 1.0)
+            if setting.name in _COUNTS:
+                self._check_count(setting.name, *_COUNTS[setting.name])
+            elif setting.name == "filter_age_s" and self.filter_age_s:
+                self._check_number(setting.name, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX)
+            elif setting.name in _OPTIONAL_WAITS_S_MAX:
+                self._check_number(setting.name, 0.0, _OPTIONAL_WAITS_S_MAX[setting.name])
+            elif setting.name in ("filter_age_s", "hedge_quantile", "hedge_budget", "retry_budget"):
+                self._check_number(setting.name, 0.0, 1.0)
             else:
-                self._check_number(field.name, 1e-6, 3_600.0)
+                self._check_number(setting.name, 1e-6, 3_600.0)
         self._check_order("hedge_min_s", "hedge_lookup_s", "hedge_max_s")
         self._check_order("hedge_min_s", "hedge_fetch_s", "hedge_max_s")
         self._check_order("breaker_open_s", "breaker_open_max_s")
@@ -247,6 +249,7 @@ class Tls:
     cert: bytes | None = None
     key: bytes | None = None
     server_name: str | None = None
+    _files: TlsFiles | None = field(default=None, init=False, compare=False)
 
     def __post_init__(self) -> None:
         if (self.cert is None) is not (self.key is None):
@@ -268,20 +271,33 @@ class Tls:
         key: str | Path | None = None,
         server_name: str | None = None,
     ) -> Self:
-        """Read the certificates from files.
+        """Read the certificates from files, now and again for every new connection.
+
+        A client therefore follows renewed files without a restart. While they are missing,
+        incomplete or mismatched, it logs a warning and keeps the previous ones.
 
         Raises:
             OSError: a file cannot be read.
             InvalidArgumentError: only one of `cert` and `key` is given.
         """
-        pem = [None if path is None else Path(path).read_bytes() for path in (ca, cert, key)]
-        return cls(ca=pem[0], cert=pem[1], key=pem[2], server_name=server_name)
+        files = TlsFiles({"ca": ca, "cert": cert, "key": key})
+        first = files.loaded
+        tls = cls(ca=first.ca, cert=first.cert, key=first.key, server_name=server_name)
+        object.__setattr__(tls, "_files", files)
+        return tls
+
+    def source(self) -> TlsFiles | TlsMaterial:
+        """Return the files that this was read from, or else its fixed certificates."""
+        return self._files or TlsMaterial(self.ca, self.cert, self.key)
+
+    def current(self) -> TlsMaterial:
+        """Return the certificates for a new connection."""
+        source = self.source()
+        return source.current() if isinstance(source, TlsFiles) else source
 
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the gRPC channel credentials."""
-        return grpc.ssl_channel_credentials(
-            root_certificates=self.ca, private_key=self.key, certificate_chain=self.cert
-        )
+        return channel_credentials(self.current())
 
     def options(self) -> list[tuple[str, str]]:
         """Return the gRPC channel options that the credentials need."""

@@ -22,6 +22,8 @@ def run(
 ) -> None:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
+    SIGHUP reloads the certificates.
+
     Args:
         config: the node's settings.
         cluster_file_text: contents of the cluster file.
@@ -31,6 +33,7 @@ def run(
         InvalidArgumentError: a setting or the cluster file is invalid.
         UnavailableError: the listen address cannot be bound.
     """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # startup reads the files anyway
     cluster = ClusterFile.parse(cluster_file_text)
     runtime.tune_malloc()
     runtime.run(_serve(config, cluster, ready))
@@ -50,6 +53,7 @@ async def _serve(
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:
         loop.add_signal_handler(number, node.shut_down)
+    loop.add_signal_handler(signal.SIGHUP, node.reload)
     try:
         await node.serve(ready)
     finally:

@@ -16,7 +16,7 @@ from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
-from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels, server_credentials
+from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
 from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
@@ -63,6 +63,7 @@ from kvorum.node.service.replication import ReplicationService
 from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
 from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost
+from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterFile, ClusterMap, NamespaceSpec, SlotMap, split_address
 from kvorum.v1 import (
     bulk_pb2,
@@ -101,6 +102,7 @@ _OPTIONS: Final = (
     ("grpc.max_concurrent_streams", 1_024),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # Raft replicas ping every 2 s
     ("grpc.keepalive_permit_without_calls", 1),
 )
@@ -147,6 +149,7 @@ class ServerDependencies:
     strong: StrongHost
     migration: MigrationHost
     drain: Drain
+    certificates: NodeCertificates | None
     health: HealthMonitor
 
 
@@ -159,7 +162,6 @@ def make_server(
     """Return an unstarted server and the services whose streams to close before stopping it.
 
     Raises:
-        InvalidArgumentError: a TLS file cannot be read.
         UnavailableError: `address` cannot be bound.
     """
     config, view = deps.config, deps.node.groups.view
@@ -171,8 +173,8 @@ def make_server(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
     try:
-        if config.tls:
-            server.add_secure_port(address, server_credentials(config))
+        if deps.certificates is not None:
+            server.add_secure_port(address, deps.certificates.server_credentials())
         else:
             server.add_insecure_port(address)
     except RuntimeError as error:
@@ -255,6 +257,7 @@ class Node:
         self.address = config.listen or member.address
         self._config = config
         self._cluster = cluster
+        self.certificates = NodeCertificates(config, cluster.map) if config.tls else None
         self._draining = asyncio.Event()
         self._stopping = asyncio.Event()
         self._probes = GrpcProbes(SERVICES)
@@ -270,7 +273,9 @@ class Node:
         )
         self._arena = Arena(config.capacity_bytes)
         self._driver = RemoteDriver(self._arena, clock)
-        self._channels = PeerChannels(config, cluster.peer_token)
+        self._channels = PeerChannels(
+            config, cluster.peer_token, self.certificates.files if self.certificates else None
+        )
         self._map_store = ClusterMapStore(cluster, config.state_folder, self._apply_map)
         self._served_slots = ServedSlots(member.shard, self._map_store.map, self._apply_slots)
         self._groups = Groups(
@@ -336,6 +341,7 @@ class Node:
         self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
         own = self._lifecycle.identity
         self._workers: dict[str, Worker] = {
+            **({"certificates": self.certificates} if self.certificates else {}),
             "heartbeats": self._heartbeats,
             "clock skew": skew_estimator,
             "replicator": self._replicator,
@@ -475,6 +481,7 @@ class Node:
             self._strong,
             self._migration,
             self.drain,
+            self.certificates,
             self.health,
         )
 
@@ -502,6 +509,13 @@ class Node:
         await self._replicator.flush(ends_s - loop.time())
         uncopied = await self.health.backfill.evacuate(ends_s - loop.time())
         return max(uncopied, await self._replicator.flush(ends_s - loop.time()))
+
+    def reload(self) -> None:
+        """Read the certificate files now and log the outcome."""
+        if self.certificates is None:
+            _LOG.info("nothing to reload: TLS is off")
+        else:
+            self.certificates.reload()
 
     def shut_down(self) -> None:
         """Drain, then stop. A second call stops immediately."""

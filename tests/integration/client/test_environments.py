@@ -112,14 +112,14 @@ def test_an_arena_is_sealed_without_os_memfd_create(monkeypatch):
     arena.close()
 
 
-def test_tls_needs_no_memory_file_strict_ca_or_openssl_3(monkeypatch, tmp_path, tls):
+def test_tls_needs_no_memory_file_strict_ca_or_openssl_3(monkeypatch, tls):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())
     monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", raising=False)
     context = endpoints.tls_context(tls)
     assert context.check_hostname
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
-    server_context(tmp_path / "cert", tmp_path / "key", tmp_path / "ca")
+    server_context(tls.current())
 
 
 @pytest.mark.slow

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -38,6 +40,17 @@ Attempt: TypeAlias = "Callable[[], Awaitable[T]]"
 _GRACE_S: Final = 0.1
 """Wait for other nodes after the first response, because one may have a newer map."""
 _STAGGER_S: Final = 0.1
+_CLOSED_BY_PEER: Final = re.compile(
+    r"socket closed|connection reset|broken pipe|end of tcp stream", re.IGNORECASE
+)
+_PLAIN_TEXT_HINT: Final = (
+    "the cluster may require TLS: pass `tls`, or --tls-ca, --tls-cert and --tls-key"
+)
+_REJECTED_HINT: Final = (
+    "the node may have rejected the TLS client certificate: check that there is one, that it has "
+    "not expired, and that its CA is in the node's tls_ca"
+)
+_LOG: Final = logging.getLogger(__name__)
 
 
 async def first_success(attempts: Sequence[Attempt[T]], stagger_s: float) -> T:
@@ -155,12 +168,19 @@ class MapDiscovery:
         return choose_map(await successes(attempts, _GRACE_S))
 
     async def _fetch_from(self, address: str) -> cluster_pb2.GetTopologyResponse:
-        return await self._rpc.unary_untracked(
-            address,
-            self._rpc.pool.link(address).cluster.GetTopology,
-            cluster_pb2.GetTopologyRequest(context=request_context(b"")),
-            self._timeout_s,
-        )
+        try:
+            return await self._rpc.unary_untracked(
+                address,
+                self._rpc.pool.link(address).cluster.GetTopology,
+                cluster_pb2.GetTopologyRequest(context=request_context(b"")),
+                self._timeout_s,
+            )
+        except UnavailableError as error:
+            # A TLS server closes the connection without saying why.
+            if not error.hint and _CLOSED_BY_PEER.search(error.message):
+                has_tls = self._rpc.pool.tls is not None
+                error.hint = _REJECTED_HINT if has_tls else _PLAIN_TEXT_HINT
+            raise
 
 
 def one_per_zone(cluster_map: ClusterMap, zone: str | None) -> Sequence[Member]:
@@ -192,6 +212,14 @@ class Bootstrap:
         self._target = target
         self._rpc = rpc
         self._timeout_s = timeout_s
+        self._warned_of_zone = False
+
+    def _check_zone(self, cluster_map: ClusterMap) -> None:
+        zone = self._target.zone
+        if zone is not None and zone not in cluster_map.zones and not self._warned_of_zone:
+            self._warned_of_zone = True
+            zones = ",".join(cluster_map.zones)
+            _LOG.warning("unknown zone, so no replica is preferred: zone=%s zones=%s", zone, zones)
 
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
@@ -200,6 +228,7 @@ class Bootstrap:
             NamespaceConflictError: the namespace has another fingerprint.
         """
         cluster_map, map_digest = await self.discovery.current(known)
+        self._check_zone(cluster_map)
         namespace = await self._open_namespace(cluster_map, map_digest)
         fingerprint = self._target.fingerprint
         if namespace.fingerprint.adapter == fingerprint.alias().adapter:

@@ -29,6 +29,7 @@ from kvorum.v1 import (
     node_health_pb2_grpc,
     shard_pb2_grpc,
 )
+from kvorum.v1.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
 
@@ -47,6 +48,7 @@ _OPTIONS: Final = (
     # Detect silently dropped connections, including during a call.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
     # The client does its own retries and routing; proxies and service configs must not interfere.
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
@@ -114,9 +116,8 @@ class NodeStubs:
 
 def _open(address: str, tls: Tls | None) -> grpc.aio.Channel:
     if tls is None:
-        return grpc.aio.insecure_channel(address, options=_OPTIONS)
-    options = (*_OPTIONS, *tls.options())
-    return grpc.aio.secure_channel(address, tls.credentials(), options=options)
+        return open_channel(address, None, _OPTIONS)
+    return open_channel(address, tls.source(), (*_OPTIONS, *tls.options()))
 
 
 def _closed() -> UnavailableError:

@@ -1,6 +1,6 @@
 """The etcd client: authentication, per-call timeouts and endpoint failover.
 
-Every RPC failure becomes a `CallFailedError`. Only a call with an expired auth token is retried;
+Every RPC failure becomes a `CallFailedError`. Only a call with an outdated auth token is retried;
 for any other failure, the caller must determine whether the call took effect.
 """
 
@@ -17,9 +17,11 @@ import grpc.aio
 from aetcd import rpc
 
 from kvorum.consensus.errors import IdentityError
-from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings
+from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings, EtcdTls
 from kvorum.core.backoff import Backoff
+from kvorum.v1.channels import open_channel
 from kvorum.v1.proxy import proxy_option
+from kvorum.v1.tls_files import TlsMaterial
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +37,10 @@ _OPTIONS: Final = (
 _WITH_LEADER: Final = ("hasleader", "true")
 """Makes an etcd member cancel a watch when it loses its leader."""
 _FAILOVER_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
+_OUTDATED_TOKEN_MESSAGES: Final = (
+    "revision of auth store is old",  # a JWT that predates a change to any user or role
+    "revision in header is old",  # the same, in older releases
+)
 
 
 class _HasHeader(Protocol):
@@ -52,6 +58,11 @@ class CallFailedError(Exception):
         super().__init__(f"{code.name}: {detail}")
         self.code = code
         self.detail = detail
+
+
+def _needs_new_token(error: CallFailedError) -> bool:
+    is_outdated = any(text in error.detail for text in _OUTDATED_TOKEN_MESSAGES)
+    return is_outdated or error.code is grpc.StatusCode.UNAUTHENTICATED
 
 
 def new_backoff(settings: EtcdSettings) -> Backoff:
@@ -80,14 +91,8 @@ def put(key: bytes, value: bytes, lease: int = 0) -> rpc.RequestOp:
 
 def get(key: bytes, end: bytes = b"", *, limit: int = 0, keys_only: bool = False) -> rpc.RequestOp:
     """Return the operation that reads a key, or a range in key order."""
-    request = rpc.RangeRequest(
-        key=key,
-        range_end=end,
-        limit=limit,
-        sort_order=rpc.RangeRequest.ASCEND,
-        sort_target=rpc.RangeRequest.KEY,
-        keys_only=keys_only,
-    )
+    # Keys are sorted anyway. With an explicit order, etcd loads the whole range before the limit.
+    request = rpc.RangeRequest(key=key, range_end=end, limit=limit, keys_only=keys_only)
     return rpc.RequestOp(request_range=request)
 
 
@@ -110,13 +115,10 @@ class Connection:
     def _open(self) -> grpc.aio.Channel:
         settings = self._settings
         endpoint = settings.endpoints[self._position % len(settings.endpoints)]
-        tls = settings.tls
-        if tls is None:
-            return grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
-        credentials = grpc.ssl_channel_credentials(
-            tls.authority, tls.key or None, tls.chain or None
-        )
-        return grpc.aio.secure_channel(endpoint, credentials, options=_OPTIONS)
+        if isinstance(tls := settings.tls, EtcdTls):
+            fixed = TlsMaterial(tls.authority, tls.chain or None, tls.key or None)
+            return open_channel(endpoint, fixed, _OPTIONS)
+        return open_channel(endpoint, tls, _OPTIONS)
 
     @property
     def endpoint(self) -> str:
@@ -211,10 +213,10 @@ class Connection:
                     self._position,
                 )
             except CallFailedError as error:
-                if error.code is not grpc.StatusCode.UNAUTHENTICATED or token is None:
+                if token is None or not _needs_new_token(error):
                     raise
                 if self._token == token:
-                    self._token = None  # etcd rejects an expired token before executing the call
+                    self._token = None  # etcd rejects such a token before executing the call
                 if not may_retry:
                     raise
             else:

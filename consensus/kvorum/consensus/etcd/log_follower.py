@@ -163,7 +163,8 @@ class LogFollower:
 
     async def _follow(self, revision: int, backoff: Backoff) -> None:
         silence_s = self._state.settings.silence_s
-        watch = await self._connection.watch(*self._keys.watched, revision + 1)
+        # Not `revision + 1`: etcd ignores progress requests until the start revision exists.
+        watch = await self._connection.watch(*self._keys.watched, revision)
         progress = asyncio.get_running_loop().create_task(
             self._request_progress(watch, silence_s / _PROGRESS_REQUESTS)
         )
@@ -175,7 +176,8 @@ class LogFollower:
                     self._state.synced = True
                     self._state.changed()
                 for event in response.events:
-                    await self._on_event(event)
+                    if event.kv.mod_revision > revision:
+                        await self._on_event(event)
         except CallFailedError as error:
             if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._connection.fail_over()

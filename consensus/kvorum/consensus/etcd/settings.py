@@ -9,6 +9,7 @@ from typing import Final
 from kvorum.consensus.validation import check_settings, is_loopback
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
+from kvorum.v1.tls_files import TlsFiles
 
 FORMAT_VERSION: Final = 1
 """Version of the value encoding."""
@@ -58,7 +59,7 @@ class EtcdSettings:
         voters: names of all replicas of the group.
         endpoints: host:port addresses of one etcd cluster, tried in order.
         prefix: prefix of all keys, as a path without a leading or trailing slash.
-        tls: may be None only if all endpoints are loopback.
+        tls: certificates, or files that are reloaded; None only if all endpoints are loopback.
         username, password: for etcd authentication; empty for none.
         lease_s: lease TTL in whole seconds, after which an unresponsive leader is replaced.
         call_s: timeout for one etcd call, after which its outcome is unknown.
@@ -78,7 +79,7 @@ class EtcdSettings:
     voters: tuple[str, ...]
     endpoints: tuple[str, ...]
     prefix: str = "kvorum"
-    tls: EtcdTls | None = None
+    tls: EtcdTls | TlsFiles | None = None
     username: str = ""
     password: str = field(default="", repr=False)
     lease_s: int = 3
@@ -129,7 +130,7 @@ class EtcdSettings:
             ("prefix", all(map(_is_name, self.prefix.split("/"))), f"names ({_NAME_LIMIT}) and /"),
             (
                 "tls.key",
-                self.tls is None or bool(self.tls.key) == bool(self.tls.chain),
+                not isinstance(self.tls, EtcdTls) or bool(self.tls.key) == bool(self.tls.chain),
                 "a key and a chain, or neither",
             ),
             ("password", bool(self.username) == bool(self.password), "with a username, or neither"),

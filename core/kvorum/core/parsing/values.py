@@ -148,6 +148,17 @@ def split_address(address: object, field: str = "member.address") -> tuple[str, 
     return match[1] or match[2], int(match[3])
 
 
+def parse_host(text: str, field: str = "host") -> str:
+    """Parse a DNS name or an IP address; raises `InvalidArgumentError` for anything else."""
+    host = text.strip().removeprefix("[").removesuffix("]")
+    try:
+        return split_address(f"[{host}]:1" if ":" in host else f"{host}:1")[0]
+    except InvalidArgumentError:
+        raise InvalidArgumentError(
+            f"invalid host {shown(text)}", field=field, limit="a DNS name or IP address, no port"
+        ) from None
+
+
 def is_loopback_host(host: str) -> bool:
     """Return whether only processes on this machine can reach `host`."""
     try:

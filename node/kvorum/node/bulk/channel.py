@@ -8,6 +8,7 @@ from __future__ import annotations
 import array
 import asyncio
 import fcntl
+import functools
 import os
 import select
 import socket
@@ -21,6 +22,7 @@ from kvorum.node.arena import Arena
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from kvorum.v1.bulk.tls_records import burst
+from kvorum.v1.tls_files import TlsMaterial
 
 _NONE_IN_FLIGHT: Final = 0
 _POLL_HANGUP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
@@ -211,17 +213,10 @@ class TlsChannel:
         self._socket.close()
 
 
-def server_context(cert: str, key: str, authority: str) -> ssl.SSLContext:
-    """Return a server context for TLS 1.2 or later that requires client certificates.
-
-    Raises:
-        OSError: a file is unreadable or invalid.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_cert_chain(cert, key)
-    context.load_verify_locations(authority)
+@functools.lru_cache(maxsize=1)
+def server_context(material: TlsMaterial) -> ssl.SSLContext:
+    """Return a server context that requires client certificates; see `TlsMaterial.context`."""
+    context = material.context(server_side=True)
     context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 3 and later
     return context
 

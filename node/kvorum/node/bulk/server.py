@@ -8,7 +8,6 @@ import logging
 import os
 import shutil
 import socket
-import ssl
 import struct
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -28,7 +27,9 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.driver import Driver
+from kvorum.node.tls.checks import node_files
 from kvorum.v1.bulk import Opcode
+from kvorum.v1.tls_files import TlsFiles
 
 _PREFIX: Final = "kvorum-"
 _DIRECTORIES_MAX: Final = 1_024
@@ -119,7 +120,7 @@ class BulkServer:
         self._promote = promote
         self.forwarder: StrongPutForwarder | None = None
         self._context: ServerContext | None = None
-        self._tls: ssl.SSLContext | None = None
+        self._tls: TlsFiles | None = None
         self._listeners: list[socket.socket] = []
         self._directory: str = ""
         self._path: str = ""
@@ -152,7 +153,9 @@ class BulkServer:
         field = "bulk.tls_cert"
         try:
             if settings.tls:
-                self._tls = server_context(settings.tls_cert, settings.tls_key, settings.tls_ca)
+                names = (self._role.name, settings.host)
+                self._tls = node_files(settings.tls_cert, settings.tls_key, settings.tls_ca, names)
+                server_context(self._tls.loaded)  # fail now if they are unusable
             field = "bulk.host"
             address = self._listen_tcp() if settings.host else ""
             field = "bulk.unix_dir"
@@ -160,7 +163,7 @@ class BulkServer:
         except InvalidArgumentError:
             await self.close()
             raise
-        except OSError as error:
+        except (OSError, ValueError) as error:
             await self.close()
             raise InvalidArgumentError(
                 f"bulk server cannot listen: {error}", field=field
@@ -305,7 +308,7 @@ class BulkServer:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         channel: Channel
         if self._tls is not None and not is_unix:
-            channel = TlsChannel(connection, self._arena, self._tls)
+            channel = TlsChannel(connection, self._arena, server_context(self._tls.current()))
         elif is_unix:
             copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
             channel = PlainChannel(connection, self._arena, copies=copies)

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final, cast
 
 import grpc
 import grpc.aio
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
 from kvorum.node.cluster.reopening_channel import ReopeningChannel
 from kvorum.node.config import NodeConfig
 from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, status
+from kvorum.v1.channels import channel_credentials, open_channel
 from kvorum.v1.proxy import proxy_option
+from kvorum.v1.tls_files import TlsFiles
 
 _HEAD_BYTES_MAX: Final = 64 << 10
 
@@ -32,6 +33,8 @@ _OPTIONS: Final = (
     # Without this, channels to one address share a connection and payload delays heartbeats.
     ("grpc.use_local_subchannel_pool", 1),
     proxy_option(),
+    # A member may return at another IP address; by default, names are resolved 30 s apart.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
@@ -39,6 +42,7 @@ _OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 250),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
 )
 
 
@@ -47,17 +51,15 @@ class PeerChannels:
 
     Attributes:
         metadata: the peer token, to send with every RPC. Updated in place when it is rotated.
-        credentials: TLS credentials, or None without TLS.
+        credentials: returns the current TLS credentials; None without TLS.
         compressor: shared by all replication streams.
         addresses: where each peer is dialed, by name.
-
-    Raises:
-        InvalidArgumentError: a TLS file cannot be read.
     """
 
-    def __init__(self, config: NodeConfig, peer_token: str) -> None:
+    def __init__(self, config: NodeConfig, peer_token: str, tls: TlsFiles | None = None) -> None:
         self.metadata = list(credentials(peer_token))
-        self.credentials = _channel_credentials(config) if config.tls else None
+        self.credentials = None if tls is None else lambda: channel_credentials(tls.current())
+        self._tls = tls
         self.compressor = Compressor(config.pipe_compression)
         self.addresses: dict[str, str] = {}
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
@@ -75,9 +77,7 @@ class PeerChannels:
         """Return a channel to a fixed address, which the caller must close."""
         if self._closed:
             raise UnavailableError("the node is stopping", field="node")
-        if self.credentials is None:
-            return grpc.aio.insecure_channel(address, options=_OPTIONS)
-        return grpc.aio.secure_channel(address, self.credentials, options=_OPTIONS)
+        return open_channel(address, self._tls, _OPTIONS)
 
     def set_address(self, name: str, address: str) -> None:
         """Dial the peer `name` at `address` from now on."""
@@ -120,33 +120,3 @@ def rpc_errors(peer: str) -> Iterator[None]:
         yield
     except grpc.aio.AioRpcError as error:
         raise status.from_rpc_error(error, peer) from error
-
-
-def _channel_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
-    return grpc.ssl_channel_credentials(
-        root_certificates=read_setting_file(config, "tls_ca"),
-        private_key=read_setting_file(config, "tls_key"),
-        certificate_chain=read_setting_file(config, "tls_cert"),
-    )
-
-
-def server_credentials(config: NodeConfig) -> grpc.ServerCredentials:
-    """Return server credentials that require a client certificate from the cluster's CA."""
-    return grpc.ssl_server_credentials(
-        [(read_setting_file(config, "tls_key"), read_setting_file(config, "tls_cert"))],
-        root_certificates=read_setting_file(config, "tls_ca"),
-        require_client_auth=True,
-    )
-
-
-def read_setting_file(config: NodeConfig, setting: str) -> bytes:
-    """Return the contents of the file that a setting names."""
-    path = Path(getattr(config, setting))
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise InvalidArgumentError(
-            f"cannot read {path}: {error.strerror}",
-            field=setting,
-            hint="check the path and its permissions",
-        ) from error

@@ -12,11 +12,13 @@ from kvorum.consensus.embedded import backend
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService
 from kvorum.consensus.etcd import startup
-from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
+from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.consensus.machines import Change, ControlMachine, Machine, ShardMachine
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.limits import SETTINGS_FILE_BYTES_MAX
+from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_addresses
-from kvorum.node.cluster.channels import PeerChannels, read_setting_file
+from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
@@ -24,7 +26,9 @@ from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlV
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.peer_client import GroupClient
 from kvorum.node.groups.replica import M, ReplicaGroup
+from kvorum.node.tls.certificates import setting_file_errors
 from kvorum.placement import ClusterFile, ClusterMap, Member
+from kvorum.v1.tls_files import TlsFiles
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -72,16 +76,15 @@ class Backends:
 
     def _etcd(self, group: str, members: tuple[Member, ...]) -> EtcdSettings:
         config = self._config
-        tls = None
-        if config.etcd_ca:
-            tls = EtcdTls(
-                read_setting_file(config, "etcd_ca"),
-                read_setting_file(config, "etcd_cert") if config.etcd_cert else b"",
-                read_setting_file(config, "etcd_key") if config.etcd_key else b"",
-            )
-        password = b""
-        if config.etcd_password_file:
-            password = read_setting_file(config, "etcd_password_file").strip()
+        tls, password = None, ""
+        with setting_file_errors(config, "etcd_ca", "etcd_cert", "etcd_key", "etcd_password_file"):
+            if config.etcd_ca:
+                tls = TlsFiles(
+                    {"ca": config.etcd_ca, "cert": config.etcd_cert, "key": config.etcd_key}
+                )
+            if config.etcd_password_file:
+                path = Path(config.etcd_password_file)
+                password = read_text(path, SETTINGS_FILE_BYTES_MAX, "etcd_password_file").strip()
         return EtcdSettings(
             cluster=self._map.cluster,
             group=group,
@@ -91,7 +94,7 @@ class Backends:
             prefix=config.etcd_prefix,
             tls=tls,
             username=config.etcd_username,
-            password=password.decode(),
+            password=password,
         )
 
 

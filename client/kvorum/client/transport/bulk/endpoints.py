@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import socket
 import ssl
-import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,7 +12,7 @@ from typing import Final
 from kvorum.client.settings import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
-from kvorum.v1 import bulk_pb2, memfd
+from kvorum.v1 import bulk_pb2
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # compared, never bound
@@ -143,26 +140,4 @@ def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
     """Build an `ssl` context; raises OSError or ValueError for invalid certificates."""
-    # Accept what gRPC accepts: non-ASCII comments in a bundle, and a CA without the keyUsage
-    # extension, which Python rejects by default since 3.13.
-    authorities = None if tls.ca is None else tls.ca.decode("ascii", errors="ignore")
-    context = ssl.create_default_context(cadata=authorities)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if tls.cert is not None and tls.key is not None:
-        with _private_file() as path:  # `ssl` loads keys from files only
-            path.write_bytes(tls.key + b"\n" + tls.cert)
-            context.load_cert_chain(path)
-    return context
-
-
-@contextlib.contextmanager
-def _private_file() -> Iterator[Path]:
-    """Yield a temporary file that only this user can read, in memory if the system allows."""
-    try:
-        fd = memfd.create("kvorum-tls")
-    except OSError:
-        with tempfile.NamedTemporaryFile(prefix="kvorum-tls") as file:
-            yield Path(file.name)
-    else:
-        with os.fdopen(fd, "wb"):
-            yield Path(f"/proc/self/fd/{fd}")
+    return tls.current().context()

@@ -64,6 +64,10 @@ OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    (
+        "grpc.http2.ping_timeout_ms",
+        3_000,
+    ),  # applies instead while TCP acknowledges, as a relay does
     ("grpc.http2.max_pings_without_data", 0),
 )
 SERVER_OPTIONS: Final = (
@@ -136,14 +140,14 @@ class PeerConfig:
 
     Attributes:
         addresses: host:port by peer name.
-        credentials: TLS credentials, or None without TLS.
+        credentials: TLS credentials, or a function that returns the current ones; None without TLS.
         metadata: sent with every call; carries the peer token.
 
     The addresses and the metadata are read again for every connection, so they may be live views.
     """
 
     addresses: Mapping[str, str]
-    credentials: grpc.ChannelCredentials | None
+    credentials: grpc.ChannelCredentials | Callable[[], grpc.ChannelCredentials] | None
     metadata: Sequence[tuple[str, str]]
 
 
@@ -243,7 +247,8 @@ class StreamLinks:
         if self._peers.credentials is None:
             return grpc.aio.insecure_channel(address, options=OPTIONS)
         options = (*OPTIONS, ("grpc.ssl_target_name_override", peer))
-        return grpc.aio.secure_channel(address, self._peers.credentials, options=options)
+        given = self._peers.credentials
+        return grpc.aio.secure_channel(address, given() if callable(given) else given, options)
 
     async def _run_stream(self, peer: str, stub: raft_pb2_grpc.RaftServiceAsyncStub) -> None:
         metadata = (

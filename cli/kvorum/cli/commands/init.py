@@ -1,0 +1,244 @@
+"""`kvorum init`: writes the cluster file, certificates and tokens of a new cluster."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import secrets
+import shlex
+import shutil
+import string
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from kvorum.cli.commands.certs import hosts_option, lifetime_option, open_authority
+from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.output import common_options, format_count, print_result
+from kvorum.core import limits
+from kvorum.core.errors import shown
+from kvorum.core.keys import SECRET_BYTES
+from kvorum.core.parsing.values import split_address, split_list
+from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
+
+_ADMIN: Final = "admin"
+_NODES_SHOWN_MAX: Final = 9
+
+
+@click.command("init")
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option("--name", default="kvorum", show_default=True, help="Name of the cluster.")
+@click.option(
+    "--zones",
+    default="3",
+    show_default=True,
+    metavar="COUNT|NAME,...",
+    help="The zones' names, or their number for a, b, c and so on.",
+)
+@click.option(
+    "--shards",
+    type=click.IntRange(1, limits.SHARDS_MAX),
+    default=1,
+    show_default=True,
+    help="Members per zone, named NAME-ZONE-SHARD.",
+)
+@click.option(
+    "--address",
+    default="127.0.0.1:{port}",
+    show_default=True,
+    metavar="TEMPLATE",
+    help="Each member's host:port; may contain {name}, {zone}, {shard} and {port}.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_535),
+    default=7411,
+    show_default=True,
+    help="{port} of the first member; the others count up.",
+)
+@click.option(
+    "--member",
+    "listed",
+    multiple=True,
+    metavar="NAME,ZONE,SHARD,HOST:PORT",
+    help="List the members instead of --zones, --shards, --address and --port; repeatable.",
+)
+@click.option(
+    "--tenant",
+    "tenants",
+    multiple=True,
+    metavar="NAME",
+    help="Create a tenant with a token and a client certificate; repeatable.",
+)
+@hosts_option
+@lifetime_option
+@common_options
+def command(  # noqa: PLR0913  # click gives each flag as an argument
+    *,
+    directory: Path,
+    name: str,
+    listed: tuple[str, ...],
+    tenants: tuple[str, ...],
+    hosts: tuple[str, ...],
+    lifetime_s: float,
+    as_json: bool,
+    **grid: Any,  # noqa: ANN401  # the arguments of `_grid`
+) -> None:
+    """Write a cluster file, a CA, certificates and tokens to a new or empty DIRECTORY.
+
+    Without --tenant, every client that has a certificate is the tenant "default".
+    """
+    source = click.get_current_context().get_parameter_source
+    for flag in grid if listed else ():
+        if source(flag) is not click.core.ParameterSource.DEFAULT:
+            raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
+    members = tuple(map(_member, listed)) or _grid(name, **grid)
+    names = [tenant for text in tenants for tenant in split_list(text)]
+    tokens = {tenant: _new_token() for tenant in names}
+    cluster = ClusterFile(
+        ClusterMap(name, 1, members, SlotMap.even(1 + max(one.shard for one in members))),
+        secrets.token_bytes(SECRET_BYTES),
+        _new_token(),
+        _new_token(),
+        tuple(Tenant(one, hashlib.sha256(tokens[one].encode()).hexdigest()) for one in tokens),
+    )
+    _create_empty(directory)
+    try:
+        _write(directory, cluster, tokens, hosts, lifetime_s)
+    except BaseException:
+        for path in directory.iterdir():  # leave it empty, so that the command can be repeated
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        raise
+    result = _result(directory, cluster)
+    print_result(as_json, result, _instructions(result))
+
+
+def _new_token() -> str:
+    return secrets.token_hex(24)  # never starts with "-", which a command line would misread
+
+
+def _member(text: str) -> Member:
+    match split_list(text):
+        case (name, zone, shard, address) if shard.isdecimal() and len(shard) < 10:
+            return Member(name, zone, int(shard), address)
+        case _:
+            raise UsageError(
+                f"invalid member {shown(text)}", field="--member", limit="NAME,ZONE,SHARD,HOST:PORT"
+            )
+
+
+def _grid(cluster: str, zones: str, shards: int, address: str, port: int) -> tuple[Member, ...]:
+    names: Sequence[str] = split_list(zones)
+    if len(names) == 1 and names[0].isdecimal():
+        names = string.ascii_lowercase[: int(names[0][:9])]
+    if not 1 <= len(names) <= limits.ZONES_MAX:
+        raise UsageError(
+            f"invalid zones {shown(zones)}", field="--zones", limit=f"1 to {limits.ZONES_MAX} zones"
+        )
+    members = []
+    for index, (zone, shard) in enumerate(itertools.product(names, range(shards))):
+        name, own = f"{cluster}-{zone}-{shard}", address
+        for key, value in {
+            "name": name,
+            "zone": zone,
+            "shard": shard,
+            "port": port + index,
+        }.items():
+            own = own.replace(f"{{{key}}}", str(value))
+        split_address(own, "--address")
+        members.append(Member(name, zone, shard, own))
+    return tuple(members)
+
+
+def _create_empty(directory: Path) -> None:
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not any(directory.iterdir()):
+            (directory / "nodes").mkdir(mode=0o700)  # fails if another run got here first
+            return
+    except OSError as error:
+        raise FileError(
+            f"cannot create {directory}: {error.strerror}", field="DIRECTORY"
+        ) from error
+    raise FileError(
+        f"{directory} is not empty",
+        field="DIRECTORY",
+        hint="nothing is overwritten; `kvorum certs` adds and renews certificates",
+    )
+
+
+def _write(
+    directory: Path,
+    cluster: ClusterFile,
+    tokens: Mapping[str, str],
+    hosts: Sequence[str],
+    lifetime_s: float,
+) -> None:
+    from kvorum.cli.authority import write_files  # noqa: PLC0415  # loads cryptography
+
+    authority = open_authority(directory)
+    authority.create(cluster.map.cluster)
+    for member in cluster.map.members:
+        authority.issue_node(member.name, (split_address(member.address)[0], *hosts), lifetime_s)
+    for client in dict.fromkeys((_ADMIN, *tokens)):
+        authority.issue_client(client, lifetime_s)
+    texts = {
+        "cluster.toml": cluster.render(),
+        "admin.token": f"{cluster.admin_token}\n",
+        **{f"tenants/{tenant}.token": f"{token}\n" for tenant, token in tokens.items()},
+    }
+    write_files({directory / name: text.encode() for name, text in texts.items()}, replace=False)
+
+
+def _result(directory: Path, cluster: ClusterFile) -> dict[str, Any]:
+    """Describe the files and how to use them, without any secret."""
+
+    def file(name: str) -> str:
+        return str(directory.absolute() / name)
+
+    def tls(stem: str) -> dict[str, str]:
+        return {
+            "tls_ca": file("ca.pem"),
+            "tls_cert": file(f"{stem}.pem"),
+            "tls_key": file(f"{stem}.key"),
+        }
+
+    return {
+        "directory": file(""),
+        "cluster_file": file("cluster.toml"),
+        "endpoints": [one.address for one in cluster.map.shard_members(0)],
+        "members": [asdict(one) | tls(f"nodes/{one.name}") for one in cluster.map.members],
+        "admin": {"token_file": file("admin.token"), **tls(f"clients/{_ADMIN}")},
+        "tenants": [
+            {"name": one.name, "token_file": file(f"tenants/{one.name}.token")}
+            | tls(f"clients/{one.name}")
+            for one in cluster.tenants
+        ],
+    }
+
+
+def _instructions(result: Mapping[str, Any]) -> str:
+    members, tenants = result["members"], result["tenants"]
+    tls = ("tls_ca", "tls_cert", "tls_key")
+    counts = f"{format_count(len(members), 'member')} and {format_count(len(tenants), 'tenant')}"
+    lines = [
+        f"Wrote {counts} to {result['directory']}.",
+        "Only `kvorum certs` needs ca.key: keep it off the nodes.",
+        "\nStart each node, on its machine, with the four files that its command names:",
+    ]
+    for member in members[:_NODES_SHOWN_MAX]:
+        words = ["kvorum", "node", "--cluster", result["cluster_file"], "--name", member["name"]]
+        words += [word for key in tls for word in ("--" + key.replace("_", "-"), member[key])]
+        lines.append(f"  {shlex.join(words)}")
+    if len(members) > _NODES_SHOWN_MAX:
+        lines.append(f"  # and {len(members) - _NODES_SHOWN_MAX} more; --json lists them all")
+    variables = {key.upper(): result["admin"][key] for key in tls}
+    variables |= {"ENDPOINTS": ",".join(result["endpoints"]), "CLUSTER": result["cluster_file"]}
+    lines.append("\nThen connect:")
+    lines += [f"  export KVORUM_{key}={shlex.quote(value)}" for key, value in variables.items()]
+    for tenant in tenants[:1]:
+        lines.append(f'  export KVORUM_TOKEN="$(cat {shlex.quote(tenant["token_file"])})"')
+    return "\n".join([*lines, "  kvorum status"])

@@ -1,0 +1,1 @@
+"""The node's own certificate: checks, reloading and expiry warnings."""

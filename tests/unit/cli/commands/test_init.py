@@ -1,0 +1,117 @@
+"""`kvorum init` and `kvorum certs` write files that a cluster can use, and overwrite nothing."""
+
+import hashlib
+import json
+import ssl
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli import authority
+from kvorum.cli.main import run
+from kvorum.node.tls import checks
+from kvorum.placement import ClusterFile
+from kvorum.v1.tls_files import TlsMaterial
+
+
+@pytest.fixture(autouse=True)
+def _in_scratch_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def kvorum(line: str) -> int:
+    return run(line.split())
+
+
+def material(stem: str) -> TlsMaterial:
+    names = ("ca.pem", f"{stem}.pem", f"{stem}.key")
+    return TlsMaterial(*(Path("c", name).read_bytes() for name in names))
+
+
+def contents() -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path("c").rglob("*") if path.is_file()}
+
+
+def test_the_files_fit_together_and_secrets_stay_private(capsys) -> None:
+    assert kvorum("init c --zones x,y --shards 2 --address {name}.svc:7411 --tenant alpha") == 0
+    cluster = ClusterFile.parse(Path("c/cluster.toml").read_text())
+    token = Path("c/tenants/alpha.token").read_text().strip()
+    assert cluster.tenants[0].token_sha256 == hashlib.sha256(token.encode()).hexdigest()
+    assert len(cluster.map.members) == 4
+    for member in cluster.map.members:
+        own, names = material(f"nodes/{member.name}"), (member.name, f"{member.name}.svc")
+        assert checks.problems(own, names) == {}
+        strict = own.context()
+        strict.verify_flags |= ssl.VERIFY_X509_STRICT
+        assert checks._handshake(own, strict, member.name)
+    for path in contents():
+        assert path.stat().st_mode & 0o777 == (0o644 if path.suffix == ".pem" else 0o600)
+    output = capsys.readouterr().out
+    assert "kvorum node --cluster" in output
+    assert not any(secret in output for secret in (token, cluster.admin_token, cluster.peer_token))
+
+
+def test_nothing_is_overwritten() -> None:
+    assert kvorum("init c --member n,a,0,[::1]:7411") == 0
+    before = contents()
+    for line in ("init c", "certs issue c --node n --host h", "certs issue c --client admin"):
+        assert kvorum(line) == 2
+    assert contents() == before
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--address host",
+        "--address host:1",
+        "--zones 0",
+        "--zones 17",
+        "--tenant ../x",
+        "--host h:1",
+        "--member n,a,x,h:1",
+        "--member n,a,0,h:1 --shards 2",
+    ],
+)
+def test_bad_input_writes_nothing(flags) -> None:
+    assert kvorum(f"init c {flags}") == 2
+    assert not Path("c").exists()
+
+
+def test_a_client_certificate_has_no_member_name(capsys) -> None:
+    kvorum("init c")
+    capsys.readouterr()
+    assert kvorum("certs issue c --client kvorum-a-0 --json") == 0
+    (issued,) = json.loads(capsys.readouterr().out)["certificates"]
+    assert issued["names"] == ["urn:kvorum:client:kvorum-a-0"]
+
+
+def test_renewal_keeps_names_and_modes_and_replaces_the_key() -> None:
+    kvorum("init c")
+    Path("c/nodes/kvorum-a-0.key").chmod(0o640)
+    old, other = material("nodes/kvorum-a-0"), material("nodes/kvorum-b-0")
+    assert kvorum("certs renew c kvorum-a-0 --host moved.example") == 0
+    new = material("nodes/kvorum-a-0")
+    assert new.key != old.key
+    assert checks.problems(new, ("kvorum-a-0", "127.0.0.1", "moved.example")) == {}
+    assert Path("c/nodes/kvorum-a-0.key").stat().st_mode & 0o777 == 0o640
+    assert material("nodes/kvorum-b-0") == other
+    assert kvorum("certs renew c absent") == 2
+
+
+@pytest.mark.parametrize("written", [0, 1, 2])
+def test_the_ca_is_replaced_in_order_even_after_an_interruption(monkeypatch, written) -> None:
+    kvorum("init c")
+    old, write_files = material("nodes/kvorum-a-0"), authority.write_files
+
+    def interrupted(files, **options):
+        write_files(dict(list(files.items())[:written]), **options)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(authority, "write_files", interrupted)
+        assert kvorum("certs add-ca c") == 130
+    steps = ("drop-ca", "add-ca", "add-ca", "drop-ca", "renew", "drop-ca")
+    assert [kvorum(f"certs {step} c") for step in steps] == [2, 0, 2, 2, 0, 0]
+    new = material("nodes/kvorum-a-0")
+    assert checks.problems(new, ()) == {}
+    assert checks.CHAIN in checks.problems(TlsMaterial(new.ca, old.cert, old.key), ())
