@@ -65,7 +65,11 @@ Step = tuple[str, Kind, bytes, Proposal]
 
 def vectors() -> list[dict[str, Any]]:
     """Return the log of each machine."""
-    return [_log(ShardMachine(), _shard()), _log(ControlMachine(), _control())]
+    return [
+        _log(ShardMachine(), _shard()),
+        _log(ControlMachine(), _control()),
+        _log(ControlMachine(), _retirement()),
+    ]
 
 
 def _log(machine: Machine, steps: Iterable[Step]) -> dict[str, Any]:
@@ -202,6 +206,17 @@ def _control() -> Iterable[Step]:
     for before, after in pairwise(list(MoveStep)[:7]):
         step = StepMove(29, before, after).encode()
         yield f"move: {after.name}", Kind.STEP_MOVE, step, now
+
+
+def _retirement() -> Iterable[Step]:
+    now = Proposal(stamp_ms=1_000)
+    members = tuple(Member(f"k-a-{at}", "a", at, f"10.0.0.{at}:7411") for at in range(3))
+    bootstrap = control.Bootstrap("kvorum", 1, SlotMap.even(2), members)
+    yield "bootstrap", Kind.BOOTSTRAP, bootstrap.encode(), now
+    yield "leader", Kind.SET_LEADER, control.set_leader(2, "k-a-2", 7), now
+    yield "shard with slots", Kind.RETIRE_SHARD, control.retire_shard(1), now
+    yield "empty shard", Kind.RETIRE_SHARD, control.retire_shard(2), now
+    yield "empty shard again", Kind.RETIRE_SHARD, control.retire_shard(2), now
 
 
 if __name__ == "__main__":

@@ -32,6 +32,8 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "List, change, invalidate and delete namespaces",
     ),
     "quota": ("kvorum.cli.commands.quota", "Show and set tenant quotas"),
+    "tenant": ("kvorum.cli.commands.tenant", "Add, list and remove tenants, and rotate tokens"),
+    "token": ("kvorum.cli.commands.token", "Rotate the admin and peer tokens"),
     "shards": ("kvorum.cli.commands.shards", "List shards, and move slots between them"),
     "drain": ("kvorum.cli.commands.drain", "Take a node out of service"),
     "readmit": (

@@ -17,6 +17,7 @@ from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.status import node_statuses
+from kvorum.client.credentials import Credentials
 from kvorum.client.errors import grpc_write_error
 from kvorum.client.ops import calls
 from kvorum.client.policy import NamespacePolicy
@@ -29,7 +30,8 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.validation import check_name
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
+from kvorum.placement.slots import check_shard
+from kvorum.v1 import cluster_pb2, membership_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
 
 RequestT = TypeVar("RequestT", bound=Any)
 ResponseT = TypeVar("ResponseT", bound=Message)
@@ -69,6 +71,8 @@ class FailoverCaller:
         request.context.CopyFrom(request_context(digest))
         members = [one for one in cluster_map.members if shard in (None, one.shard)]
         random.shuffle(members)  # spreads load
+        owners = cluster_map.slots.counts()
+        members.sort(key=lambda one: one.shard not in owners)  # the others may not be serving
         last: KvorumError = UnavailableError("the cluster has no nodes")
         for count, member in enumerate(members):
             left_s = max(deadline - time.monotonic(), 0.001)
@@ -225,6 +229,22 @@ class Shards:
             ),
         )
 
+    async def retire(self, shard: int) -> tuple[str, ...]:
+        """Remove the members of a shard that owns no slots, and return their names.
+
+        They exit. Safe to retry: a shard that is already gone has no members.
+
+        Raises:
+            InvalidArgumentError: it owns slots, or it is shard 0.
+        """
+        check_shard(shard, "shard")
+        response = await self._call.call(
+            lambda link: link.membership.RetireShard,
+            membership_pb2.RetireShardRequest(shard=shard),
+            shard=_CONTROL_SHARD,
+        )
+        return tuple(response.members)
+
     async def throttle(self, bytes_per_s: int) -> None:
         """Set the bandwidth limit for all copies together. Safe to retry."""
         request = shard_pb2.ThrottleMovesRequest(bytes_per_s=bytes_per_s)
@@ -289,6 +309,7 @@ class AsyncAdmin:
 
     Attributes:
         shards: slot distribution and migration.
+        credentials: tenants and tokens.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the token would be sent in plain text.
@@ -319,6 +340,7 @@ class AsyncAdmin:
         )
         self._failover = FailoverCaller(self._rpc, self._discovery, self._timeout_s)
         self.shards = Shards(self._failover, self._discovery)
+        self.credentials = Credentials(self._failover)
 
     async def __aenter__(self) -> Self:
         return self

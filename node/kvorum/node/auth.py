@@ -6,13 +6,21 @@ close a guess was. With TLS, the server has already verified the client certific
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
-from kvorum.placement import DEFAULT_TENANT, ClusterFile
+from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import (
+    ADMIN,
+    ANONYMOUS,
+    PEER,
+    Credential,
+    Token,
+    effective,
+    token_digest,
+)
 
 Metadata: TypeAlias = "Iterable[tuple[str, str | bytes]] | None"
 
@@ -30,29 +38,63 @@ class Caller:
 
 
 _PEER: Final = Caller(is_peer=True)
-_ADMIN: Final = Caller(is_admin=True)
+_ROLES: Final = {PEER: _PEER, ADMIN: Caller(is_admin=True)}
 
 
 class Authenticator:
-    """Maps the token digests of a cluster file to callers.
+    """Maps token digests to callers, starting with those of the cluster file.
 
-    A missing or unknown token raises `UnauthenticatedError`, and a token of the wrong kind
-    `PermissionDeniedError`.
+    A missing, unknown or expired token raises `UnauthenticatedError`, and a token of the wrong kind
+    `PermissionDeniedError`. `now_ms` returns the Unix time.
+
+    Attributes:
+        tenants: the names of all tenants.
+        own_peer_token: the token that this node sends. It is always accepted, so that members whose
+            files still have an expired token can reach each other.
     """
 
-    def __init__(self, cluster: ClusterFile) -> None:
-        callers = {_digest(cluster.peer_token): _PEER, _digest(cluster.admin_token): _ADMIN}
-        callers |= {tenant.token_sha256: Caller(tenant.name) for tenant in cluster.tenants}
-        self._callers: Mapping[str, Caller] = callers
-        self._anonymous = Caller(DEFAULT_TENANT) if cluster.is_open else None
+    def __init__(self, cluster: ClusterFile, now_ms: Callable[[], int] = lambda: 0) -> None:
+        self.tenants: tuple[str, ...] = ()
+        self.own_peer_token = cluster.peer_token
+        self._cluster = cluster
+        self._now_ms = now_ms
+        self._callers: Mapping[str, tuple[Caller, Token]] = {}
+        self.update(())
+
+    def update(self, changed: Iterable[Credential]) -> None:
+        """Apply the credentials that have changed since bootstrap."""
+        found = effective(self._cluster, changed).values()
+        self.tenants = tuple(one.principal for one in found if one.is_tenant)
+        self._callers = {
+            token.sha256: (_ROLES.get(one.principal) or Caller(one.principal), token)
+            for one in found
+            for token in one.tokens
+        }
+
+    def expires_ms(self, digest: str, tenant: str, latest_ms: int) -> int:
+        """Return when a tenant's token expires, at most `latest_ms`; 0 if it was revoked."""
+        caller, token = self._callers.get(digest, (None, None))
+        if token is None or caller != Caller(tenant):
+            return 0
+        return min(token.expires_ms or latest_ms, latest_ms)
+
+    def is_peer_token(self, token: str) -> bool:
+        """Return whether a token belongs to the members."""
+        return self._find(token_digest(token)) == _PEER
+
+    def _find(self, digest: str) -> Caller | None:
+        caller, token = self._callers.get(digest, (None, None))
+        if token is not None and token.is_valid(self._now_ms()):
+            return caller
+        return _PEER if digest == token_digest(self.own_peer_token) else None
 
     def caller(self, metadata: Metadata) -> Caller:
         """Authenticate a request."""
-        token = _bearer(metadata)
-        found = self._anonymous if token is None else self._callers.get(_digest(token))
+        digest = presented_digest(metadata)
+        found = self._find(digest)
         if found is None:
             raise UnauthenticatedError(
-                "missing bearer token" if token is None else "invalid bearer token",
+                "missing bearer token" if digest == ANONYMOUS else "invalid bearer token",
                 field=_HEADER,
                 hint="send 'Bearer <token>' with a tenant, peer or admin token",
             )
@@ -93,16 +135,13 @@ def credentials(token: str) -> tuple[tuple[str, str], ...]:
     return ((_HEADER, _SCHEME + token),)
 
 
-def _bearer(metadata: Metadata) -> str | None:
+def presented_digest(metadata: Metadata) -> str:
+    """Return the digest of a request's bearer token, or `ANONYMOUS` if it has none."""
     for key, value in metadata or ():
         if key == _HEADER:
             if not isinstance(value, str) or not value.startswith(_SCHEME):
                 raise UnauthenticatedError(
                     "unsupported authorization scheme", field=_HEADER, hint="send 'Bearer <token>'"
                 )
-            return value[len(_SCHEME) :]
-    return None
-
-
-def _digest(token: str) -> str:
-    return hashlib.sha256(token.encode()).hexdigest()
+            return token_digest(value[len(_SCHEME) :])
+    return ANONYMOUS

@@ -50,6 +50,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "part_max": (0, limits.PART_BYTES_MAX),
     "index_max": (0, 1 << 50),
     "pinned_max": (0, 1 << 50),
+    "shard": (0, limits.SHARDS_MAX - 1),
     "bulk_port": (0, 65_535),
     "staging_max": (0, 1 << 40),
     "poll_s": (0.0, SPAN_S_MAX),
@@ -104,7 +105,15 @@ class NodeConfig:
     """Settings of one node. Sizes are in bytes; names that end in `_s` are in seconds.
 
     Attributes:
-        name: this node's member name in the cluster file.
+        name: this node's member name.
+        join: comma-separated host:port addresses of running members through which a new node joins;
+            empty for the members of the cluster file.
+        zone: availability zone of a new member.
+        shard: shard of a new member; 0 for a member that the cluster already knows.
+        address: host:port at which peers and clients reach this node; empty for the address that
+            the cluster knows, or for `listen` if the member is new.
+        peer_token_file: path of a file that contains the peer token, reloaded when it changes;
+            empty for the token in the cluster file.
         state_dir: directory for durable state, such as consensus logs and snapshots; empty for
             NAME.kvorum in the working directory.
         rejoin: start an empty `state_dir` as the replacement of a lost one. Rarely needed: the node
@@ -176,6 +185,11 @@ class NodeConfig:
     """
 
     name: str
+    join: str = ""
+    zone: str = ""
+    shard: int = 0
+    address: str = ""
+    peer_token_file: str = ""
     state_dir: str = ""
     rejoin: bool = False
     auto_readmit: bool = True
@@ -235,6 +249,11 @@ class NodeConfig:
         return bool(self.tls_cert)
 
     @property
+    def seeds(self) -> tuple[str, ...]:
+        """The addresses in `join`."""
+        return parse_addresses(self.join, "join") if self.join else ()
+
+    @property
     def state_folder(self) -> Path:
         """The directory for durable state."""
         return Path(self.state_dir or f"{self.name}.kvorum")
@@ -256,6 +275,16 @@ class NodeConfig:
             InvalidArgumentError: a setting is invalid; `field` is its name.
         """
         check_name(self.name, "name")
+        if self.zone:
+            check_name(self.zone, "zone")
+        for field, addresses in (("join", self.seeds), ("address", filter(None, [self.address]))):
+            for address in addresses:
+                if not is_loopback_host(split_address(address, field)[0]) and not self.tls:
+                    raise InvalidArgumentError(
+                        f"{address} is not loopback and TLS is off",
+                        field=field,
+                        hint="use a loopback address or enable TLS",
+                    )
         self._check_ranges()
         self._check_listen()
         if self.eviction not in EVICTIONS:

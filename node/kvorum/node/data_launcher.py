@@ -22,7 +22,7 @@ from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.ipc.client import ENDED, RemoteDriver
 from kvorum.node.ipc.messages import Boot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.placement import DEFAULT_TENANT, ClusterFile, SlotMap, split_address
+from kvorum.placement import ClusterMap, SlotMap, split_address
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
 
 
 def data_settings(
-    config: NodeConfig, cluster: ClusterFile, identity: NodeIdentity, slots: SlotMap
+    config: NodeConfig, cluster_map: ClusterMap, identity: NodeIdentity, tenants: tuple[str, ...]
 ) -> DataSettings:
     """Return the startup settings of the data process."""
     member = identity.member
@@ -118,10 +118,10 @@ def data_settings(
         name=member.name,
         zone=member.zone,
         shard=member.shard,
-        has_peers=len(cluster.map.members) > 1,
+        has_peers=len(cluster_map.members) > 1,
         incarnation=identity.incarnation,
         map_digest=identity.map_digest,
-        slots=slot_runs(slots),
+        slots=slot_runs(cluster_map.slots),
         capacity_bytes=config.capacity_bytes,
         part_bytes_max=config.part_bytes_max,
         index_bytes_max=config.index_max,
@@ -135,13 +135,13 @@ def data_settings(
         tls_cert=config.tls_cert,
         tls_key=config.tls_key,
         tls_ca=config.tls_ca,
-        tenants=tuple(tenant.name for tenant in cluster.tenants) or (DEFAULT_TENANT,),
+        tenants=tenants,
         share_arena_across_tenants=config.share_arena_across_tenants,
         poll_s=config.poll_s,
         state_dir=str(config.state_folder),
         cold_dir=config.cold_dir,
         cold_bytes_max=config.cold_max,
-        restore_after_s=_first_heartbeat_s(config, cluster),
+        restore_after_s=_first_heartbeat_s(config, cluster_map),
         cold_store=config.cold_store,
         offload=config.offload,
         scrub_bytes_per_s=config.scrub_max,
@@ -154,9 +154,9 @@ def slot_runs(slots: SlotMap) -> tuple[tuple[int, int], ...]:
     return tuple((run.count, run.shard) for run in slots.runs())
 
 
-def _first_heartbeat_s(config: NodeConfig, cluster: ClusterFile) -> float:
+def _first_heartbeat_s(config: NodeConfig, cluster_map: ClusterMap) -> float:
     """Return the time by which every live peer has answered a first heartbeat."""
-    if len(cluster.map.members) == 1:
+    if len(cluster_map.members) == 1:
         return 0.0
     return config.heartbeat_s + 2 * HEARTBEAT_DEADLINE_S
 

@@ -6,10 +6,13 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from kvorum.node import runtime
 from kvorum.node.clock import Clock
+from kvorum.node.cluster import join
+from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import NodeConfig
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
@@ -18,25 +21,28 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def run(
-    config: NodeConfig, cluster_file_text: str, *, ready: Callable[[str, str], None] | None = None
+    config: NodeConfig,
+    cluster_file_text: str | None,
+    *,
+    ready: Callable[[str, str], None] | None = None,
+    cluster_path: Path | None = None,
 ) -> None:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
-    SIGHUP reloads the certificates.
-
     Args:
         config: the node's settings.
-        cluster_file_text: contents of the cluster file.
+        cluster_file_text: contents of the cluster file; None for a node that joins through
+            `config.join`, or has done so before.
         ready: called with the node's name and address once it is serving.
+        cluster_path: the cluster file, from which a rotated peer token is reloaded.
 
     Raises:
         InvalidArgumentError: a setting or the cluster file is invalid.
-        UnavailableError: the listen address cannot be bound.
+        UnavailableError: the listen address cannot be bound, or no seed responds.
     """
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # startup reads the files anyway
-    cluster = ClusterFile.parse(cluster_file_text)
+    cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
     runtime.tune_malloc()
-    runtime.run(_serve(config, cluster, ready))
+    runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path)))
 
 
 def new_incarnation(unix_ns: int) -> int:
@@ -45,10 +51,20 @@ def new_incarnation(unix_ns: int) -> int:
 
 
 async def _serve(
-    config: NodeConfig, cluster: ClusterFile, ready: Callable[[str, str], None] | None
+    config: NodeConfig,
+    cluster: ClusterFile | None,
+    ready: Callable[[str, str], None] | None,
+    read_token: Callable[[], str] | None,
 ) -> None:
+    incarnation = new_incarnation(time.time_ns())
+    token = read_token() if read_token and config.peer_token_file else None
+    cluster = await join.prepare(config, cluster, token, incarnation)
     node = Node(
-        config, cluster, Clock(time.time_ns, time.monotonic_ns), new_incarnation(time.time_ns())
+        config,
+        cluster,
+        Clock(time.time_ns, time.monotonic_ns),
+        incarnation,
+        read_peer_token=read_token,
     )
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:

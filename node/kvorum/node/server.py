@@ -4,30 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Final, Protocol
 
-import grpc.aio
-from grpc_health.v1 import health, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
-
-from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.errors import KvorumError
 from kvorum.node.arena import Arena
-from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
-from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels
+from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
 from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
+from kvorum.node.cluster.peer_token import PeerTokenReloader
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
-from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
+from kvorum.node.cluster.reconfiguration import Reconfigurer
+from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import (
     DataProcessHandle,
     LagReporter,
     data_settings,
     launch,
-    slot_runs,
 )
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -44,194 +39,23 @@ from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.http import AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining, SetSlots
+from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.cache import CacheService
-from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
 from kvorum.node.service.context import Authorizer, ServiceContext
-from kvorum.node.service.groups import GroupService
-from kvorum.node.service.interceptor import Admission, CallInterceptor
-from kvorum.node.service.migration import MoveService, PassageService, ShardService
-from kvorum.node.service.named_values import NamedService
-from kvorum.node.service.namespaces import NamespaceService
-from kvorum.node.service.node_health import NodeHealthService
-from kvorum.node.service.replication import ReplicationService
-from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
-from kvorum.node.strong.peer_service import StrongService
+from kvorum.node.service.interceptor import Admission
+from kvorum.node.service.server import SERVICES, ServerDependencies, make_server
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
-from kvorum.placement import ClusterFile, ClusterMap, NamespaceSpec, SlotMap, split_address
-from kvorum.v1 import (
-    bulk_pb2,
-    bulk_pb2_grpc,
-    cache_pb2,
-    cache_pb2_grpc,
-    cluster_pb2,
-    cluster_pb2_grpc,
-    frames,
-    group_pb2,
-    group_pb2_grpc,
-    named_pb2,
-    named_pb2_grpc,
-    namespace_pb2,
-    namespace_pb2_grpc,
-    node_health_pb2,
-    node_health_pb2_grpc,
-    raft_pb2,
-    raft_pb2_grpc,
-    replication_pb2,
-    replication_pb2_grpc,
-    shard_pb2,
-    shard_pb2_grpc,
-    strong_pb2_grpc,
-)
-
-_OPTIONS: Final = (
-    *MESSAGE_OPTIONS,
-    ("grpc.so_reuseport", 0),
-    # BDP probing would grow each stream's window, and its buffers, to the network's capacity. A
-    # window that grows with the message being read is just as fast.
-    ("grpc.http2.bdp_probe", 0),
-    # Bytes a caller may send before the node has read the message length. With HTTP/2's 64 KiB, the
-    # caller would stall for a window update on every message.
-    ("grpc.http2.lookahead_bytes", 256 << 10),
-    ("grpc.max_concurrent_streams", 1_024),
-    ("grpc.keepalive_time_ms", 30_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.http2.ping_timeout_ms", 10_000),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # Raft replicas ping every 2 s
-    ("grpc.keepalive_permit_without_calls", 1),
-)
-SERVICES: Final = tuple(
-    service.full_name
-    for module in (
-        bulk_pb2,
-        cache_pb2,
-        cluster_pb2,
-        group_pb2,
-        named_pb2,
-        namespace_pb2,
-        node_health_pb2,
-        raft_pb2,
-        replication_pb2,
-        shard_pb2,
-    )
-    for service in module.DESCRIPTOR.services_by_name.values()
-)
-"""Full names of the services that report health."""
+from kvorum.placement import ClusterFile, NamespaceSpec, split_address
 
 _LOG: Final = logging.getLogger(__name__)
 
 STOP_GRACE_S: Final = 1.0
 """Grace period for in-flight RPCs at shutdown."""
-
-
-class StreamingService(Protocol):
-    """A service with long-lived streams that must be closed at shutdown."""
-
-    def end(self) -> None:
-        """Close all open streams."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServerDependencies:
-    """The components that a node's gRPC services use."""
-
-    config: NodeConfig
-    node: ServiceContext
-    membership: Membership
-    replicator: Replicator
-    anti_entropy: AntiEntropy
-    strong: StrongHost
-    migration: MigrationHost
-    drain: Drain
-    certificates: NodeCertificates | None
-    health: HealthMonitor
-
-
-def make_server(
-    deps: ServerDependencies,
-    address: str,
-    child: DataProcessHandle,
-    health_service: health.aio.HealthServicer,
-) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
-    """Return an unstarted server and the services whose streams to close before stopping it.
-
-    Raises:
-        UnavailableError: `address` cannot be bound.
-    """
-    config, view = deps.config, deps.node.groups.view
-    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
-    server = grpc.aio.server(interceptors=(interceptor,), options=_OPTIONS)
-    streaming = _add_services(deps, frames.generic_only(server), child)
-    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
-    reflection.enable_server_reflection(
-        (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
-    )
-    try:
-        if deps.certificates is not None:
-            server.add_secure_port(address, deps.certificates.server_credentials())
-        else:
-            server.add_insecure_port(address)
-    except RuntimeError as error:
-        raise UnavailableError(f"cannot listen on {address}: {error}", field="listen") from error
-    return server, streaming
-
-
-def _add_services(
-    deps: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
-) -> tuple[StreamingService, ...]:
-    """Register every service and return those with long-lived streams."""
-    config, node = deps.config, deps.node
-    replication = ReplicationService(node, deps.membership, deps.replicator.resend)
-    groups = GroupService(node.authorizer, node.groups)
-    group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
-    raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
-    blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
-    strong = StrongService(node, lambda: deps.strong.store)
-    passages = PassageService(node.authorizer, deps.strong)
-    strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
-    frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
-    cache = CacheService(node, config.part_bytes_max, blocks)
-    frames.serve_cache_frames(server, cache.Get, cache.Put)
-    forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
-    child.driver.on_handover = forwarded.start
-    frames.serve_replication_frames(server, replication.Replicate)
-    cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
-    replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
-    host, _ = split_address(node.lifecycle.identity.member.address)
-    bulk_pb2_grpc.add_BulkServiceServicer_to_server(
-        BulkService(node, host, child.endpoints), server
-    )
-    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(node), server)
-    cluster = ClusterService(
-        node,
-        deps.membership,
-        deps.replicator,
-        deps.drain,
-        lambda: resident_bytes() + child.private_bytes,
-        lambda: {
-            **deps.strong.counters(),
-            **deps.replicator.counters(),
-            **deps.anti_entropy.counters(),
-            **deps.migration.streams.counters(),
-            **deps.health.counters(),
-        },
-    )
-    cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
-    checks = NodeHealthService(node, deps.membership, deps.health)
-    node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
-    moves = MoveService(node.authorizer, deps.migration.executor)
-    shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
-    shards = ShardService(node.authorizer, deps.migration.rebalancer)
-    shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)
-    named = NamedService(node, deps.strong)
-    named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
-    return replication, groups, named, cluster, strong
 
 
 class Worker(Protocol):
@@ -250,22 +74,28 @@ class Node:
     """
 
     def __init__(
-        self, config: NodeConfig, cluster: ClusterFile, clock: Clock, incarnation: int
+        self,
+        config: NodeConfig,
+        cluster: ClusterFile,
+        clock: Clock,
+        incarnation: int,
+        *,
+        read_peer_token: Callable[[], str] | None = None,
     ) -> None:
         cluster.check_exposure(tls=config.tls)
-        member = cluster.map.member(config.name)
+        self._map_store = ClusterMapStore(cluster, config)
+        cluster, member = self._map_store.state.bootstrap, self._map_store.member
+        cluster_map = self._map_store.map
         self.address = config.listen or member.address
-        self._config = config
-        self._cluster = cluster
-        self.certificates = NodeCertificates(config, cluster.map) if config.tls else None
+        self._config, self._cluster = config, cluster
+        self.certificates = NodeCertificates(config, cluster_map) if config.tls else None
         self._draining = asyncio.Event()
         self._stopping = asyncio.Event()
         self._probes = GrpcProbes(SERVICES)
         self._admission = Admission(config)
         self._lifecycle = Lifecycle(NodeIdentity(member, incarnation, cluster.digest()), clock)
-        others = tuple(one for one in cluster.map.members if one is not member)
         self._membership = Membership(
-            cluster.map,
+            cluster_map,
             member.name,
             clock,
             round(config.down_after_s * 1000),
@@ -276,16 +106,19 @@ class Node:
         self._channels = PeerChannels(
             config, cluster.peer_token, self.certificates.files if self.certificates else None
         )
-        self._map_store = ClusterMapStore(cluster, config.state_folder, self._apply_map)
-        self._served_slots = ServedSlots(member.shard, self._map_store.map, self._apply_slots)
+        self._reconfigurer = Reconfigurer(
+            self._map_store, self._membership, self._channels, self._driver, self.stop
+        )
+        self._served_slots = self._reconfigurer.served_slots
+        self._authenticator = self._reconfigurer.authenticator
         self._groups = Groups(
             config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
-        self._control = ControlClient(self._groups, cluster.map, member.name)
+        self._control = ControlClient(self._groups)
         self._strong = StrongHost(config, cluster, self._channels, self._groups)
         skew_estimator = ClockSkewEstimator(clock, self._driver.tell)
         self._heartbeats = Heartbeats(
-            others,
+            self._map_store,
             self._channels,
             self._lifecycle,
             self._membership,
@@ -293,7 +126,7 @@ class Node:
             skew_estimator,
         )
         self._replicator = Replicator(
-            config, cluster.map, self._driver, self._channels, self._lifecycle, self._membership
+            config, cluster_map, self._driver, self._channels, self._lifecycle, self._membership
         )
         self._pruner = PrefixPruner(
             self._served_slots, self._driver, self._channels, self._lifecycle, self._membership
@@ -319,7 +152,7 @@ class Node:
                 self._membership,
             )
         )
-        self._authenticator = Authenticator(cluster)
+        self._groups.raft.is_peer_token = self._authenticator.is_peer_token
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(self._authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
@@ -339,8 +172,12 @@ class Node:
             self._probes,
         )
         self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
-        own = self._lifecycle.identity
-        self._workers: dict[str, Worker] = {
+        self._workers = self._create_workers(skew_estimator, read_peer_token)
+
+    def _create_workers(
+        self, skew_estimator: ClockSkewEstimator, read_peer_token: Callable[[], str] | None
+    ) -> dict[str, Worker]:
+        workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
             "heartbeats": self._heartbeats,
             "clock skew": skew_estimator,
@@ -356,8 +193,8 @@ class Node:
                 self._groups,
                 self._control,
                 self._map_store,
-                cluster.namespaces,
-                own,
+                self._cluster.namespaces,
+                self._lifecycle.identity,
                 self._membership,
             ),
             "strong tier": self._strong,
@@ -365,6 +202,10 @@ class Node:
             "http": self._http,
             "health": self.health,
         }
+        if read_peer_token is not None:
+            reloader = PeerTokenReloader(read_peer_token, self._authenticator, self._channels)
+            workers["peer token"] = reloader
+        return workers
 
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
         """Serve until `stop` is called.
@@ -374,12 +215,13 @@ class Node:
 
         Raises:
             UnavailableError: the address cannot be bound, or the data process failed.
-            InvalidArgumentError: the data process rejected the settings.
+            InvalidArgumentError: the data process rejected the settings, or the cluster file
+                contradicts the control group.
         """
         name = self._lifecycle.identity.member.name
         try:
-            identity, slots = self._lifecycle.identity, self._map_store.map.slots
-            settings = data_settings(self._config, self._cluster, identity, slots)
+            identity, tenants = self._lifecycle.identity, self._authenticator.tenants
+            settings = data_settings(self._config, self._map_store.map, identity, tenants)
             child = await launch(self._arena, settings, self._driver)
             try:
                 await self._serve(child, ready)
@@ -389,13 +231,15 @@ class Node:
         finally:
             self._arena.close()
             _LOG.info("node stopped: name=%s", name)
+        if self._reconfigurer.failure is not None:
+            raise self._reconfigurer.failure
 
     async def _serve(
         self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
     ) -> None:
         for spec in self._cluster.namespaces:
             await self._driver.tell(ApplyNamespace(_first_record(spec)))
-        deps = self._dependencies()
+        deps = self._dependencies(child)
         server, streaming = make_server(deps, self.address, child, self._probes.servicer)
         await self.health.publish()
         name = self._lifecycle.identity.member.name
@@ -453,13 +297,7 @@ class Node:
         self._replicator.offer(effect)
         self._migration.streams.offer(effect)
 
-    async def _apply_map(self, cluster_map: ClusterMap) -> None:
-        await self._served_slots.adopt(cluster_map)
-
-    async def _apply_slots(self, slots: SlotMap) -> None:
-        await self._driver.tell(SetSlots(slot_runs(slots)))
-
-    def _dependencies(self) -> ServerDependencies:
+    def _dependencies(self, child: DataProcessHandle) -> ServerDependencies:
         authorizer = Authorizer(self._lifecycle.identity, self._authenticator)
         node = ServiceContext(
             self._cluster,
@@ -472,9 +310,13 @@ class Node:
             self._groups,
             self._control,
         )
+        host, _ = split_address(self._lifecycle.identity.member.address)
+        bulk = BulkService(node, host, child.endpoints)
+        self._reconfigurer.on_tokens_changed.append(bulk.limit_sessions)
         return ServerDependencies(
             self._config,
             node,
+            bulk,
             self._membership,
             self._replicator,
             self._anti_entropy,

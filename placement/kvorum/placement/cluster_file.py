@@ -1,7 +1,7 @@
-"""The cluster file: the TOML configuration that all members must share.
+"""The cluster file: the TOML configuration from which all members bootstrap a cluster.
 
-It does not change while the cluster runs, and members reject peers with another digest. Its secrets
-(`key_secret` and the two tokens) appear in no error message or `repr`.
+Its digest identifies the cluster from then on. Its secrets (`key_secret` and the two tokens) appear
+in no error message or `repr`.
 """
 
 from __future__ import annotations
@@ -117,14 +117,8 @@ class ClusterFile:
         Raises:
             InvalidArgumentError: a member's address is not a loopback address and `tls` is False.
         """
-        for member in () if tls else self.map.members:
-            if not member.is_loopback:
-                raise InvalidArgumentError(
-                    f"{member.name} listens on {member.address} without TLS",
-                    field="members.address",
-                    limit="loopback addresses only",
-                    hint="configure TLS to listen on other addresses",
-                )
+        for member in self.map.members:
+            member.check_exposure(tls=tls)
 
     def digest(self) -> bytes:
         """Return the 32-byte SHA3-256 of everything that members must agree on.

@@ -51,6 +51,16 @@ class Member:
         """Whether only processes on the same machine can reach its address."""
         return is_loopback_host(split_address(self.address)[0])
 
+    def check_exposure(self, *, tls: bool) -> None:
+        """Raise `InvalidArgumentError` if it would listen beyond this machine without TLS."""
+        if not tls and not self.is_loopback:
+            raise InvalidArgumentError(
+                f"{self.name} listens on {self.address} without TLS",
+                field="members.address",
+                limit="loopback addresses only",
+                hint="configure TLS to listen on other addresses",
+            )
+
 
 @dataclass(frozen=True)
 class ClusterMap:
@@ -110,6 +120,10 @@ class ClusterMap:
     def shards(self) -> tuple[int, ...]:
         """All shards that have a member, sorted; one that was just added owns no slot yet."""
         return tuple(self._by_shard)
+
+    def has_member(self, name: str) -> bool:
+        """Return whether a member has that name."""
+        return name in self._by_name
 
     def member(self, name: str) -> Member:
         """Return the member of that name.

@@ -74,9 +74,8 @@ def _help(setting: Field[Any], description: str) -> str:
     "--cluster",
     type=_FILE,
     envvar="KVORUM_CLUSTER",
-    required=True,
     metavar="FILE",
-    help="The cluster file that all members share. [KVORUM_CLUSTER]",
+    help="The cluster file; not needed with --join. [KVORUM_CLUSTER]",
 )
 @click.option(
     "--settings",
@@ -105,7 +104,7 @@ def _help(setting: Field[Any], description: str) -> str:
 @common_options
 def command(
     *,
-    cluster: Path,
+    cluster: Path | None,
     settings: Path | None,
     log_level: str,
     parent_pid: int | None,
@@ -115,12 +114,13 @@ def command(
 ) -> None:
     """Run one cache node until SIGTERM or Ctrl-C, then drain it.
 
-    Prints "ready NAME ADDRESS" once it is serving.
+    Prints "ready NAME ADDRESS" once it is serving. A node that is not in the cluster file needs
+    --zone, --shard and --address, and serves once its shard has a node in every zone.
     """
     start_watchdog(parent_pid, log_bytes_max)
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
         logging.getLogger().setLevel(log_level.upper())
-    cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX)
+    cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     settings_text = read_file(settings, "--settings") if settings else ""
     config = load_config(flags, os.environ, settings_text)
 
@@ -128,4 +128,4 @@ def command(
         value = {"ready": True, "name": name, "address": address}
         print_result(as_json, value, f"ready {name} {address}")
 
-    run(config, cluster_text, ready=ready)
+    run(config, cluster_text, ready=ready, cluster_path=cluster)

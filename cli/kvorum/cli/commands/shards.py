@@ -92,8 +92,28 @@ def add(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see
 @click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
 @_plan_options
 def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
-    """Move all slots off each SHARD, so that its nodes can be stopped."""
+    """Move all slots off each SHARD, so that it can be retired."""
     return _rebalance(remove=shards, **options)
+
+
+@command.command("retire")
+@click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
+@connection_options
+@admin_options
+@common_options
+def retire(*, shards: Sequence[int], connection: Connection, as_json: bool) -> None:
+    """Remove the members of each SHARD from the cluster; they exit. It must own no slots."""
+
+    async def work(admin: AsyncAdmin) -> dict[int, tuple[str, ...]]:
+        return {shard: await admin.shards.retire(shard) for shard in dict.fromkeys(shards)}
+
+    retired = run_admin(connection, work)
+    lines = [
+        f"shard {shard} retired: {', '.join(names)}" if names else f"shard {shard} has no members"
+        for shard, names in retired.items()
+    ]
+    value = {"retired": [name for names in retired.values() for name in names]}
+    print_result(as_json, value, "\n".join(lines))
 
 
 @command.command("rebalance")

@@ -184,8 +184,8 @@ class MapDiscovery:
 
 
 def one_per_zone(cluster_map: ClusterMap, zone: str | None) -> Sequence[Member]:
-    """Return the nodes of a random shard, the client's zone first."""
-    shard = random.choice(cluster_map.shards)  # noqa: S311  # spreads load
+    """Return the nodes of a random shard that owns slots, the client's zone first."""
+    shard = random.choice(cluster_map.slots.owners)  # noqa: S311  # spreads load
     return cluster_map.nearest(cluster_map.shard_members(shard), zone)
 
 

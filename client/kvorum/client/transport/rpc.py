@@ -24,6 +24,7 @@ from kvorum.v1 import (
     cache_pb2_grpc,
     cluster_pb2_grpc,
     common_pb2,
+    membership_pb2_grpc,
     named_pb2_grpc,
     namespace_pb2_grpc,
     node_health_pb2_grpc,
@@ -76,6 +77,7 @@ class NodeStubs:
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(control)
         self.health = node_health_pb2_grpc.NodeHealthServiceStub(control)
         self.namespaces = namespace_pb2_grpc.NamespaceServiceStub(control)
+        self.membership = membership_pb2_grpc.MembershipServiceStub(control)
         self.shards = shard_pb2_grpc.ShardServiceStub(control)
         self.filters = bulk_pb2_grpc.BulkServiceStub(payload[0])
         self.named = named_pb2_grpc.NamedServiceStub(payload[0])

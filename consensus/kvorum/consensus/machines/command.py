@@ -78,6 +78,7 @@ class Kind(enum.IntEnum):
     PLAN_MOVES = 64
     STEP_MOVE = 65
     CANCEL_MOVES = 66
+    RETIRE_SHARD = 67
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)

@@ -58,6 +58,7 @@ class Counters:
     Attributes:
         connections: connections currently open.
         accepted: connections accepted.
+        arena_shared: local connections that were allowed to map the arena.
         refused: connections rejected at the connection limit.
         cut_off: connections dropped for a stall or an authentication timeout.
         items_read: parts returned by GET or VIEW.
@@ -72,6 +73,7 @@ class Counters:
 
     connections: int = 0
     accepted: int = 0
+    arena_shared: int = 0
     refused: int = 0
     cut_off: int = 0
     frames_in: int = 0

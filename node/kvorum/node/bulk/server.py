@@ -117,6 +117,7 @@ class BulkServer:
         self._sessions = sessions
         self._role = role
         self._settings = settings
+        self.tenants = settings.tenants
         self._promote = promote
         self.forwarder: StrongPutForwarder | None = None
         self._context: ServerContext | None = None
@@ -312,6 +313,7 @@ class BulkServer:
         elif is_unix:
             copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
             channel = PlainChannel(connection, self._arena, copies=copies)
+            context.counters.arena_shared += not copies
         else:
             copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_local(connection)
             channel = PlainChannel(connection, self._arena, copies=copies)
@@ -324,11 +326,10 @@ class BulkServer:
     def _is_multi_tenant(self) -> bool:
         """Return whether the arena can hold blocks of more than one tenant.
 
-        A tenant that was removed from the cluster file counts: its namespaces remain, and its
-        blocks can return from a cold tier.
+        A former tenant counts while its namespaces remain: its blocks can return from a cold tier.
         """
         owners = {record.id.tenant for record in self._driver.engine.namespaces()}
-        return len(owners.union(self._settings.tenants)) > 1
+        return len(owners.union(self.tenants)) > 1
 
     def _reject(self, context: ServerContext, connection: socket.socket, limit: int) -> None:
         error = OverloadedError(

@@ -8,11 +8,12 @@ than two peers relies on its own clock.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn
 
 import grpc.aio
@@ -21,6 +22,7 @@ from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 from kvorum.node.engine.events import SetSkew
@@ -46,6 +48,7 @@ FRESH_MS: Final = 10_000
 """How long a peer's clock sample is used."""
 
 _OTHERS_MIN: Final = 2
+_SWEEP_S: Final = 10.0
 
 
 class ClockSkewEstimator:
@@ -93,11 +96,15 @@ class ClockSkewEstimator:
 
 
 class Heartbeats:
-    """Sends a heartbeat to each of `members` every `interval_s` and records the responses."""
+    """Sends a heartbeat to every other member every `interval_s` and records the responses.
+
+    A heartbeat carries the sender's address, so that members that have moved can be reached before
+    the control group has a quorum to record it.
+    """
 
     def __init__(
         self,
-        members: tuple[Member, ...],
+        map_store: ClusterMapStore,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,
@@ -105,25 +112,39 @@ class Heartbeats:
         skew_estimator: ClockSkewEstimator,
     ) -> None:
         self.round_trips: defaultdict[str, LatencyWindow] = defaultdict(LatencyWindow)
-        self._members = members
-        self._metadata = channels.metadata
+        self._map_store = map_store
+        self._channels = channels
         self._lifecycle = lifecycle
         self._membership = membership
         self._interval_s = interval_s
         self._skew_estimator = skew_estimator
         self._errors: dict[str, str] = {}
-        self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
-            member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
-            for member in members
-        }
+        self._stubs: dict[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {}
 
     async def run(self) -> None:
-        """Send heartbeats until cancelled."""
+        """Send heartbeats to the current members until cancelled."""
+        tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            for member in self._members:
-                group.create_task(self._run_for(member), name=f"heartbeat {member.name}")
+            while True:
+                cluster_map = self._map_store.map
+                peers = {one.name: one for one in cluster_map.members}
+                del peers[self._lifecycle.identity.member.name]
+                for name in tasks.keys() - peers.keys():
+                    tasks.pop(name).cancel()
+                    self.round_trips.pop(name, None)
+                    self._channels.reopen(name)
+                for name in peers.keys() - tasks.keys():
+                    sending = self._run_for(peers[name])
+                    tasks[name] = group.create_task(sending, name=f"heartbeat {name}")
+                await self._channels.close_replaced()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_SWEEP_S):
+                        await self._map_store.wait_newer(cluster_map.epoch)
 
     async def _run_for(self, member: Member) -> None:
+        if member.name not in self._stubs:
+            channel = self._channels.open(member)
+            self._stubs[member.name] = replication_pb2_grpc.ReplicationServiceStub(channel)
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + self._interval_s
@@ -144,16 +165,17 @@ class Heartbeats:
             context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
             draining=self._lifecycle.draining,
+            address=self._lifecycle.identity.member.address,
         )
         loop = asyncio.get_running_loop()
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds
         response = await self._stubs[member.name].Hello(
-            request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
+            request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._channels.metadata
         )
         took_s, answerer = time.perf_counter() - started_s, response.answerer
         if answerer.node != member.name:
             raise UnavailableError(
-                f"expected {member.name} at {member.address}, got {answerer.node}", field="address"
+                f"{answerer.node} responded at the address of {member.name}", field="address"
             )
         self._membership.record_response(
             member.name, answerer.incarnation, draining=response.draining

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -113,10 +113,15 @@ class _Member:
     last_response_ms: int
     incarnation: int = 0
     draining: bool = False
+    is_legacy: bool = False
 
 
 class Membership:
-    """This node's failure detector: the health and incarnation of every other member."""
+    """This node's failure detector: the health and incarnation of every other member.
+
+    Attributes:
+        on_address: called with a member's name and the address that it announced.
+    """
 
     def __init__(
         self,
@@ -129,12 +134,40 @@ class Membership:
         self.hot = hot or HotSlots(enabled=False)
         self._clock = clock
         self._down_after_ms = down_after_ms
-        started_ms = clock.now_ms()
+        self.on_address: Callable[[str, str], None] = lambda _name, _address: None
+        self._own_name = own_name
+        self._members: dict[str, _Member] = {}
+        self.update(cluster_map)
+
+    def update(self, cluster_map: ClusterMap) -> None:
+        """Track the members of `cluster_map`, and forget all others."""
+        known, now_ms = self._members, self._clock.now_ms()
         self._members = {
-            member.name: _Member(started_ms)
+            member.name: known.pop(member.name, _Member(now_ms))
             for member in cluster_map.members
-            if member.name != own_name
+            if member.name != self._own_name
         }
+        for name in known:
+            self.hot.record_report(name, ())
+
+    def record_address(self, name: str, address: str) -> None:
+        """Record the address in a member's heartbeat. Release 0.1.0 sends none."""
+        self._member(name).is_legacy = not address
+        if address:
+            self.on_address(name, address)
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether the cluster has other members."""
+        return bool(self._members)
+
+    def legacy(self) -> list[str]:
+        """Return the members that were last seen running release 0.1.0."""
+        return [name for name, member in self._members.items() if member.is_legacy]
+
+    def _member(self, name: str) -> _Member:
+        """Return a member's record. One that was just retired counts as down."""
+        return self._members.get(name) or _Member(self._clock.now_ms() - self._down_after_ms - 1)
 
     def record_response(self, name: str, incarnation: int, *, draining: bool) -> bool:
         """Record a heartbeat response; return whether the member has restarted.
@@ -143,7 +176,7 @@ class Membership:
             IncarnationError: the incarnation is stale.
         """
         restarted = self.record_request(name, incarnation, draining=draining)
-        self._members[name].last_response_ms = self._clock.now_ms()
+        self._member(name).last_response_ms = self._clock.now_ms()
         return restarted
 
     def record_request(self, name: str, incarnation: int, *, draining: bool) -> bool:
@@ -155,7 +188,7 @@ class Membership:
             IncarnationError: the incarnation is stale.
         """
         self.require_current(name, incarnation)
-        member = self._members[name]
+        member = self._member(name)
         restarted = incarnation > member.incarnation
         member.incarnation = incarnation
         member.draining = draining
@@ -163,7 +196,7 @@ class Membership:
 
     def require_current(self, name: str, incarnation: int) -> None:
         """Raise `IncarnationError` if a later incarnation of the member is known."""
-        latest = self._members[name].incarnation
+        latest = self._member(name).incarnation
         if incarnation < latest:
             raise IncarnationError(
                 f"stale incarnation of {name}: expected at least {latest}, got {incarnation}",
@@ -173,7 +206,7 @@ class Membership:
 
     def silent_ms(self, name: str) -> int:
         """Return the time since the member's last response, or since this node started."""
-        return self._clock.now_ms() - self._members[name].last_response_ms
+        return self._clock.now_ms() - self._member(name).last_response_ms
 
     def is_peer(self, name: str) -> bool:
         """Return whether `name` is another member of the cluster."""
@@ -181,11 +214,11 @@ class Membership:
 
     def incarnation(self, name: str) -> int:
         """Return a member's latest known incarnation; 0 if unknown."""
-        return self._members[name].incarnation
+        return self._member(name).incarnation
 
     def state(self, name: str) -> MemberState:
         """Return a member's health. It is UNKNOWN until first contact or the first timeout."""
-        member = self._members[name]
+        member = self._member(name)
         if self.silent_ms(name) > self._down_after_ms:
             return MemberState.DOWN
         if not member.incarnation:

@@ -1,77 +1,121 @@
-"""The node's cluster map, its copy on disk, and the slots that the node currently serves.
+"""The node's current cluster map and credentials, and the slots that the node serves.
 
-The cluster file defines the members and the initial slot owners; after that the control group
-decides ownership. Each map is persisted before it is used, so a node that restarts without reaching
-the control group uses the newest map it has seen. The epoch never decreases.
+Each change from the control group is persisted before it is used, so a node that restarts without
+reaching the control group uses the newest state it has seen. The epoch never decreases.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from pathlib import Path
-from typing import Final, TypeAlias
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final, Protocol, TypeAlias
 
-from kvorum.consensus.machines import MalformedError
-from kvorum.consensus.machines.control.commands import decode_slots, encode_slots
 from kvorum.consensus.machines.control.migrations import MoveEntry
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.storage.files import read_checksummed, write_checksummed
-from kvorum.placement import ClusterFile, ClusterMap, SlotMap
+from kvorum.node.cluster.state import ClusterState, contradiction, slot_difference
+from kvorum.node.config import NodeConfig
+from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
+from kvorum.placement.credentials import Credential
 from kvorum.placement.moves import COPYING, SWITCHED, served
 
 _LOG: Final = logging.getLogger(__name__)
-
-FILE: Final = "slots"
-"""File name in the state directory."""
-_MAGIC: Final = b"KVS1"
-_DIGEST_BYTES: Final = 32
-
-MapListener: TypeAlias = Callable[[ClusterMap], Awaitable[None]]
-"""Applies a map to the data process."""
 
 SlotsListener: TypeAlias = Callable[[SlotMap], Awaitable[None]]
 """Applies slot owners to the data process, before this process uses them."""
 
 
+class StateListener(Protocol):
+    """Applies changes of the cluster's state to a node."""
+
+    async def on_map(self, cluster_map: ClusterMap) -> None:
+        """Apply a map before it is published."""
+
+    async def on_credentials(self, changed: Sequence[Credential]) -> None:
+        """Apply the credentials that have changed since bootstrap."""
+
+    def on_removed(self, error: InvalidArgumentError | None) -> None:
+        """Stop the node, because it was retired or because of `error`."""
+
+
 class ClusterMapStore:
-    """Holds and persists the newest cluster map. `listener` gets each map before it is used.
+    """Holds and persists the newest cluster state.
 
     Attributes:
-        map: the map with the newest known epoch. Read it again for each request.
+        state: as last received from the control group.
+        map: `state.map` with this node's actual address. Read it again for each request.
+        member: this node.
+        moved: addresses that the cluster file or the settings changed, by member name.
+        is_confirmed: whether the control group has ever listed this node as a member.
+
+    Raises:
+        InvalidArgumentError: `file` contradicts the stored state, or this node is not a member.
     """
 
-    def __init__(self, cluster: ClusterFile, folder: Path, listener: MapListener) -> None:
-        self.map = cluster.map
-        self._digest = cluster.digest()
-        self._path = folder / FILE
-        self._listener = listener
+    def __init__(self, file: ClusterFile, config: NodeConfig) -> None:
+        self._directory = config.state_folder
+        self.listeners: list[StateListener] = []
         self._changed = asyncio.Event()
-        self._load()
+        stored = ClusterState.load(self._directory)
+        if stored is not None and stored.retired:
+            raise _retired(config.name)
+        self.is_confirmed = stored is not None
+        self.state = (
+            stored.with_file(file) if stored else ClusterState.initial(file, self._directory)
+        )
+        known = self.state.map.member(config.name)
+        if (config.zone or known.zone, config.shard or known.shard) != (known.zone, known.shard):
+            raise InvalidArgumentError(
+                f"{known.name} is in zone {known.zone} and shard {known.shard}",
+                field="zone" if config.zone not in ("", known.zone) else "shard",
+                hint="a member cannot change its zone or shard",
+            )
+        self.moved = self.state.moved_addresses(file)
+        address = config.address or self.moved.get(known.name, known.address)
+        self.member = replace(known, address=address)
+        self.map = self._with_own_address(self.state.map)
 
-    async def adopt(self, epoch: int, slots: SlotMap) -> None:
+    async def adopt(self, epoch: int, slots: SlotMap, members: Sequence[Member]) -> None:
         """Switch to a map from the control group, unless it is stale.
 
         Raises:
-            KvorumError: the listener failed; the old map stays in use.
+            KvorumError: the listener failed or this node must stop; the old map stays in use.
         """
+        is_listed = any(one.name == self.member.name for one in members)
         if epoch <= self.map.epoch:
-            if epoch < self.map.epoch:
-                _LOG.warning("ignoring stale cluster map: epoch=%d known=%d", epoch, self.map.epoch)
+            self._check_bootstrap(epoch, slots)
+            self.is_confirmed = self.is_confirmed or (is_listed and epoch == self.map.epoch)
             return
-        new_map = self._with_slots(epoch, slots)
-        if new_map is None:
-            return
-        try:
-            await asyncio.to_thread(self._persist, new_map)
-        except OSError as error:  # the map is still valid in memory
-            _LOG.warning("failed to persist cluster map: epoch=%d: %s", epoch, error)
-        await self._listener(new_map)
-        self.map = new_map
-        _LOG.info("cluster map changed: epoch=%d", epoch)
+        state = replace(self.state, map=ClusterMap(self.map.cluster, epoch, tuple(members), slots))
+        if not is_listed:
+            if self.is_confirmed:
+                await self._persist(replace(state, retired=True))
+                _LOG.info("node retired: name=%s", self.member.name)
+                for listener in self.listeners:
+                    listener.on_removed(None)
+                raise _retired(self.member.name)
+            return  # a member of the file that has not registered yet
+        new_map = self._with_own_address(state.map)
+        await self._persist(state)
+        for listener in self.listeners:
+            await listener.on_map(new_map)
+        self.state, self.map, self.is_confirmed = state, new_map, True
+        _LOG.info("cluster map changed: epoch=%d members=%d", epoch, len(members))
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
+
+    async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
+        """Switch to the credentials of a control revision, unless they are stale."""
+        known = self.state
+        if revision <= known.revision or (known.revision and changed == known.credentials):
+            return
+        state = replace(known, credentials=changed, revision=revision)
+        if self.is_confirmed:
+            await self._persist(state)
+        for listener in self.listeners:
+            await listener.on_credentials(changed)
+        self.state = state
 
     async def wait_newer(self, epoch: int) -> ClusterMap:
         """Wait for a map newer than `epoch`. The caller sets the timeout."""
@@ -79,30 +123,36 @@ class ClusterMapStore:
             await self._changed.wait()
         return self.map
 
-    def _with_slots(self, epoch: int, slots: SlotMap) -> ClusterMap | None:
-        """Return a map with the same members and new slots, or None if that is invalid."""
-        try:
-            return ClusterMap(self.map.cluster, epoch, self.map.members, slots)
-        except InvalidArgumentError as error:
-            _LOG.error("cluster map does not match the cluster file: epoch=%d: %s", epoch, error)
-            return None
+    def _check_bootstrap(self, epoch: int, slots: SlotMap) -> None:
+        """Refuse a file that would override the control group, when no state was stored."""
+        file = self.state.bootstrap.map
+        if not self.is_confirmed and self.map.epoch == file.epoch and slots != file.slots:
+            differences = [slot_difference(file.slots, slots)]
+            if epoch != file.epoch:
+                differences.append(f"the epoch is {epoch}, not {file.epoch}")
+            error = contradiction(differences)
+            for listener in self.listeners:
+                listener.on_removed(error)
+            raise error
 
-    def _load(self) -> None:
-        """Load the persisted map if it belongs to this cluster and is newer."""
-        try:
-            data = read_checksummed(self._path, _MAGIC)
-            if data is None or data[:_DIGEST_BYTES] != self._digest:
-                return
-            epoch, slots = decode_slots(data[_DIGEST_BYTES:])
-        except (OSError, MalformedError) as error:
-            _LOG.warning("failed to load the persisted cluster map: %s", error)
-            return
-        if epoch > self.map.epoch:
-            self.map = self._with_slots(epoch, slots) or self.map
+    def _with_own_address(self, cluster_map: ClusterMap) -> ClusterMap:
+        own = self.member
+        members = tuple(own if one.name == own.name else one for one in cluster_map.members)
+        return replace(cluster_map, members=members)
 
-    def _persist(self, new_map: ClusterMap) -> None:
-        body = self._digest + encode_slots(new_map.epoch, new_map.slots)
-        write_checksummed(self._path, _MAGIC, body)
+    async def _persist(self, state: ClusterState) -> None:
+        try:
+            await asyncio.to_thread(state.save, self._directory)
+        except OSError as error:  # the state is still valid in memory
+            _LOG.warning("failed to persist cluster state: epoch=%d: %s", state.map.epoch, error)
+
+
+def _retired(name: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"{name} was retired from the cluster",
+        field="state_dir",
+        hint="to join again, start with an empty state directory",
+    )
 
 
 class ServedSlots:

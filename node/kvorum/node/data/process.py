@@ -51,6 +51,7 @@ from kvorum.node.ipc.messages import (
     SetDraining,
     SetSlots,
     SetSynced,
+    SetTenants,
     SyncDeletes,
     TakeSnapshot,
 )
@@ -100,6 +101,7 @@ class DataProcess:
         self._driver.on_effect = self._apply_effect
         self._ipc: IpcServer | None = None
         self._role = role_of(settings)
+        self._has_peers = settings.has_peers
         self._sessions = Sessions(clock.now_ms)
         self._tiers = build_tiers(
             self._driver,
@@ -189,12 +191,21 @@ class DataProcess:
             SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
             SetSynced: lambda _: setattr(self._role, "informed", True),
-            SetSlots: lambda request: setattr(self._role, "shards", _owners(request.slots)),
+            SetSlots: self._set_slots,
+            SetTenants: self._set_tenants,
             SetBehind: lambda request: setattr(self._role, "behind_since_ms", request.since_ms),
             ApplyNamespace: self._apply_namespace,
             SyncDeletes: lambda _: self._sync_deletes(),
             ForwardedPutResult: self._complete_forwarded,
         }
+
+    def _set_slots(self, request: SetSlots) -> None:
+        self._role.shards = _owners(request.slots)
+        self._has_peers = self._has_peers or request.has_peers
+
+    def _set_tenants(self, request: SetTenants) -> None:
+        if self._bulk is not None:
+            self._bulk.tenants = request.tenants
 
     def _forward(self, message: ForwardedPut | int) -> None:
         if self._ipc is not None:  # the bulk plane starts before the IPC server
@@ -299,7 +310,7 @@ class DataProcess:
         if isinstance(effect, DropCold):
             if self._tiers is None:
                 raise InternalError("received DropCold, but the node has no cold tier")
-        elif self._ipc is not None and self._settings.has_peers:
+        elif self._ipc is not None and self._has_peers:
             self._ipc.push(effect)  # earlier effects come only from the cold restore
 
     def _log_tombstone(self, effect: ReplicateTombstone | PersistTombstone) -> None:

@@ -12,7 +12,6 @@ from kvorum.consensus.machines.shard.commands import set_namespace
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.host import Groups
-from kvorum.placement import ClusterMap
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -24,20 +23,21 @@ SYNC_TIMEOUT_S: Final = 3.0
 
 
 class ControlClient:
-    """Access to the control group, whether or not this node is a member.
+    """Access to the control group, whether or not this node is a member."""
 
-    Attributes:
-        others: names of all other nodes.
-    """
-
-    def __init__(self, groups: Groups, cluster_map: ClusterMap, own_name: str) -> None:
-        self.others = tuple(one.name for one in cluster_map.members if one.name != own_name)
+    def __init__(self, groups: Groups) -> None:
         self._groups = groups
-        self._controllers = [one.name for one in members_of(cluster_map, CONTROL_SHARD)]
-        self._shards: dict[int, list[str]] = {}
-        for member in cluster_map.members:
-            self._shards.setdefault(member.shard, []).append(member.name)
-        self._own_shard = cluster_map.member(own_name).shard
+        self._map_store = groups.map_store
+        self._controllers = self._names(CONTROL_SHARD)
+
+    @property
+    def others(self) -> tuple[str, ...]:
+        """The names of all other nodes."""
+        own = self._map_store.member
+        return tuple(one.name for one in self._map_store.map.members if one != own)
+
+    def _names(self, shard: int) -> list[str]:
+        return [one.name for one in members_of(self._map_store.map, shard)]
 
     async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> tuple[Result, int]:
         """Submit a command; return its result and a control revision that includes it.
@@ -63,19 +63,24 @@ class ControlClient:
         return view.revision > 0
 
     async def update_shards(self, command: tuple[int, int, int], deadline_s: float) -> None:
-        """Apply a namespace's (number, generation, quota in bytes) in every shard's group.
+        """Apply a namespace's (number, generation, quota in bytes) in the shards' groups.
+
+        A shard without slots is skipped: it may not be running, and its housekeeping catches up.
 
         Raises:
             KvorumError: a shard has not applied it. Its leader's housekeeping will.
         """
         body = set_namespace(*command)
-        await asyncio.gather(*(self._update_shard(one, body, deadline_s) for one in self._shards))
+        moves = self._groups.view.moves.values()
+        shards = set(self._map_store.map.slots.counts())
+        shards.update(shard for one in moves if not one.is_over for shard in one.batch[:2])
+        await asyncio.gather(*(self._update_shard(one, body, deadline_s) for one in shards))
 
     async def _update_shard(self, shard: int, body: bytes, deadline_s: float) -> None:
-        if shard == self._own_shard:
+        if shard == self._map_store.member.shard:
             result = await self._groups.shard.submit(Kind.SET_NAMESPACE, body, deadline_s)
         else:
-            names, group = self._shards[shard], shard_group(shard)
+            names, group = self._names(shard), shard_group(shard)
             result, _ = await self._submit_remote(
                 names, group, (Kind.SET_NAMESPACE, body), deadline_s
             )

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from kvorum.consensus.machines import Change, ControlMachine, MalformedError, NamespaceEntry
 from kvorum.consensus.machines.control.commands import decode_slots
-from kvorum.consensus.machines.control.machine import LEADER, MOVE, NAMESPACE, NODE, QUOTA, SLOTS
+from kvorum.consensus.machines.control.credentials import PREFIX, decode_credential
+from kvorum.consensus.machines.control.machine import (
+    LEADER,
+    MOVE,
+    NAMESPACE,
+    NODE,
+    POLICY,
+    QUOTA,
+    SLOTS,
+)
 from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy, fingerprint_of
 from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
@@ -20,7 +29,8 @@ from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceReco
 from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
 from kvorum.node.groups.replica import AppliedIndex
 from kvorum.node.ipc.messages import SetSynced
-from kvorum.placement import SlotMap
+from kvorum.placement import Member, SlotMap
+from kvorum.placement.credentials import Credential
 
 UPDATE_CHANGES_MAX: Final = 256
 UPDATE_BYTES_MAX: Final = 2 << 20
@@ -30,8 +40,6 @@ _LOG: Final = logging.getLogger(__name__)
 _RETRY_S: Final = 0.2
 SILENCE_S_MAX: Final = 5.0
 """Timeout before switching to another source. A live source sends an update every second."""
-OnSlotMap = Callable[[int, SlotMap], Awaitable[None]]
-"""Applies an epoch's slot map; see `ClusterMapStore.on_slot_map`."""
 OnMove = Callable[[int, MoveEntry | None], Awaitable[None]]
 """Applies or removes a migration batch; see `ServedSlots.update_move`."""
 
@@ -99,6 +107,16 @@ Source = Callable[[int], AsyncIterator[ControlUpdate]]
 """Yields the updates after a revision."""
 
 
+class StateStore(Protocol):
+    """Receives the map and the credentials; see `ClusterMapStore`."""
+
+    async def adopt(self, epoch: int, slots: SlotMap, members: Sequence[Member]) -> None:
+        """Apply an epoch's slots and members."""
+
+    async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
+        """Apply the credentials that have changed since bootstrap."""
+
+
 class ControlView:
     """This node's copy of the control state. Applies changes to the engine and the slot map.
 
@@ -106,11 +124,12 @@ class ControlView:
         namespaces: the live namespaces.
         nodes: by name.
         leaders: each shard's leader, by shard number.
+        moves: the batches of the latest migration plan, by number.
         quotas: bytes allowed per node, by tenant.
     """
 
     def __init__(
-        self, source: Source, driver: AsyncDriver, on_slot_map: OnSlotMap, on_move: OnMove
+        self, source: Source, driver: AsyncDriver, store: StateStore, on_move: OnMove
     ) -> None:
         self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
         self.nodes: dict[str, NodeEntry] = {}
@@ -118,11 +137,12 @@ class ControlView:
         self.quotas: dict[str, int] = {}
         self._source = source
         self._driver = driver
-        self._on_slot_map = on_slot_map
+        self._store = store
+        self._credentials: dict[bytes, Credential] = {}
         self._on_move = on_move
-        self._moves: set[int] = set()
+        self.moves: dict[int, MoveEntry] = {}
         self._applied = AppliedIndex(0)
-        self._seen: set[tuple[int, bytes]] = set()
+        self._pages: list[Change] = []
         self._failed = ""
 
     @property
@@ -145,6 +165,7 @@ class ControlView:
 
     async def _follow(self) -> None:
         updates = self._source(self.revision)
+        self._pages = []
         try:
             while True:
                 async with asyncio.timeout(SILENCE_S_MAX):
@@ -165,15 +186,22 @@ class ControlView:
         self._failed = failed
 
     async def _apply_update(self, update: ControlUpdate) -> None:
-        for change in update.changes:
-            await self._apply_change(change)
-            if update.whole:
-                self._seen.add((change.kind, change.name))
+        self._pages += update.changes
         if update.more:
             return
+        changes, self._pages = self._pages, []
         if update.whole:
-            await self._delete_unseen()
-            self._seen.clear()
+            self.nodes.clear()
+            self.leaders.clear()
+            self._credentials.clear()
+            changes.sort(key=lambda change: change.kind != NODE)  # the map needs its members
+        for change in changes:
+            await self._apply_change(change)
+        if update.whole:
+            await self._delete_unseen({(change.kind, change.name) for change in changes})
+        if changes:
+            changed = tuple(one for _, one in sorted(self._credentials.items()))
+            await self._store.adopt_credentials(update.revision, changed)
         if not self.revision:
             await self._driver.tell(SetSynced())
         self._applied.advance(update.revision)
@@ -189,14 +217,25 @@ class ControlView:
                 await self._apply_quota(change.name.decode(), int.from_bytes(value, "little"))
             elif change.kind == LEADER:
                 shard = int.from_bytes(change.name, "big")
-                self.leaders[shard] = LeaderEntry.decode(change.value)
+                self.leaders.pop(shard, None)
+                if change.value:
+                    self.leaders[shard] = LeaderEntry.decode(change.value)
+            elif change.kind == POLICY:
+                self._apply_policy(change)
             elif change.kind == SLOTS:
-                await self._on_slot_map(*decode_slots(change.value))
+                members = [entry.member for _, entry in sorted(self.nodes.items())]
+                await self._store.adopt(*decode_slots(change.value), members)
             elif change.kind == MOVE:
                 entry = MoveEntry.decode(change.value) if change.value else None
                 await self._apply_move(int.from_bytes(change.name, "big"), entry)
         except MalformedError as error:  # written by a newer release
             _LOG.error("cannot decode control change: kind=%d: %s", change.kind, error)
+
+    def _apply_policy(self, change: Change) -> None:
+        self._credentials.pop(change.name, None)
+        if change.value and change.name.startswith(PREFIX.encode()):
+            value = ValueEntry.decode(change.value).value
+            self._credentials[change.name] = decode_credential(value)
 
     def _apply_node(self, change: Change) -> None:
         name = change.name.decode()
@@ -207,9 +246,9 @@ class ControlView:
 
     async def _apply_move(self, number: int, entry: MoveEntry | None) -> None:
         await self._on_move(number, entry)
-        self._moves.discard(number)
+        self.moves.pop(number, None)
         if entry is not None:
-            self._moves.add(number)
+            self.moves[number] = entry
 
     async def _apply_quota(self, tenant: str, quota_bytes: int) -> None:
         await self._driver.tell(SetQuota(tenant, quota_bytes))
@@ -225,16 +264,16 @@ class ControlView:
         else:
             self.namespaces[record.id] = entry
 
-    async def _delete_unseen(self) -> None:
+    async def _delete_unseen(self, seen: set[tuple[int, bytes]]) -> None:
         """Delete whatever a full snapshot did not contain, not even as a tombstone."""
         for tenant in list(self.quotas):
-            if (QUOTA, tenant.encode()) not in self._seen:
+            if (QUOTA, tenant.encode()) not in seen:
                 await self._apply_quota(tenant, 0)
-        for number in list(self._moves):
-            if (MOVE, name_of(number)) not in self._seen:
+        for number in list(self.moves):
+            if (MOVE, name_of(number)) not in seen:
                 await self._apply_move(number, None)
         for entry in list(self.namespaces.values()):
-            if (NAMESPACE, entry.key) not in self._seen:
+            if (NAMESPACE, entry.key) not in seen:
                 ended = entry._replace(deleted=1, revision=entry.revision + 1)
                 await self._apply_namespace(ended)
 

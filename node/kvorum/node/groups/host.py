@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +34,25 @@ _LOG: Final = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Timeout for one leadership transfer."""
+
+
+class _Addresses(Mapping[str, str]):
+    """A live view of the addresses of a group's other voters."""
+
+    def __init__(self, names: Sequence[str], channels: PeerChannels) -> None:
+        self._names = names
+        self._channels = channels
+
+    def __getitem__(self, name: str) -> str:
+        if name not in self._names:
+            raise KeyError(name)
+        return self._channels.addresses[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
 
 
 class Backends:
@@ -70,7 +89,7 @@ class Backends:
             voters=tuple(member.name for member in members),
             rejoin=self._config.rejoin,
         )
-        addresses = {one.name: one.address for one in members if one.name != self._config.name}
+        addresses = _Addresses(settings.peers, self._channels)
         peers = PeerConfig(addresses, self._channels.credentials, self._channels.metadata)
         return await backend.start(settings, machine, folder, peers, self._raft)
 
@@ -105,6 +124,7 @@ class Groups:
 
     Attributes:
         raft: accepts streams from other replicas; registered on the node's gRPC server.
+        map_store: the current members and slots.
         client: calls the groups on other members.
         view: this node's copy of the control state.
     """
@@ -119,15 +139,16 @@ class Groups:
         standing: ServedSlots,
     ) -> None:
         self.raft = RaftService(None if config.tls else cluster.peer_token)
-        self.client = GroupClient(cluster.map.members, channels, cluster.digest())
-        self._backends = Backends(config, cluster.map, channels, self.raft)
-        self._member = cluster.map.member(config.name)
+        self.client = GroupClient(atlas, channels, cluster.digest())
+        self.map_store = atlas
+        self._backends = Backends(config, atlas.map, channels, self.raft)
+        self._member = atlas.member
         self._folder = config.state_folder
         self._shard: ReplicaGroup[ShardMachine] | None = None
         self._control: ReplicaGroup[ControlMachine] | None = None
         self._feed: ControlFeed | None = None
-        self._controllers = [one.name for one in members_of(cluster.map, CONTROL_SHARD)]
-        self.view = ControlView(self._updates, driver, atlas.adopt, standing.update_move)
+        self._controllers = [one.name for one in members_of(atlas.map, CONTROL_SHARD)]
+        self.view = ControlView(self._updates, driver, atlas, standing.update_move)
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:

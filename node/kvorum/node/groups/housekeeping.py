@@ -34,7 +34,7 @@ from kvorum.consensus.machines.shard.commands import (
     sweep,
 )
 from kvorum.consensus.machines.shard.machine import BLOCKS_TABLE, NAMED_TABLE
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.groups.control_client import ControlClient
@@ -115,16 +115,17 @@ class Housekeeper:
     # Every node
 
     async def _join(self) -> None:
-        """Register this incarnation with the control group."""
-        if self._progress.joined:
+        """Register this incarnation and its address with the control group."""
+        # A node that was retired while it was down learns of it in the first sync.
+        if self._progress.joined or not self._groups.view.revision:
             return
         body = join_node(self._own.member, self._own.incarnation)
         result, _ = await self._control.submit(Kind.JOIN_NODE, body, _CALL_S)
-        if result.outcome is Outcome.OK:
-            self._progress.joined = True
-        elif result.outcome is not Outcome.NOT_FOUND:  # NOT_FOUND: not bootstrapped yet
+        if result.outcome is Outcome.CONFLICT:  # retried: the other member may be moving too
+            raise UnavailableError("another member is registered with this address or position")
+        self._progress.joined = True
+        if result.outcome is not Outcome.OK:
             _LOG.error("control group rejected this node: %s", result.outcome.name)
-            self._progress.joined = True
 
     # The control group's leader
 
@@ -175,7 +176,9 @@ class Housekeeper:
             return
         await self._catch_up(shard)
         cluster_map = self._map_store.map
-        if shard.machine.ownership.epoch < cluster_map.epoch:
+        # An unconfirmed map comes from the cluster file, which may have been edited.
+        is_trusted = self._map_store.is_confirmed or self._groups.view.revision
+        if is_trusted and shard.machine.ownership.epoch < cluster_map.epoch:
             ownership = ownership_of(cluster_map, self._own.member.shard)
             # During a switch, this commit would delay the transitions that blocked writes wait for.
             if not shard.machine.slot_ownership.is_switching_to(ownership):

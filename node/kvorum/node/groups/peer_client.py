@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 
 import grpc.aio
 
@@ -14,7 +14,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
-from kvorum.placement import Member
+from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
 
 _DEFINITE = frozenset(
@@ -37,16 +37,16 @@ class GroupClient:
     """Client of `GroupService`. `map_digest` is the digest of the cluster file."""
 
     def __init__(
-        self, members: Iterable[Member], channels: PeerChannels, map_digest: bytes
+        self, map_store: ClusterMapStore, channels: PeerChannels, map_digest: bytes
     ) -> None:
-        self._members = {member.name: member for member in members}
+        self._map_store = map_store
         self._channels = channels
         self._request_context = request_context(map_digest)
         self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
 
     def knows(self, name: str) -> bool:
         """Return whether `name` is a member of the cluster."""
-        return name in self._members
+        return self._map_store.map.has_member(name)
 
     async def propose(
         self, name: str, group: str, command: bytes, timeout_s: float
@@ -134,11 +134,11 @@ class GroupClient:
             call.cancel()
 
     def _stub(self, name: str) -> group_pb2_grpc.GroupServiceAsyncStub:
+        if not self.knows(name):
+            raise UnavailableError(f"{name} is not a member of the cluster")
         stub = self._stubs.get(name)
         if stub is None:
-            member = self._members.get(name)
-            if member is None:
-                raise UnavailableError(f"{name} is not in the cluster file")
+            member = self._map_store.map.member(name)
             stub = group_pb2_grpc.GroupServiceStub(self._channels.open(member))
             self._stubs[name] = stub
         return stub

@@ -103,9 +103,20 @@ class SetBehind(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class SetSlots(Event[None]):
-    """Set the slot owners as (slot count, shard) runs, starting at slot 0."""
+    """Set the slot owners as (slot count, shard) runs, starting at slot 0.
+
+    `has_peers` tells a node that started alone that other members have joined.
+    """
 
     slots: tuple[tuple[int, int], ...]
+    has_peers: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SetTenants(Event[None]):
+    """Set the names of the cluster's tenants."""
+
+    tenants: tuple[str, ...]
 
 
 class MessageKind(enum.IntEnum):
@@ -153,6 +164,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SetBehind,
     SetSynced,
     SetSlots,
+    SetTenants,
     ForwardedPutResult,
 )
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
+from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
+from kvorum.node.auth import presented_digest
 from kvorum.node.data.settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import OpenSession
@@ -52,23 +52,12 @@ async def filter_response(
     )
 
 
-@dataclass(slots=True)
-class _SessionTable:
-    """Maps a session token's digest to its tenant and expiry in Unix milliseconds."""
+class _Session(NamedTuple):
+    """A session, with the digest of the bearer token that last renewed it."""
 
-    sessions: dict[bytes, tuple[str, int]] = field(default_factory=dict)
-
-    def tenant(self, digest: bytes, now_ms: int) -> str | None:
-        """Return a session's tenant, or None if it is unknown or expired."""
-        tenant, expires_ms = self.sessions.get(digest, (None, 0))
-        return tenant if now_ms < expires_ms else None
-
-    def add(self, digest: bytes, tenant: str, expires_ms: int) -> None:
-        """Add or renew a session, evicting the least recently renewed one if the table is full."""
-        self.sessions.pop(digest, None)
-        if len(self.sessions) >= RENEWED_MAX:
-            del self.sessions[next(iter(self.sessions))]
-        self.sessions[digest] = (tenant, expires_ms)
+    tenant: str
+    bearer: str
+    expires_ms: int
 
 
 class BulkService(bulk_pb2_grpc.BulkServiceServicer):
@@ -76,7 +65,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
 
     def __init__(self, node: ServiceContext, host: str, endpoints: Endpoints) -> None:
         self._node = node
-        self._sessions = _SessionTable()
+        self._sessions: dict[bytes, _Session] = {}  # by digest, least recently renewed first
         self._endpoints = _endpoints(host, endpoints)
         self._boot_id = _boot_id()
 
@@ -89,8 +78,10 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             answerer=self._node.lifecycle.answerer(), boot_id=self._boot_id
         )
         if self._endpoints:
-            response.session = await self._session(request.session, tenant)
-            response.session_ttl_ms = SESSION_MS
+            bearer = presented_digest(context.invocation_metadata())
+            response.session, response.session_ttl_ms = await self._session(
+                request.session, tenant, bearer
+            )
             response.endpoints.extend(self._endpoints)
         return response
 
@@ -101,8 +92,30 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         namespace = self._node.authorizer.namespace(request.context, request.namespace, context)
         return await filter_response(self._node, namespace, request.version)
 
-    async def _session(self, presented: bytes, tenant: str) -> bytes:
-        """Renew the `presented` session if it is valid, else open a new one; return its token."""
+    async def limit_sessions(self) -> None:
+        """End each session no later than the bearer token that renewed it."""
+        expires_ms = self._node.authorizer.authenticator.expires_ms
+        for digest in list(self._sessions):
+            if (one := self._sessions.get(digest)) is not None:
+                ends_ms = expires_ms(one.bearer, one.tenant, one.expires_ms)
+                if ends_ms < one.expires_ms:
+                    await self._open(digest, one._replace(expires_ms=ends_ms))
+
+    async def _open(self, digest: bytes, session: _Session) -> None:
+        # Recorded first, so that a concurrent revocation sees it.
+        self._sessions.pop(digest, None)
+        if len(self._sessions) >= RENEWED_MAX:
+            del self._sessions[next(iter(self._sessions))]
+        self._sessions[digest] = session
+        try:
+            await self._node.driver.tell(OpenSession(digest, session.tenant, session.expires_ms))
+        except OverloadedError:
+            self._sessions.pop(digest, None)
+            if session.expires_ms > self._node.driver.clock.now_ms():
+                raise
+
+    async def _session(self, presented: bytes, tenant: str, bearer: str) -> tuple[bytes, int]:
+        """Renew the `presented` session if it is valid, else open one; return it and its TTL."""
         now_ms = self._node.driver.clock.now_ms()
         if presented and len(presented) != SESSION_BYTES:
             raise InvalidArgumentError(
@@ -110,14 +123,15 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
                 field="session",
                 limit=f"{SESSION_BYTES} bytes",
             )
-        owner = self._sessions.tenant(_digest(presented), now_ms)
+        known = self._sessions.get(_digest(presented))
+        owner = known.tenant if known is not None and now_ms < known.expires_ms else None
         if owner is not None and owner != tenant:
             raise UnauthenticatedError("the session belongs to another tenant", field="session")
         token = presented if owner is not None else secrets.token_bytes(SESSION_BYTES)
-        digest, expires_ms = _digest(token), now_ms + SESSION_MS
-        await self._node.driver.tell(OpenSession(digest, tenant, expires_ms))
-        self._sessions.add(digest, tenant, expires_ms)
-        return token
+        authenticator = self._node.authorizer.authenticator
+        expires_ms = authenticator.expires_ms(bearer, tenant, now_ms + SESSION_MS)
+        await self._open(_digest(token), _Session(tenant, bearer, expires_ms))
+        return token, max(expires_ms - now_ms, 1)
 
 
 def _digest(token: bytes) -> bytes:

@@ -27,7 +27,7 @@ class Authorizer:
 
     def __init__(self, identity: NodeIdentity, authenticator: Authenticator) -> None:
         self._identity = identity
-        self._authenticator = authenticator
+        self.authenticator = authenticator
 
     def check_context(
         self, context: common_pb2.RequestContext, *, map_needed: bool = False
@@ -55,7 +55,7 @@ class Authorizer:
 
     def tenant(self, request: common_pb2.RequestContext, context: Context) -> str:
         """Authorize a tenant and return its name."""
-        tenant = self._authenticator.tenant(context.invocation_metadata())
+        tenant = self.authenticator.tenant(context.invocation_metadata())
         self.check_context(request)
         return tenant
 
@@ -69,24 +69,29 @@ class Authorizer:
 
     def peer(self, request: common_pb2.RequestContext, context: Context) -> None:
         """Authorize a cluster member, which must send the map digest."""
-        self._authenticator.require_peer(context.invocation_metadata())
+        self.authenticator.require_peer(context.invocation_metadata())
         self.check_context(request, map_needed=True)
+
+    def joining_peer(self, request: common_pb2.RequestContext, context: Context) -> None:
+        """Authorize a node that has the peer token but may not know the cluster yet."""
+        self.authenticator.require_peer(context.invocation_metadata())
+        self.check_context(request)
 
     def caller(self, request: common_pb2.RequestContext, context: Context) -> Caller:
         """Authorize any tenant, member or operator and return it."""
-        caller = self._authenticator.caller(context.invocation_metadata())
+        caller = self.authenticator.caller(context.invocation_metadata())
         self.check_context(request)
         return caller
 
     def admin(self, request: common_pb2.RequestContext, context: Context) -> None:
         """Authorize an operator."""
-        self._authenticator.require_admin(context.invocation_metadata())
+        self.authenticator.require_admin(context.invocation_metadata())
         self.check_context(request)
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:
-    """The node components that all handlers share."""
+    """The node components that all handlers share. `cluster` is the file as of bootstrap."""
 
     cluster: ClusterFile
     map_store: ClusterMapStore

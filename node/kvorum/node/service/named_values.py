@@ -331,6 +331,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             async for update in tier.named_values.watch(
                 entry, request.prefix, request.after_revision
             ):
+                self._node.authorizer.tenant(request.context, context)  # tokens can be revoked
                 await send_update(context, _watch_response(update, answerer))
                 answerer = None
 

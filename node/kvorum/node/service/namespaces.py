@@ -35,7 +35,6 @@ from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, remaining_s
 from kvorum.node.service.proto_conversion import fingerprint_of, namespace_message, policy_of
-from kvorum.placement import DEFAULT_TENANT
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _QUOTA_MAX: Final = 2**63 - 1
@@ -55,7 +54,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         wanted = request.namespace
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
         fingerprint = fingerprint_of(wanted.fingerprint)
-        policy = policy_of(wanted.policy, len(self._node.cluster.map.zones))
+        policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
         codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         known = self._node.driver.record(identity)
@@ -113,7 +112,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Change a namespace's policy."""
         identity = self._named(request, context)
         known = self._node.driver.namespace(identity)
-        policy = next_policy(request.policy, known.policy, len(self._node.cluster.map.zones))
+        policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
@@ -161,7 +160,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Set a tenant's per-node quota."""
         self._node.authorizer.admin(request.context, context)
         quota, control = request.quota, self._node.control
-        known = [one.name for one in self._node.cluster.tenants] or [DEFAULT_TENANT]
+        known = self._node.authorizer.authenticator.tenants
         if quota.tenant not in known:
             raise InvalidArgumentError(
                 f"unknown tenant {shown(quota.tenant)}",

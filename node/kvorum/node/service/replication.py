@@ -445,6 +445,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._node.authorizer.peer(request.context, context)
         name = self._peer(request.caller)
         self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
+        self._membership.record_address(name, request.address)
         return replication_pb2.HelloResponse(
             answerer=self._node.lifecycle.answerer(),
             draining=self._node.lifecycle.draining,
@@ -571,7 +572,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             raise PermissionDeniedError(
                 f"unknown peer {caller.node!r:.140}",
                 field="caller.node",
-                hint="the caller must be another member in the cluster file",
+                hint="the caller must be another member of the cluster",
             )
         if not caller.incarnation:
             raise InvalidArgumentError(

@@ -69,13 +69,14 @@ def sync_existing(paths: Iterable[Path]) -> None:
 
 
 @contextmanager
-def atomic_write(path: Path) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open a temporary file that durably replaces `path` when the block exits normally.
 
     After an error or a power loss, `path` holds either the old or the new content in full.
     """
     temporary = path.with_name(f"{path.name}.new")
-    with temporary.open("wb", buffering=_WRITE_BUFFER_BYTES) as file:
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+    with os.fdopen(fd, "wb", buffering=_WRITE_BUFFER_BYTES) as file:
         yield file
         file.flush()
         os.fsync(file.fileno())
@@ -83,9 +84,9 @@ def atomic_write(path: Path) -> Iterator[BinaryIO]:
     sync_path(path.parent)
 
 
-def write_checksummed(path: Path, magic: bytes, body: bytes) -> None:
+def write_checksummed(path: Path, magic: bytes, body: bytes, mode: int = 0o666) -> None:
     """Atomically replace a small file with `magic`, the CRC-32C of `body`, and `body`."""
-    with atomic_write(path) as file:
+    with atomic_write(path, mode) as file:
         file.write(_header(body, magic) + body)
 
 

@@ -31,7 +31,7 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
 from kvorum.node.strong.store.payload_store import PayloadStore
-from kvorum.placement import ClusterFile
+from kvorum.placement import ClusterFile, Member
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 
@@ -236,10 +236,10 @@ class StrongHost:
         self._cluster = cluster
         self._channels = channels
         self._groups = groups
-        self._member = cluster.map.member(config.name)
+        self._member = groups.map_store.member
         self._store: PayloadStore | None = None
         self._tier: StrongTier | None = None
-        self._peers: dict[int, Sequence[PeerClient]] = {}  # members of other shards
+        self._peers: dict[tuple[Member, ...], Sequence[PeerClient]] = {}  # of other shards
 
     @property
     def store(self) -> PayloadStore:
@@ -268,12 +268,12 @@ class StrongHost:
         _LOG.info(
             "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
         )
-        members = members_of(self._cluster.map, self._member.shard)
+        members = members_of(self._groups.map_store.map, self._member.shard)
         digest = self._cluster.digest()
         peers = [
             PeerClient(member, bit, self._channels, digest)
             for bit, member in enumerate(members)
-            if member is not self._member
+            if member != self._member
         ]
         view = self._groups.view
         context = StrongContext(
@@ -290,16 +290,16 @@ class StrongHost:
 
     def _remote_peers(self, shard: int) -> Sequence[PeerClient]:
         """Return the members of another shard, nearest first."""
-        found = self._peers.get(shard)
+        cluster_map = self._groups.map_store.map
+        members = cluster_map.nearest(cluster_map.shard_members(shard), self._member.zone)
+        found = self._peers.get(members)
         if found is None:
-            cluster_map = self._cluster.map
-            members = cluster_map.nearest(cluster_map.shard_members(shard), self._member.zone)
             digest = self._cluster.digest()
             found = [
                 PeerClient(member, bit, self._channels, digest)
                 for bit, member in enumerate(members)
             ]
-            self._peers[shard] = found
+            self._peers[members] = found
         return found
 
     async def run(self) -> None:

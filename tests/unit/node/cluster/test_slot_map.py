@@ -1,105 +1,140 @@
-"""The atlas: a node goes by the newest map that it ever knew, and never back to an older one."""
-
-from __future__ import annotations
+"""A node uses the newest cluster state that it has seen, and never returns to an older one."""
 
 import asyncio
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from kvorum.consensus.machines.control.commands import encode_slots
 from kvorum.core import limits
-from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.slot_map import FILE, ClusterMapStore
-from kvorum.placement import ClusterFile, ClusterMap, SlotMap
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.cluster.state import FILE
+from kvorum.node.config import NodeConfig
+from kvorum.node.storage.files import write_checksummed
+from kvorum.placement import ClusterFile, Member, SlotMap
+from kvorum.placement.credentials import Credential, Token
 
 CLUSTER = ClusterFile.local(1, 2, (7001, 7002), bytes(32), "p" * 16, "a" * 16)
-FIRST = CLUSTER.map.slots
+FIRST, MEMBERS = CLUSTER.map.slots, CLUSTER.map.members
 ALL_0 = SlotMap((0,) * limits.SLOTS)
 ALL_1 = SlotMap((1,) * limits.SLOTS)
 
 
-class Told:
-    """The data process, as far as a map concerns it."""
+class Listener:
+    def __init__(self):
+        self.maps, self.credentials, self.removals = [], [], []
+        self.fails = False
 
-    def __init__(self) -> None:
-        self.maps: list[ClusterMap] = []
-        self.deaf = False
-
-    async def __call__(self, cluster_map: ClusterMap) -> None:
-        if self.deaf:
-            raise UnavailableError("nobody there")
+    async def on_map(self, cluster_map):
+        if self.fails:
+            raise UnavailableError("the data process is gone")
         self.maps.append(cluster_map)
 
+    async def on_credentials(self, changed):
+        self.credentials.append(changed)
 
-def at(map_store: ClusterMapStore) -> tuple[int, SlotMap]:
-    return map_store.map.epoch, map_store.map.slots
-
-
-async def test_it_goes_by_what_is_newer_and_tells_the_data_process(tmp_path: Path) -> None:
-    told = Told()
-    map_store = ClusterMapStore(CLUSTER, tmp_path, told)
-    assert at(map_store) == (1, FIRST)
-    await map_store.adopt(1, ALL_0)  # what founds the group is what founded this node
-    assert told.maps == []
-    await map_store.adopt(3, ALL_1)
-    await map_store.adopt(2, ALL_0)
-    assert at(map_store) == (3, ALL_1)
-    assert told.maps == [map_store.map]
+    def on_removed(self, error):
+        self.removals.append(error)
 
 
-async def test_a_node_started_again_knows_the_newest_map(tmp_path: Path) -> None:
-    await ClusterMapStore(CLUSTER, tmp_path, Told()).adopt(5, ALL_1)
-    again = ClusterMapStore(CLUSTER, tmp_path, Told())
-    assert at(again) == (5, ALL_1)
-    await again.adopt(4, ALL_0)
-    assert at(again) == (5, ALL_1)
+def opened(directory, file=CLUSTER, name="kvorum-a-0", **settings):
+    store = ClusterMapStore(file, NodeConfig(name=name, state_dir=str(directory), **settings))
+    store.listeners.append(Listener())
+    return store
 
 
-async def test_only_a_whole_file_of_the_same_cluster_counts(tmp_path: Path) -> None:
-    await ClusterMapStore(CLUSTER, tmp_path, Told()).adopt(5, ALL_1)
-    other = replace(CLUSTER, key_secret=b"\1" * 32)
-    assert at(ClusterMapStore(other, tmp_path, Told())) == (1, FIRST)
-    path = tmp_path / FILE
-    data = path.read_bytes()
-    for harm in (b"", data[:-1], data[:-1] + bytes([data[-1] ^ 1]), b"KVS2" + data[4:]):
-        path.write_bytes(harm)
-        assert at(ClusterMapStore(CLUSTER, tmp_path, Told())) == (1, FIRST)
+def at(store):
+    return store.map.epoch, store.map.slots
 
 
-async def test_nothing_is_obeyed_that_the_data_process_has_not_heard(tmp_path: Path) -> None:
-    """Both halves of a node must place alike: who tells the atlas tries again."""
-    told = Told()
-    told.deaf = True
-    map_store = ClusterMapStore(CLUSTER, tmp_path, told)
+async def test_only_newer_maps_are_adopted_also_after_a_restart(tmp_path):
+    store = opened(tmp_path)
+    await store.adopt(1, FIRST, MEMBERS)
+    await store.adopt(3, ALL_1, MEMBERS)
+    await store.adopt(2, ALL_0, MEMBERS)
+    assert store.listeners[0].maps == [store.map]
+    again = opened(tmp_path)
+    await again.adopt(2, ALL_0, MEMBERS)
+    assert at(store) == at(again) == (3, ALL_1)
+    assert (tmp_path / FILE).stat().st_mode & 0o077 == 0
+
+
+async def test_a_corrupt_state_file_is_ignored(tmp_path):
+    await opened(tmp_path).adopt(5, ALL_1, MEMBERS)
+    data = (tmp_path / FILE).read_bytes()
+    for damaged in (b"", data[:-1], data[:-1] + bytes([data[-1] ^ 1]), b"KVC2" + data[4:]):
+        (tmp_path / FILE).write_bytes(damaged)
+        assert at(opened(tmp_path)) == (1, FIRST)
+
+
+def test_the_slot_map_of_the_first_release_is_read(tmp_path):
+    write_checksummed(tmp_path / "slots", b"KVS1", CLUSTER.digest() + encode_slots(5, ALL_1))
+    assert at(opened(tmp_path)) == (5, ALL_1)
+    assert at(opened(tmp_path, replace(CLUSTER, key_secret=b"\1" * 32))) == (1, FIRST)
+
+
+async def test_a_map_is_published_only_after_the_listener_applied_it(tmp_path):
+    store = opened(tmp_path)
+    store.listeners[0].fails = True
     with pytest.raises(UnavailableError):
-        await map_store.adopt(2, ALL_1)
-    assert at(map_store) == (1, FIRST)
-    told.deaf = False
-    await map_store.adopt(2, ALL_1)
-    assert at(map_store) == (2, ALL_1)
-    assert len(told.maps) == 1
+        await store.adopt(2, ALL_1, MEMBERS)
+    assert at(store) == (1, FIRST)
+    store.listeners[0].fails = False
+    await store.adopt(2, ALL_1, MEMBERS)
+    assert at(store) == (2, ALL_1)
 
 
-async def test_a_map_counts_even_if_the_disk_refuses(tmp_path: Path) -> None:
-    map_store = ClusterMapStore(CLUSTER, tmp_path / "missing", Told())
-    await map_store.adopt(2, ALL_1)
-    assert at(map_store) == (2, ALL_1)
+async def test_a_map_is_used_even_if_it_cannot_be_stored(tmp_path):
+    (tmp_path / "file").touch()
+    store = opened(tmp_path / "file" / "state")
+    await store.adopt(2, ALL_1, MEMBERS)
+    assert at(store) == (2, ALL_1)
 
 
-async def test_owners_without_members_are_refused(tmp_path: Path) -> None:
-    map_store = ClusterMapStore(CLUSTER, tmp_path, Told())
-    await map_store.adopt(2, SlotMap((2,) * limits.SLOTS))
-    assert at(map_store) == (1, FIRST)
-
-
-async def test_who_waits_for_a_newer_map_gets_it(tmp_path: Path) -> None:
-    map_store = ClusterMapStore(CLUSTER, tmp_path, Told())
-    waiting = [asyncio.ensure_future(map_store.wait_newer(epoch)) for epoch in (1, 1, 2)]
-    await asyncio.sleep(0)
-    await map_store.adopt(2, ALL_0)
-    assert await asyncio.gather(*waiting[:2]) == [map_store.map] * 2
+async def test_waiters_get_the_first_newer_map(tmp_path):
+    store = opened(tmp_path)
+    waiting = [asyncio.ensure_future(store.wait_newer(epoch)) for epoch in (1, 1, 2)]
+    await store.adopt(2, ALL_0, MEMBERS)
+    assert await asyncio.gather(*waiting[:2]) == [store.map] * 2
     assert not waiting[2].done()
-    await map_store.adopt(3, ALL_1)
+    await store.adopt(3, ALL_1, MEMBERS)
     assert (await waiting[2]).epoch == 3
-    assert (await map_store.wait_newer(0)).epoch == 3
+
+
+async def test_an_edited_file_without_stored_state_is_refused_at_the_first_sync(tmp_path):
+    store = opened(tmp_path, replace(CLUSTER, map=replace(CLUSTER.map, epoch=10)))
+    with pytest.raises(InvalidArgumentError, match=r"8192 slots .*; the epoch is 2, not 10"):
+        await store.adopt(2, ALL_0, MEMBERS)
+    assert isinstance(store.listeners[0].removals[0], InvalidArgumentError)
+    assert not (tmp_path / FILE).exists()
+
+
+async def test_a_retired_node_stops_and_does_not_start_again(tmp_path):
+    store = opened(tmp_path, name="kvorum-a-1")
+    await store.adopt(2, ALL_0, MEMBERS[:1])  # not registered yet, so not retired either
+    assert store.listeners[0].removals == []
+    await store.adopt(3, ALL_0, MEMBERS)
+    with pytest.raises(InvalidArgumentError, match="was retired"):
+        await store.adopt(4, ALL_0, MEMBERS[:1])
+    assert store.listeners[0].removals == [None]
+    with pytest.raises(InvalidArgumentError, match="was retired"):
+        opened(tmp_path, name="kvorum-a-1")
+
+
+async def test_a_node_keeps_its_own_address_until_the_control_group_has_it(tmp_path):
+    store = opened(tmp_path, address="127.0.0.1:9000")
+    await store.adopt(2, ALL_0, MEMBERS)
+    assert store.map.member("kvorum-a-0") == Member("kvorum-a-0", "a", 0, "127.0.0.1:9000")
+    assert store.state.map.members == MEMBERS
+
+
+async def test_a_lagging_replica_does_not_bring_back_a_revoked_token(tmp_path):
+    old, new = ((Credential("red", (Token(digit * 64),)),) for digit in "12")
+    store = opened(tmp_path)
+    await store.adopt(1, FIRST, MEMBERS)
+    await store.adopt_credentials(7, new)
+    again = opened(tmp_path)
+    await again.adopt_credentials(5, old)
+    assert again.state.credentials == new
+    assert again.listeners[0].credentials == []

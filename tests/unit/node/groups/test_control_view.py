@@ -71,9 +71,12 @@ class Follower:
         self.maps: list[tuple[int, SlotMap]] = []
         self.deaf = False
         self.moves: dict[int, MoveEntry | None] = {}
-        self.view = ControlView(self._source, self.stand.near, self._adopt, self._shift)
+        self.view = ControlView(self._source, self.stand.near, self, self._shift)
 
-    async def _adopt(self, epoch: int, slots: SlotMap) -> None:
+    async def adopt_credentials(self, _revision, _changed) -> None:
+        pass
+
+    async def adopt(self, epoch: int, slots: SlotMap, _members) -> None:
         if self.deaf:
             self.deaf = False
             raise UnavailableError("the data process does not hear")

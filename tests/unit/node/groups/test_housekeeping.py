@@ -76,10 +76,14 @@ async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
     log.commit(block(1), block(2 << 32), block(3 << 32, generation=2))  # each in a part of its own
     leader = Leader(log)
     groups = SimpleNamespace(
-        control=None, shard=leader, all=lambda: [leader], view=SimpleNamespace(namespaces={})
+        control=None,
+        shard=leader,
+        all=lambda: [leader],
+        view=SimpleNamespace(namespaces={}, revision=1),
     )
     map_store = SimpleNamespace(
         map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)),
+        is_confirmed=True,
         wait_newer=lambda _: asyncio.Event().wait(),
     )
     keeping = Housekeeper(

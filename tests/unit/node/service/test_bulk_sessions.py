@@ -32,16 +32,19 @@ class Rig:
             self.told.append(event)
 
         node: Any = SimpleNamespace(
-            authorizer=SimpleNamespace(tenant=lambda *_: self.tenant),
+            authorizer=SimpleNamespace(
+                tenant=lambda *_: self.tenant,
+                authenticator=SimpleNamespace(expires_ms=lambda _digest, _tenant, ms: ms),
+            ),
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             driver=SimpleNamespace(clock=Clock(self.time), tell=tell),
         )
         self._service = BulkService(node, "10.0.0.1", endpoints)
 
     async def hello(self, session: bytes = b"") -> bulk_pb2.BulkServiceHelloResponse:
-        nobody: Any = None
+        context: Any = SimpleNamespace(invocation_metadata=tuple)
         request = bulk_pb2.BulkServiceHelloRequest(session=session)
-        return await self._service.Hello(request, nobody)
+        return await self._service.Hello(request, context)
 
 
 async def test_a_new_session_is_known_to_the_data_process_by_its_digest_alone() -> None:

@@ -110,6 +110,11 @@ def mark_node(name: str, incarnation: int, state: NodeState) -> bytes:
     return Writer().text(name).u64(incarnation).u8(state).finish()
 
 
+def retire_shard(shard: int) -> bytes:
+    """Return the body of a `RETIRE_SHARD`."""
+    return Writer().u32(shard).finish()
+
+
 def set_leader(shard: int, node: str, term: int) -> bytes:
     """Return the body of a `SET_LEADER`."""
     return Writer().u32(shard).text(node).u64(term).finish()

@@ -174,6 +174,7 @@ class ControlMachine(Machine):
             Kind.JOIN_NODE: self._join_node,
             Kind.MARK_NODE: self._mark_node,
             Kind.REMOVE_NODE: self._remove_node,
+            Kind.RETIRE_SHARD: self._retire_shard,
             Kind.SET_LEADER: self._set_leader,
             Kind.ACQUIRE_LEASE: self._lease,
             Kind.RENEW_LEASE: self._lease,
@@ -393,6 +394,24 @@ class ControlMachine(Machine):
             self._publish(self.registry.nodes.change, name.encode())
             self._next_epoch()
         return self._incarnation_result(outcome, name)
+
+    def _retire_shard(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        shard = reader.u32()
+        reader.end()
+        if not self.registry.has_shard(shard):
+            return self._epoch_result(Outcome.NOT_FOUND)
+        if shard == 0 or self.moves.shards_in_use(self.slots).get(shard):
+            return self._epoch_result(Outcome.FORBIDDEN)
+        for member in self.registry.members():
+            if member.shard == shard:
+                self.registry.nodes.remove(member.name.encode())
+                self._publish(self.registry.nodes.change, member.name.encode())
+        # A later group of the same number starts again at term 1.
+        self.registry.leaders.remove(self.registry.leader_key(shard))
+        self._publish(self.registry.leaders.change, self.registry.leader_key(shard))
+        self._next_epoch()
+        return self._epoch_result(Outcome.OK)
 
     def _incarnation_result(self, outcome: Outcome, name: str) -> Result:
         return Result(outcome, Writer().u64(self.registry.incarnation(name)).finish())

@@ -1,0 +1,148 @@
+"""`kvorum token`: rotates the admin and peer tokens. `kvorum tenant` shares its options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.local.cluster import write_private
+from kvorum.cli.options import (
+    Connection,
+    admin_options,
+    common_options,
+    connection_options,
+    run_admin,
+)
+from kvorum.cli.output import FunctionT, print_result
+from kvorum.cli.parameters import duration, read_file
+from kvorum.client import AsyncAdmin
+from kvorum.client.credentials import OVERLAP_S_MAX, TokenChange, new_token
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
+from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import ADMIN, PEER
+
+output_option = click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Write the token to this token file or cluster file instead of printing it.",
+)
+
+
+def rotation_options(function: FunctionT) -> FunctionT:
+    """Add the flags that `rotate_principal` takes."""
+    options = (
+        click.option(
+            "--overlap",
+            "overlap_s",
+            type=duration(0.0, OVERLAP_S_MAX),
+            default="1h",
+            show_default=True,
+            help="How long the other tokens stay valid; 0 revokes them at once.",
+        ),
+        click.option("--finish", is_flag=True, help="Only revoke all tokens but the newest."),
+        output_option,
+        connection_options,
+        admin_options,
+        common_options,
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+@click.group("token")
+def command() -> None:
+    """Rotate the admin and peer tokens while the cluster serves."""
+
+
+@command.command("rotate")
+@click.argument("role", type=click.Choice(("admin", "peer")))
+@rotation_options
+def rotate(*, role: str, **options: Any) -> None:  # noqa: ANN401  # see `rotation_options`
+    """Print a new admin or peer token. The others stay valid for the overlap.
+
+    Distribute it before the overlap ends, for example with --output cluster.toml. Nodes read a
+    new peer token from their file without a restart. If the admin token is lost, pass the peer
+    token as --admin-token.
+    """
+    rotate_principal(f"@{role}", **options)
+
+
+def rotate_principal(
+    principal: str,
+    *,
+    overlap_s: float,
+    finish: bool,
+    output: Path | None,
+    connection: Connection,
+    as_json: bool,
+) -> None:
+    """Start or finish a rotation, and print the result."""
+    if not finish:
+        issue(
+            principal,
+            lambda admin, token: admin.credentials.rotate(principal, token, overlap_s=overlap_s),
+            output,
+            connection,
+            as_json=as_json,
+        )
+        return
+    if output is not None:
+        raise UsageError("--finish creates no token to write", field="--output")
+    behind = run_admin(connection, lambda admin: admin.credentials.finish_rotation(principal))
+    text = f"only the newest token of {principal.lstrip('@')} is valid{behind_text(behind)}"
+    print_result(as_json, {"principal": principal, "behind": list(behind)}, text)
+
+
+def issue(
+    principal: str,
+    register: Callable[[AsyncAdmin, str], Coroutine[Any, Any, TokenChange]],
+    output: Path | None,
+    connection: Connection,
+    *,
+    as_json: bool,
+) -> None:
+    """Register a random token, then write it to `output` or alone to stdout."""
+    token = new_token()
+    text = "" if output is None else _with_token(output, principal, token)
+    behind = run_admin(connection, lambda admin: register(admin, token)).behind
+    value = {"principal": principal, "behind": list(behind)}
+    if behind:
+        click.echo(f"warning: token registered{behind_text(behind)}", err=True)
+    if output is None:
+        print_result(as_json, value | {"token": token}, token)
+        return
+    try:
+        write_private(output, text)
+    except FileError:
+        print_result(as_json, value | {"token": token}, token)  # it is already in effect
+        raise
+    print_result(as_json, value | {"file": str(output)}, f"token written to {output}")
+
+
+def _with_token(path: Path, principal: str, token: str) -> str:
+    """Return the new contents of a token file or cluster file; refuse any other file."""
+    text = read_file(path, "--output", CLUSTER_FILE_CHARS_MAX) if path.exists() else ""
+    if len(text.split()) <= 1:
+        return token + "\n"
+    if principal in (ADMIN, PEER):
+        field = f"{principal.lstrip('@')}_token"
+        with suppress(InvalidArgumentError):
+            file = ClusterFile.parse(text)
+            wanted = replace(file, **{field: token})  # type: ignore[arg-type]  # a str field
+            edited = text.replace(getattr(file, field), token)  # keeps comments
+            return edited if ClusterFile.parse(edited) == wanted else wanted.render()
+    raise UsageError(f"{path} is not a token file and would be overwritten", field="--output")
+
+
+def behind_text(behind: Sequence[str]) -> str:
+    """Return a suffix that names the nodes that have not applied a change."""
+    return f"; not reached yet: {', '.join(behind)}" if behind else ""

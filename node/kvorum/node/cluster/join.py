@@ -1,0 +1,212 @@
+"""Obtains the cluster's state before a node starts: from its disk, a running member or the file.
+
+A new member registers with the control group through a seed. It then waits for the other members
+of its shard, because the voters of a Raft group are fixed when the group first starts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from typing import Final
+
+from kvorum.core.backoff import Backoff
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
+from kvorum.node.cluster.channels import (
+    PeerChannels,
+    request_context,
+    rpc_errors,
+)
+from kvorum.node.cluster.state import ClusterState
+from kvorum.node.config import NodeConfig
+from kvorum.node.tls import checks
+from kvorum.node.tls.certificates import setting_file_errors
+from kvorum.placement import ClusterFile, Member, split_address
+from kvorum.v1 import cluster_pb2, membership_pb2, membership_pb2_grpc
+from kvorum.v1.tls_files import TlsFiles
+
+_LOG: Final = logging.getLogger(__name__)
+
+JOIN_S_MAX: Final = 600.0
+"""How long a new node waits for a seed and for the other members of its shard."""
+SEEDS_MAX: Final = 16
+"""Members of the cluster file that are used as seeds."""
+_PROBE_S: Final = 2.0
+_CALL_S: Final = 10.0
+
+
+async def prepare(
+    config: NodeConfig, file: ClusterFile | None, peer_token: str | None, incarnation: int
+) -> ClusterFile:
+    """Store the cluster's state if a running cluster has one; return the file to start with.
+
+    Raises:
+        InvalidArgumentError: a setting is missing, or the node cannot join as configured.
+        KvorumError: the seeds rejected the node or did not respond within `JOIN_S_MAX`.
+    """
+    state = ClusterState.load(config.state_folder)
+    if state is None:
+        token = peer_token or (file and file.peer_token)
+        if not token or not (file or config.join):
+            raise InvalidArgumentError(
+                f"{config.state_folder} holds no cluster state",
+                field="cluster",
+                hint="pass --cluster FILE, or --join ADDRESS with --peer-token-file FILE",
+            )
+        channels = PeerChannels(config, token, _tls_files(config))
+        try:
+            state = await _Joiner(config, file, channels, incarnation).run()
+        finally:
+            await channels.close()
+        if state is not None:
+            _save(state, config)
+    found = state.bootstrap if file is None and state is not None else file
+    assert found is not None  # noqa: S101  # only a member of the file can bootstrap
+    return replace(found, peer_token=peer_token) if peer_token else found
+
+
+def _tls_files(config: NodeConfig) -> TlsFiles | None:
+    if not config.tls:
+        return None
+    with setting_file_errors(config, "tls_cert", "tls_key", "tls_ca"):
+        return checks.node_files(config.tls_cert, config.tls_key, config.tls_ca, (config.name,))
+
+
+def _check_certificate(config: NodeConfig, member: Member) -> None:
+    """Refuse to register a member that its peers could not connect to."""
+    names = member.name, split_address(member.address)[0]
+    if (files := _tls_files(config)) is not None:
+        for name, problem in checks.problems(files.loaded, names).items():
+            if name in names:
+                raise InvalidArgumentError(f"{config.tls_cert}: {problem}", field="tls_cert")
+
+
+def _save(state: ClusterState, config: NodeConfig) -> None:
+    try:
+        state.save(config.state_folder)
+    except OSError as error:
+        raise InvalidArgumentError(
+            f"cannot write to {config.state_folder}: {error.strerror}",
+            field="state_dir",
+            hint="choose a writable directory",
+        ) from error
+
+
+class _Joiner:
+    def __init__(
+        self, config: NodeConfig, file: ClusterFile | None, channels: PeerChannels, incarnation: int
+    ) -> None:
+        self._config = config
+        self._file = file
+        self._channels = channels
+        self._incarnation = incarnation
+        members = sorted(file.map.members if file else (), key=lambda one: one.shard)
+        self._listed = next((one for one in members if one.name == config.name), None)
+        others = [one.address for one in members if one.name != config.name]
+        self._seeds = config.seeds or tuple(others[:SEEDS_MAX])
+        self._logged = ""
+
+    async def run(self) -> ClusterState | None:
+        """Return the state of the running cluster, or None to bootstrap from the file."""
+        if self._listed is None and not (self._config.join or self._config.shard):
+            assert self._file is not None  # noqa: S101  # checked by `prepare`
+            self._file.map.member(self._config.name)  # raises, naming the members
+        backoff = Backoff(0.1, 1.0)
+        ends_s = asyncio.get_running_loop().time() + JOIN_S_MAX
+        is_found = False
+        while True:
+            try:
+                try:
+                    seed, state = await self._find()
+                except KvorumError:
+                    if self._listed is None or self._config.join or is_found:
+                        raise
+                    return None
+                is_found = True
+                return await self._join(seed, state)
+            except KvorumError as error:
+                is_transient = error.retryable or isinstance(error, OutcomeUnknownError)
+                if not is_transient or asyncio.get_running_loop().time() > ends_s:
+                    raise
+                if str(error) != self._logged:
+                    _LOG.info("waiting to join: %s", error)
+                self._logged = str(error)
+            await asyncio.sleep(backoff.next_s())
+
+    async def _find(self) -> tuple[str, ClusterState]:
+        """Return the first seed that responds, and its state."""
+
+        async def probe(seed: str) -> tuple[str, ClusterState] | KvorumError:
+            try:
+                return seed, await self._call(seed, None, _PROBE_S)
+            except KvorumError as error:
+                return error
+
+        errors: list[KvorumError] = []
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(probe(seed)) for seed in self._seeds]
+            for finished in asyncio.as_completed(tasks):
+                found = await finished
+                if not isinstance(found, KvorumError):
+                    for task in tasks:
+                        task.cancel()
+                    return found
+                errors.append(found)
+        raise max(errors, key=lambda one: one.retryable, default=UnavailableError("no seed"))
+
+    async def _join(self, seed: str, state: ClusterState) -> ClusterState:
+        if self._file is not None:
+            state.with_file(self._file)
+        known = next((one for one in state.map.members if one.name == self._config.name), None)
+        member = self._member(self._listed or known)
+        if member != known:
+            _check_certificate(self._config, member)
+            state = await self._call(seed, member, _CALL_S)
+            _LOG.info("joined: cluster=%s shard=%d", state.map.cluster, member.shard)
+        present = state.map.shard_members(member.shard)
+        missing = set(state.map.zones) - {one.zone for one in present}
+        if missing and not state.is_fixed(member.shard):
+            raise UnavailableError(
+                f"shard {member.shard} has no member in zone {', '.join(sorted(missing))} yet"
+            )
+        return state
+
+    def _member(self, known: Member | None) -> Member:
+        config = self._config
+        if known is not None:
+            zone, shard = config.zone or known.zone, config.shard or known.shard
+            return Member(config.name, zone, shard, config.address or known.address)
+        settings = {"zone": config.zone, "shard": config.shard}
+        for name, value in (settings | {"address": config.address or config.listen}).items():
+            if not value:
+                raise InvalidArgumentError(
+                    f"{config.name} is a new member, and its {name} is not set",
+                    field=name,
+                    hint="set --zone, --shard (1 or more) and --address",
+                )
+        return Member(config.name, config.zone, config.shard, config.address or config.listen)
+
+    async def _call(self, seed: str, member: Member | None, timeout_s: float) -> ClusterState:
+        request = membership_pb2.JoinRequest(context=request_context(b""))
+        if member is not None:
+            request.member.CopyFrom(
+                cluster_pb2.Member(
+                    name=member.name,
+                    zone=member.zone,
+                    shard=member.shard,
+                    address=member.address,
+                    incarnation=self._incarnation,
+                )
+            )
+        async with self._channels.connect(seed) as channel:
+            with rpc_errors(seed):
+                response = await membership_pb2_grpc.MembershipServiceStub(channel).Join(
+                    request, timeout=timeout_s, metadata=self._channels.metadata
+                )
+        return ClusterState.decode(response.state)

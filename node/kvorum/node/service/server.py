@@ -1,0 +1,205 @@
+"""Builds a node's gRPC server and registers its services."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+import grpc.aio
+from grpc_health.v1 import health, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+
+from kvorum.core.errors import UnavailableError
+from kvorum.node.cluster.channels import MESSAGE_OPTIONS
+from kvorum.node.cluster.membership import Membership
+from kvorum.node.config import NodeConfig
+from kvorum.node.data_launcher import (
+    DataProcessHandle,
+)
+from kvorum.node.health.monitor import HealthMonitor
+from kvorum.node.migration import MigrationHost
+from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.node.replication.replicator import Replicator
+from kvorum.node.service.bulk_sessions import BulkService
+from kvorum.node.service.cache import CacheService
+from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.groups import GroupService
+from kvorum.node.service.interceptor import CallInterceptor
+from kvorum.node.service.membership import MembershipService
+from kvorum.node.service.migration import MoveService, PassageService, ShardService
+from kvorum.node.service.named_values import NamedService
+from kvorum.node.service.namespaces import NamespaceService
+from kvorum.node.service.node_health import NodeHealthService
+from kvorum.node.service.replication import ReplicationService
+from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
+from kvorum.node.strong.peer_service import StrongService
+from kvorum.node.strong.tier import StrongHost
+from kvorum.node.tls.certificates import NodeCertificates
+from kvorum.v1 import (
+    bulk_pb2,
+    bulk_pb2_grpc,
+    cache_pb2,
+    cache_pb2_grpc,
+    cluster_pb2,
+    cluster_pb2_grpc,
+    frames,
+    group_pb2,
+    group_pb2_grpc,
+    membership_pb2,
+    membership_pb2_grpc,
+    named_pb2,
+    named_pb2_grpc,
+    namespace_pb2,
+    namespace_pb2_grpc,
+    node_health_pb2,
+    node_health_pb2_grpc,
+    raft_pb2,
+    raft_pb2_grpc,
+    replication_pb2,
+    replication_pb2_grpc,
+    shard_pb2,
+    shard_pb2_grpc,
+    strong_pb2_grpc,
+)
+
+_OPTIONS: Final = (
+    *MESSAGE_OPTIONS,
+    ("grpc.so_reuseport", 0),
+    # BDP probing would grow each stream's window, and its buffers, to the network's capacity. A
+    # window that grows with the message being read is just as fast.
+    ("grpc.http2.bdp_probe", 0),
+    # Bytes a caller may send before the node has read the message length. With HTTP/2's 64 KiB, the
+    # caller would stall for a window update on every message.
+    ("grpc.http2.lookahead_bytes", 256 << 10),
+    ("grpc.max_concurrent_streams", 1_024),
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # Raft replicas ping every 2 s
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+SERVICES: Final = tuple(
+    service.full_name
+    for module in (
+        bulk_pb2,
+        cache_pb2,
+        cluster_pb2,
+        group_pb2,
+        membership_pb2,
+        named_pb2,
+        namespace_pb2,
+        node_health_pb2,
+        raft_pb2,
+        replication_pb2,
+        shard_pb2,
+    )
+    for service in module.DESCRIPTOR.services_by_name.values()
+)
+"""Full names of the services that report health."""
+
+
+class StreamingService(Protocol):
+    """A service with long-lived streams that must be closed at shutdown."""
+
+    def end(self) -> None:
+        """Close all open streams."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerDependencies:
+    """The components that a node's gRPC services use."""
+
+    config: NodeConfig
+    node: ServiceContext
+    bulk: BulkService
+    membership: Membership
+    replicator: Replicator
+    anti_entropy: AntiEntropy
+    strong: StrongHost
+    migration: MigrationHost
+    drain: Drain
+    certificates: NodeCertificates | None
+    health: HealthMonitor
+
+
+def make_server(
+    deps: ServerDependencies,
+    address: str,
+    child: DataProcessHandle,
+    health_service: health.aio.HealthServicer,
+) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
+    """Return an unstarted server and the services whose streams to close before stopping it.
+
+    Raises:
+        UnavailableError: `address` cannot be bound.
+    """
+    config, view = deps.config, deps.node.groups.view
+    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
+    server = grpc.aio.server(interceptors=(interceptor,), options=_OPTIONS)
+    streaming = _add_services(deps, frames.generic_only(server), child)
+    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
+    reflection.enable_server_reflection(
+        (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
+    )
+    try:
+        if deps.certificates is not None:
+            server.add_secure_port(address, deps.certificates.server_credentials())
+        else:
+            server.add_insecure_port(address)
+    except RuntimeError as error:
+        raise UnavailableError(f"cannot listen on {address}: {error}", field="listen") from error
+    return server, streaming
+
+
+def _add_services(
+    deps: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
+) -> tuple[StreamingService, ...]:
+    """Register every service and return those with long-lived streams."""
+    config, node = deps.config, deps.node
+    replication = ReplicationService(node, deps.membership, deps.replicator.resend)
+    groups = GroupService(node.authorizer, node.groups)
+    group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
+    raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
+    blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
+    strong = StrongService(node, lambda: deps.strong.store)
+    passages = PassageService(node.authorizer, deps.strong)
+    strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
+    frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
+    cache = CacheService(node, config.part_bytes_max, blocks)
+    frames.serve_cache_frames(server, cache.Get, cache.Put)
+    forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
+    child.driver.on_handover = forwarded.start
+    frames.serve_replication_frames(server, replication.Replicate)
+    cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
+    replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
+    bulk_pb2_grpc.add_BulkServiceServicer_to_server(deps.bulk, server)
+    membership_pb2_grpc.add_MembershipServiceServicer_to_server(
+        MembershipService(node, deps.membership, tls=config.tls), server
+    )
+    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(node), server)
+    cluster = ClusterService(
+        node,
+        deps.membership,
+        deps.replicator,
+        deps.drain,
+        lambda: resident_bytes() + child.private_bytes,
+        lambda: {
+            **deps.strong.counters(),
+            **deps.replicator.counters(),
+            **deps.anti_entropy.counters(),
+            **deps.migration.streams.counters(),
+            **deps.health.counters(),
+        },
+    )
+    cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
+    checks = NodeHealthService(node, deps.membership, deps.health)
+    node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
+    moves = MoveService(node.authorizer, deps.migration.executor)
+    shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
+    shards = ShardService(node.authorizer, deps.migration.rebalancer)
+    shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)
+    named = NamedService(node, deps.strong)
+    named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
+    return replication, groups, named, cluster, strong

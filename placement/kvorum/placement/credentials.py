@@ -1,0 +1,112 @@
+"""The bearer tokens that a cluster accepts.
+
+The cluster file provides the initial tokens. A `Credential` that the control group holds replaces
+the file's for the same principal: a tenant, the operator or the members.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.validation import check_name
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
+
+ADMIN: Final = "@admin"
+PEER: Final = "@peer"
+"""Principals that are not tenants. No tenant name starts with `@`."""
+
+ANONYMOUS: Final = ""
+"""The digest of a request without a token. Only the tenant "default" can accept it."""
+
+TOKENS_MAX: Final = 8
+"""Tokens of one principal that can be valid at the same time."""
+
+_SHA256_HEX: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+
+
+class Token(msgspec.Struct, frozen=True):
+    """The SHA-256 of a bearer token in hex, and its expiry in Unix milliseconds; 0 for never."""
+
+    sha256: str
+    expires_ms: int = 0
+
+    def is_valid(self, now_ms: int) -> bool:
+        """Return whether the token has not expired."""
+        return not self.expires_ms or now_ms < self.expires_ms
+
+
+class Credential(msgspec.Struct, frozen=True):
+    """The tokens of one principal. A tenant without tokens has been removed."""
+
+    principal: str
+    tokens: tuple[Token, ...] = ()
+
+    @property
+    def is_tenant(self) -> bool:
+        """Whether the principal is a tenant."""
+        return self.principal not in (ADMIN, PEER)
+
+    def rotated(self, sha256: str, overlap_ms: int, now_ms: int) -> Credential:
+        """Return a copy with a new current token. All others expire within `overlap_ms`."""
+        ends_ms = now_ms + overlap_ms
+        old = (Token(one.sha256, min(one.expires_ms or ends_ms, ends_ms)) for one in self.tokens)
+        kept = (one for one in old if one.sha256 != sha256 and one.is_valid(now_ms))
+        return Credential(self.principal, (*kept, Token(sha256)))
+
+    def check(self, others: Iterable[Credential]) -> None:
+        """Check that this credential can replace its principal's entry in `others`.
+
+        Raises:
+            InvalidArgumentError: it is malformed, or a token belongs to another principal.
+            TooLargeError: there would be too many tokens or tenants.
+        """
+        if self.is_tenant:
+            check_name(self.principal, "tenant")
+        if (self.tokens or not self.is_tenant) and all(one.expires_ms for one in self.tokens):
+            raise InvalidArgumentError(
+                f"{self.principal} needs a token that does not expire", field="tokens"
+            )
+        if len(self.tokens) > TOKENS_MAX:
+            raise TooLargeError(
+                f"{self.principal} would have {len(self.tokens)} valid tokens",
+                field="tokens",
+                limit=f"{TOKENS_MAX} tokens",
+                hint="finish the earlier rotations first",
+            )
+        rest = [one for one in others if one.principal != self.principal]
+        if self.is_tenant and self.tokens and sum(x.is_tenant for x in rest) >= limits.TENANTS_MAX:
+            raise TooLargeError(
+                "too many tenants", field="tenant", limit=f"{limits.TENANTS_MAX} tenants"
+            )
+        taken = {token.sha256 for one in rest for token in one.tokens}
+        for token in self.tokens:
+            is_open = token.sha256 == ANONYMOUS and self.principal == DEFAULT_TENANT
+            if not is_open and not _SHA256_HEX.fullmatch(token.sha256):
+                raise InvalidArgumentError(
+                    "invalid token digest", field="tokens", limit="64 lower-case hex digits"
+                )
+            if token.sha256 in taken:
+                raise InvalidArgumentError("the token is already in use", field="tokens")
+            taken.add(token.sha256)
+
+
+def token_digest(token: str) -> str:
+    """Return the SHA-256 of a bearer token in hex."""
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+def effective(file: ClusterFile, changed: Iterable[Credential] = ()) -> dict[str, Credential]:
+    """Return the credentials by principal: those of `file`, replaced by those in `changed`."""
+    digests = {tenant.name: tenant.token_sha256 for tenant in file.tenants}
+    digests = digests or {DEFAULT_TENANT: ANONYMOUS}
+    digests |= {ADMIN: token_digest(file.admin_token), PEER: token_digest(file.peer_token)}
+    found = {name: Credential(name, (Token(digest),)) for name, digest in digests.items()}
+    found |= {one.principal: one for one in changed}
+    return {name: one for name, one in sorted(found.items()) if one.tokens}

@@ -1,0 +1,53 @@
+"""Token rotation and the rules for a valid credential."""
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import (
+    ADMIN,
+    ANONYMOUS,
+    PEER,
+    TOKENS_MAX,
+    Credential,
+    Token,
+    effective,
+    token_digest,
+)
+
+FILE = ClusterFile.local(1, 1, (7001,), bytes(32), "p" * 16, "a" * 16)
+ONE, TWO, THREE = (digit * 64 for digit in "123")
+
+
+def test_a_rotation_never_extends_an_older_token():
+    first = Credential("red", (Token(ONE),)).rotated(TWO, overlap_ms=10, now_ms=100)
+    assert first.tokens == (Token(ONE, 110), Token(TWO))
+    assert first.rotated(THREE, 50, 105).tokens == (Token(ONE, 110), Token(TWO, 155), Token(THREE))
+    assert first.rotated(THREE, 0, 105).tokens == (Token(THREE),)
+    assert first.rotated(TWO, 10, 101) == first
+
+
+def test_changes_replace_the_tokens_of_the_file():
+    assert effective(FILE)["default"].tokens == (Token(ANONYMOUS),)
+    changed = [Credential("default"), Credential("red", (Token(ONE),))]
+    assert list(effective(FILE, changed)) == [ADMIN, PEER, "red"]
+
+
+@pytest.mark.parametrize(
+    ("credential", "error"),
+    [
+        (Credential("Red", (Token(ONE),)), InvalidArgumentError),
+        (Credential("red", (Token("xyz"),)), InvalidArgumentError),
+        (Credential("red", (Token(ANONYMOUS),)), InvalidArgumentError),
+        (Credential("red", (Token(token_digest(FILE.admin_token)),)), InvalidArgumentError),
+        (Credential("red", (Token(ONE, 5),)), InvalidArgumentError),
+        (Credential(ADMIN), InvalidArgumentError),
+        (
+            Credential("red", tuple(Token(f"{n:064}") for n in range(TOKENS_MAX + 1))),
+            TooLargeError,
+        ),
+    ],
+)
+def test_invalid_credentials_are_refused(credential, error):
+    with pytest.raises(error):
+        credential.check(effective(FILE).values())
