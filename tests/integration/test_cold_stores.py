@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import obstore
 import pytest
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import NamespaceId
+from kvorum.node.tiers.remote.store import path_of
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import ColdName, ColdStore, ColdValue, open_store
 from tests.integration.cold_servers import redis_cluster, refused_port, s3_bucket
@@ -100,3 +102,22 @@ async def test_a_store_that_is_down_returns_a_retryable_error(
         assert answer.retryable
         assert "hidden" not in str(answer)
     await store.close()
+
+
+async def test_redis_expires_values_and_keeps_its_seed_name(tmp_path: Path) -> None:
+    with redis_cluster(tmp_path) as url:
+        named = url.replace("127.0.0.1", "127.1")  # redis-py itself resolves "localhost"
+        store = open_store(named, RemoteSettings(), lambda _: 90_000)
+        assert await store.put([value(1)], 10.0) == [None]
+        client = store._backend._redis
+        assert 0 < await client.pttl(f"kvorum/{path_of(value(1).name)}") <= 90_000
+        assert named.removeprefix("redis://") in client.nodes_manager.startup_nodes
+        await store.close()
+
+
+async def test_a_large_object_is_not_a_multipart_upload(monkeypatch: pytest.MonkeyPatch) -> None:
+    with s3_bucket(monkeypatch) as url:
+        backend = open_store(url, RemoteSettings(call_s_max=30.0))._backend
+        await backend.put("large", bytes(11 << 20))
+        found = await obstore.head_async(backend._store, "large")
+        assert "-" not in found["e_tag"]  # that of a multipart upload ends in the number of parts

@@ -129,7 +129,8 @@ class NodeConfig:
         etcd_key: path of the private key for `etcd_cert`.
         etcd_username: user for etcd authentication; requires `etcd_password_file`.
         etcd_password_file: path of a file that contains the etcd password.
-        payload_max: disk space for strong-tier payloads; 0 for half of the space free at startup.
+        payload_max: disk space for strong-tier payloads; 0 for half of what they use and what is
+            free at startup.
         listen: host:port to listen on; empty for the member's address.
         http_listen: host:port of the HTTP server for probes, metrics and the status page, or "off";
             empty for the gRPC port plus 2000, or a free port if that one is taken.
@@ -144,7 +145,7 @@ class NodeConfig:
         bulk: whether to serve the bulk plane, which is faster than gRPC.
         bulk_port: port of the bulk plane on the host of `listen`; 0 picks a free port.
         unix_dir: directory of the bulk plane's Unix socket for local clients; empty for a private
-            temporary directory.
+            temporary directory, or one in `state_dir` if there is none.
         share_arena_across_tenants: let local clients map the arena even if there are several
             tenants. This is faster, but each such client can read every tenant's blocks.
         staging_max: shared memory outside the arena in which local clients stage stores; 0 disables

@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.node import runtime
+from kvorum.node.arena import check_memory_limit
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import join
 from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import NodeConfig
+from kvorum.node.engine.settings import default_index_bytes
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
 
@@ -41,6 +43,8 @@ def run(
         UnavailableError: the listen address cannot be bound, or no seed responds.
     """
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
+    index_bytes = config.index_max or default_index_bytes(config.capacity_bytes)
+    check_memory_limit(config.capacity_bytes, index_bytes + config.staging_max)
     runtime.tune_malloc()
     runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path)))
 

@@ -1,4 +1,4 @@
-"""Event loop and malloc setup for a node's two processes.
+"""Event loop, descriptor limit and malloc setup for a node's two processes.
 
 uvloop is preferred because each gRPC message costs several loop iterations.
 
@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import resource
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final
 
@@ -24,19 +25,30 @@ from kvorum.v1.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8
+_DESCRIPTORS: Final = 1 << 20
 
 COLUMN_BYTES: Final = 256 << 10
 """The data process's mmap threshold."""
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but on uvloop if it is installed."""
+    """Like `asyncio.run`, but on uvloop if it is installed, and with more file descriptors."""
+    raise_descriptor_limit()
     try:
         import uvloop  # noqa: PLC0415  # not available on every platform
     except ImportError:
         asyncio.run(main)
     else:
         uvloop.run(main)
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit on open files, often 1,024, to the hard limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
+    if 0 <= soft < wanted:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:

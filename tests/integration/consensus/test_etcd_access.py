@@ -15,8 +15,9 @@ import pytest
 import trustme
 from aetcd import rpc
 
-from kvorum.consensus.etcd.connection import CallFailedError, Connection, get
+from kvorum.consensus.etcd.connection import CallFailedError, Connection, get, put
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
+from kvorum.v1.tls_files import TlsFiles
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.consensus.groups import EtcdGroup, until
 
@@ -28,7 +29,7 @@ PASSWORD = "correct horse"  # noqa: S105 - of this test
 class TlsGroup(EtcdGroup):
     """Replicas whose etcd takes nobody without a certificate."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, jwt: bool = False) -> None:
         super().__init__(folder)
         self.authority = trustme.CA()
         issued = self.authority.issue_cert("127.0.0.1", "localhost")
@@ -44,7 +45,9 @@ class TlsGroup(EtcdGroup):
             f"--trusted-ca-file={folder / 'ca.pem'}",
             f"--cert-file={folder / 'chain.pem'}",
             f"--key-file={folder / 'key.pem'}",
-            "--auth-token=simple",
+            f"--auth-token=jwt,priv-key={folder / 'key.pem'},sign-method=ES256"
+            if jwt
+            else "--auth-token=simple",
             "--auth-token-ttl=1",
             scheme="https",
         )
@@ -71,8 +74,8 @@ class TlsGroup(EtcdGroup):
 
 
 @pytest.fixture
-async def group(tmp_path: Path) -> AsyncIterator[TlsGroup]:
-    group = TlsGroup(tmp_path)
+async def group(tmp_path: Path, request) -> AsyncIterator[TlsGroup]:
+    group = TlsGroup(tmp_path, jwt=getattr(request, "param", "") == "jwt")
     async with AsyncExitStack() as stack:
         stack.push_async_callback(group.close)
         await group.open()
@@ -134,3 +137,54 @@ async def test_a_token_that_etcd_forgot_is_got_anew(group: TlsGroup) -> None:
     found, _ = await connection.read(get(b"key"))
     assert [list(each) for each in found] == [[]]
     await connection.close()
+
+
+@pytest.mark.parametrize("group", ["jwt"], indirect=True)
+async def test_a_jwt_is_renewed_after_another_user_was_added(group: TlsGroup) -> None:
+    await group.demand_passwords()
+    connection = Connection(group.settings(tls=group.tls(), username="root", password=PASSWORD))
+    await connection.read(get(b"key"))
+    await rpc.AuthStub(connection._channel).UserAdd(
+        rpc.AuthUserAddRequest(name="other", password=PASSWORD), metadata=connection._metadata()
+    )
+    assert (await connection.txn([], [put(b"key", b"value")])).succeeded
+    await connection.close()
+
+
+async def test_replaced_certificate_files_are_used(group: TlsGroup, tmp_path: Path) -> None:
+    paths = {name: tmp_path / f"client-{name}" for name in ("ca", "cert", "key")}
+
+    def write(tls: EtcdTls) -> None:
+        for path, pem in zip(paths.values(), (tls.authority, tls.chain, tls.key), strict=True):
+            path.write_bytes(pem)
+
+    write(group.tls(trustme.CA()))
+    connection = Connection(group.settings(tls=TlsFiles(paths)))
+    write(group.tls())
+    assert (await connection.txn([], [put(b"key", b"value")])).succeeded
+    await connection.close()
+
+
+async def test_a_limited_read_is_in_key_order_without_a_sort(group: TlsGroup) -> None:
+    """etcd applies the limit while it reads only if the request has no sort order."""
+    connection = Connection(group.settings(tls=group.tls()))
+    await connection.txn([], [put(key, b"") for key in (b"c", b"a", b"b")])
+    read = get(b"a", b"z", limit=2)
+    assert read.request_range.sort_order == rpc.RangeRequest.NONE
+    (found,), _ = await connection.read(read)
+    assert [one.key for one in found] == [b"a", b"b"]
+    await connection.close()
+
+
+async def test_a_watch_starts_at_a_revision_that_exists(group: TlsGroup, monkeypatch) -> None:
+    """Newer etcd releases answer no progress request of a watch that starts in the future."""
+    watch, ahead = Connection.watch, []
+
+    async def checked(connection: Connection, begin: bytes, end: bytes, revision: int):
+        ahead.append(revision - (await connection.read(get(b"key")))[1])
+        return await watch(connection, begin, end, revision)
+
+    monkeypatch.setattr(Connection, "watch", checked)
+    await group.start(tls=group.tls())
+    await group.write("a=1")
+    assert max(ahead) <= 0

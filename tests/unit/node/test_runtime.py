@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import platform
+import resource
 import subprocess
 import sys
 
 import pytest
 
 from kvorum.node import runtime
+from kvorum.node.runtime import raise_descriptor_limit
 from kvorum.v1 import malloc
 
 GLIBC = platform.libc_ver()[0] == "glibc"
@@ -65,3 +67,13 @@ def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
     ]
     plain, tuned = map(int, told)
     assert tuned < plain / 4
+
+
+def test_the_soft_limit_on_descriptors_is_raised() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(1_000, hard), hard))
+    try:
+        raise_descriptor_limit()
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == min(hard, 1 << 20)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

@@ -32,8 +32,8 @@ from kvorum.client.history.linearizability import STEPS_MAX
 def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
     """Check recorded client histories for consistency violations.
 
-    Pass the files of all clients of a run together. Exits with 0 only if every key was decided and
-    is consistent.
+    Pass the files of all clients of a run together. Exits with 0 only if the files are complete,
+    have operations, and every key was decided and is consistent.
     """
     report = judge(_read(files), steps)
     print_result(as_json, report.as_json(), _text(report))
@@ -41,9 +41,8 @@ def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
 
 
 def judge(history: History, steps: int) -> Report:
-    """Check a history; a truncated one leaves the result undecided."""
-    undecided = [f"the history of {client} is truncated" for client in history.truncated]
-    return check(history.by_key, undecided=undecided, steps_max=steps)
+    """Check a history; one that is incomplete or empty leaves the result undecided."""
+    return check(history.by_key, undecided=history.gaps(), steps_max=steps)
 
 
 def _read(files: tuple[Path, ...]) -> History:

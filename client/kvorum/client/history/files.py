@@ -7,6 +7,7 @@ that may have taken effect, even after a crash. Reads are buffered.
 from __future__ import annotations
 
 import hashlib
+import io
 import itertools
 import logging
 import threading
@@ -21,6 +22,7 @@ import msgspec
 
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.parsing.documents import encoding_of
 
 BUFFER_LINES: Final = 512
 HISTORY_BYTES_MAX: Final = 4 << 30
@@ -33,6 +35,8 @@ LINE_BYTES_MAX: Final = 64 << 10
 
 _CONDITIONED: Final = (Kind.PUT_IF_VERSION, Kind.DELETE_IF_VERSION)
 _PUTS: Final = (Kind.PUT, Kind.PUT_IF_ABSENT, Kind.PUT_IF_VERSION)
+
+_CallId = tuple[str, int, str]
 
 
 class Recorder:
@@ -223,10 +227,18 @@ class History:
     Attributes:
         by_key: the operations on each key.
         truncated: clients whose recording stopped early.
+        torn: files that end in an incomplete line, as left by a client that died while writing.
     """
 
     by_key: dict[str, list[Operation]] = field(default_factory=dict)
     truncated: list[str] = field(default_factory=list)
+    torn: list[str] = field(default_factory=list)
+
+    def gaps(self) -> list[str]:
+        """Describe what is missing. A history with gaps must not pass."""
+        gaps = [f"the history of {client} is truncated" for client in self.truncated]
+        gaps += [f"the last line of {path} is incomplete" for path in self.torn]
+        return gaps or ([] if self.by_key else ["the history has no operations"])
 
 
 def read_histories(paths: Iterable[Path]) -> History:
@@ -240,9 +252,9 @@ def read_histories(paths: Iterable[Path]) -> History:
     history = History()
     count = 0
     for path in paths:
-        latest: dict[tuple[str, int], Operation] = {}
+        begun: dict[_CallId, Operation] = {}
         operations: list[Operation] = []
-        for operation in _operations(path):
+        for operation in _operations(path, history.torn):
             count += 1
             if count > OPERATIONS_MAX:
                 raise TooLargeError(
@@ -252,39 +264,57 @@ def read_histories(paths: Iterable[Path]) -> History:
                 )
             if operation.op is Kind.TRUNCATED:
                 history.truncated.append(operation.client)
-            elif operation.id:
-                latest[operation.client, operation.id] = operation
+            elif operation.id and operation.outcome is Outcome.UNKNOWN:
+                begun[_call_id(operation)] = operation
             else:
                 operations.append(operation)
-        for operation in (*operations, *latest.values()):
+        for operation in operations:  # an outcome replaces the line that announced the call
+            begun.pop(_call_id(operation), None)
+        for operation in (*operations, *begun.values()):
             history.by_key.setdefault(operation.key, []).append(operation)
     return history
 
 
-def _operations(path: Path) -> Iterable[Operation]:
+def _call_id(operation: Operation) -> _CallId:
+    """Identify a call. Ids alone repeat if a client's name was reused, as in appended runs."""
+    return operation.client, operation.id, operation.key
+
+
+def _operations(path: Path, torn: list[str]) -> Iterable[Operation]:
+    """Yield the operations of a file, and add its path to `torn` if it ends within a line."""
     decoder = msgspec.json.Decoder(Operation)
-    with path.open("rb") as file:
-        number = 0
-        while line := file.readline(LINE_BYTES_MAX + 1):
-            number += 1
-            if len(line) > LINE_BYTES_MAX:
-                raise TooLargeError(
-                    f"line {number} of {path} is too long",
-                    field="history",
-                    limit=f"{LINE_BYTES_MAX} bytes",
-                )
-            if not line.endswith(b"\n"):
-                return  # torn last line: the client died while writing it
-            try:
-                operation = decoder.decode(line)
-                _check(operation)
-            except ValueError as error:  # includes msgspec's errors
-                raise InvalidArgumentError(
-                    f"invalid operation on line {number} of {path}: {error}",
-                    field="history",
-                    hint="expected one JSON object per line; see docs/design/consistency.md",
-                ) from error
-            yield operation
+    for number, line in _lines(path):
+        try:
+            operation = decoder.decode(line)
+            _check(operation)
+        except (ValueError, RecursionError) as error:  # includes msgspec's errors
+            if not line.endswith("\n") and "truncated" in str(error):
+                torn.append(str(path))
+                return
+            reason = "nested too deeply" if isinstance(error, RecursionError) else error
+            raise InvalidArgumentError(
+                f"invalid operation on line {number} of {path}: {reason}",
+                field="history",
+                hint="expected one JSON object per line; see docs/design/consistency.md",
+            ) from error
+        yield operation
+
+
+def _lines(path: Path) -> Iterable[tuple[int, str]]:
+    """Yield the numbered lines that are not blank, whatever their encoding and line ending."""
+    with path.open("rb") as raw, io.TextIOWrapper(raw, encoding_of(raw.peek(2))) as file:
+        try:
+            for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX + 1), ""), 1):
+                if len(line) > LINE_BYTES_MAX:
+                    raise TooLargeError(
+                        f"line {number} of {path} is too long",
+                        field="history",
+                        limit=f"{LINE_BYTES_MAX} bytes",
+                    )
+                if not line.isspace():
+                    yield number, line
+        except UnicodeDecodeError as error:
+            raise InvalidArgumentError(f"{path} is not UTF-8 text", field="history") from error
 
 
 def _check(operation: Operation) -> None:

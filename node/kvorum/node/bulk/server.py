@@ -21,6 +21,7 @@ from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_c
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import Promote, ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
+from kvorum.node.bulk.listeners import listen
 from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
@@ -47,13 +48,19 @@ _CREDENTIALS: Final = struct.Struct("3i")
 _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
-def private_directory(node: str) -> str:
+def private_directory(node: str, fallback: str = "") -> str:
     """Create a private socket directory, and remove those left by killed nodes named `node`."""
-    root = Path(tempfile.gettempdir())
+    try:
+        root = Path(tempfile.gettempdir())
+    except FileNotFoundError:  # a read-only root file system
+        if not fallback:
+            raise
+        root = Path(fallback).absolute()
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
     for directory in sorted(root.glob(f"{_PREFIX}*"))[:_DIRECTORIES_MAX]:
         if _is_stale(directory, node):
             shutil.rmtree(directory, ignore_errors=True)
-    return tempfile.mkdtemp(prefix=_PREFIX)  # 0700
+    return tempfile.mkdtemp(prefix=_PREFIX, dir=root)  # 0700
 
 
 def _is_stale(directory: Path, node: str) -> bool:
@@ -236,19 +243,15 @@ class BulkServer:
 
     def _listen_tcp(self) -> str:
         settings = self._settings
-        family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
-        listener = socket.create_server(
-            (settings.host, settings.port), family=family, backlog=_BACKLOG
-        )
-        listener.setblocking(False)
-        self._listeners.append(listener)
-        host = f"[{settings.host}]" if family == socket.AF_INET6 else settings.host
-        return f"{host}:{listener.getsockname()[1]}"
+        listeners = listen(settings.host, settings.port, _BACKLOG)
+        self._listeners += listeners
+        host = f"[{settings.host}]" if ":" in settings.host else settings.host
+        return f"{host}:{listeners[0].getsockname()[1]}"
 
     def _listen_unix(self) -> str:
         directory, name = self._settings.unix_dir, self._role.name[:40]
         if not directory:
-            directory = self._directory = private_directory(name)
+            directory = self._directory = private_directory(name, self._settings.fallback_dir)
         path = str(Path(directory) / f"{name}-{os.getpid()}.sock")
         if len(path.encode()) > _PATH_BYTES_MAX:
             raise InvalidArgumentError(

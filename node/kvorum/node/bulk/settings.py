@@ -21,6 +21,7 @@ class BulkSettings:
         port: TCP port; 0 lets the system choose.
         unix: whether to listen on a Unix socket, which also enables shared memory.
         unix_dir: directory of the Unix socket; empty for a private temporary one.
+        fallback_dir: holds the private socket directory if no temporary directory is writable.
         tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
         tls_key: path of the private key.
         tls_ca: path of the CA that must have signed client certificates.
@@ -45,6 +46,7 @@ class BulkSettings:
     port: int = 0
     unix: bool = True
     unix_dir: str = ""
+    fallback_dir: str = ""
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""

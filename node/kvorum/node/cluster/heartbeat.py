@@ -192,6 +192,6 @@ class Heartbeats:
             return
         self._errors[member.name] = text
         if error is None:
-            _LOG.info("heartbeat recovered: name=%s", member.name)
+            _LOG.info("member answers heartbeats: name=%s", member.name)
         else:
             _LOG.warning("heartbeat failed: name=%s: %s", member.name, error)

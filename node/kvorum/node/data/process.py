@@ -380,6 +380,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         port=settings.bulk_port,
         unix=unix,
         unix_dir=settings.unix_dir,
+        fallback_dir=settings.state_dir,
         tls_cert=settings.tls_cert,
         tls_key=settings.tls_key,
         tls_ca=settings.tls_ca,

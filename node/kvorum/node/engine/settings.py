@@ -65,7 +65,7 @@ class EngineSettings:
         half = max(self.capacity_bytes // 2, PAGE_BYTES)
         self._derive("staged_bytes_max", half)
         self._derive("pinned_bytes_max", half)
-        self._derive("index_bytes_max", max(self.capacity_bytes // 16, 48 << 20))
+        self._derive("index_bytes_max", default_index_bytes(self.capacity_bytes))
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""
@@ -93,3 +93,8 @@ class EngineSettings:
 
 def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
     return InvalidArgumentError(f"invalid {name}: {value!r}", field=f"engine.{name}", limit=limit)
+
+
+def default_index_bytes(capacity_bytes: int) -> int:
+    """Return the default limit on the index of an arena."""
+    return max(capacity_bytes // 16, 48 << 20)

@@ -31,11 +31,13 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     NamespaceRecord,
+    ReplicaBlock,
     Replicate,
     ReplicateTombstone,
     RestoreColdBatch,
 )
 from kvorum.node.engine.handlers.reads import ColdCopy
+from kvorum.node.runtime import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.store import SegmentStore
@@ -140,12 +142,15 @@ class Tiers:
     @property
     def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped copy."""
-        return self._store.needs_sync
+        return self._store.needs_sync or (
+            self._remote is not None and self._remote.watermark.needs_sync
+        )
 
     async def sync(self) -> None:
         """Wait until all drops so far are durable; raise `DeadlineError` after `settle_s_max`."""
         limit_s = self._settings.settle_s_max
-        syncing = asyncio.ensure_future(self._store.sync())
+        syncing = asyncio.ensure_future(self._sync())
+        syncing.add_done_callback(ignore_exception)
         done, _ = await asyncio.wait({syncing}, timeout=limit_s)  # continues after a timeout
         if not done:
             raise DeadlineError(
@@ -153,6 +158,12 @@ class Tiers:
                 field="cold_dir",
                 limit=f"{limit_s} s",
             )
+        syncing.result()
+
+    async def _sync(self) -> None:
+        await self._store.sync()
+        if self._remote is not None:
+            await self._remote.watermark.sync()
 
     def status(self) -> dict[str, int]:
         """Return the tiers' gauges and counters by name."""
@@ -256,7 +267,14 @@ def build_tiers(
     if not cold_store:
         return Tiers(driver, segments, settings or TieringSettings())
     bounds = RemoteSettings()
-    store = open_store(cold_store, bounds)
+
+    def lifetime_ms(block: ReplicaBlock) -> int:
+        record = driver.engine.namespace(block.namespace)
+        if record is None or not record.policy.ttl_ms:
+            return 0
+        return max(block.stored_ms + record.policy.ttl_ms - driver.clock.now_ms(), 1)
+
+    store = open_store(cold_store, bounds, lifetime_ms)
     return Tiers(
         driver,
         segments,

@@ -93,3 +93,42 @@ def test_what_is_no_history_is_bad_input(
     assert run(["check", str(path)]) == ExitCode.USAGE
     assert "line 1" in capsys.readouterr().err
     assert run(["check", str(tmp_path / "none")]) == ExitCode.USAGE
+
+
+RESPELLINGS = {
+    "no final newline": lambda text: text.rstrip().encode(),
+    "carriage returns": lambda text: text.replace("\n", "\r").encode(),
+    "blank lines": lambda text: text.replace("\n", "\r\n \r\n").encode(),
+    "byte order mark": lambda text: text.encode("utf-8-sig"),
+    "UTF-16": lambda text: text.encode("utf-16"),
+}
+
+
+@pytest.mark.parametrize("spelling", RESPELLINGS)
+@pytest.mark.parametrize(("seen", "violated"), [("A", 0), (None, 1)])
+def test_every_line_is_judged(tmp_path, capsys, spelling, seen, violated) -> None:
+    files = recorded(tmp_path, seen)
+    for path in map(Path, files):
+        path.write_bytes(RESPELLINGS[spelling](path.read_text()))
+    assert run(["check", *files, "--json"]) == violated
+    found = report(capsys)
+    assert (found["operations"], found["violated"]) == (2, violated)
+
+
+def test_a_reused_id_hides_no_operation(tmp_path) -> None:
+    files = recorded(tmp_path, "never written")
+    recorded(tmp_path, "A")  # appends, with the same client names and ids
+    assert run(["check", *files]) == ExitCode.FAILURE
+
+
+def test_a_torn_or_empty_history_does_not_pass(tmp_path, capsys) -> None:
+    writer, reader = map(Path, recorded(tmp_path, "A"))
+    line = reader.read_text().rstrip()
+    for length in range(1, len(line)):
+        reader.write_text(line[:length])
+        assert run(["check", str(writer), str(reader)]) != ExitCode.OK
+    assert f"the last line of {reader} is incomplete" in capsys.readouterr().out
+    reader.write_text("\n")
+    assert run(["check", str(reader)]) == ExitCode.FAILURE
+    reader.write_text('{"x":' + "[" * 30_000 + "\n")
+    assert run(["check", str(reader)]) == ExitCode.USAGE

@@ -63,11 +63,12 @@ def test_reads_are_buffered_and_flushed(tmp_path: Path) -> None:
     assert len(read(path)) == BUFFER_LINES + 1
 
 
-def test_a_line_that_was_not_finished_is_as_if_it_were_not_there(tmp_path: Path) -> None:
+def test_a_line_that_was_not_finished_is_skipped_and_reported(tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     with Recorder(path, "me") as recorder:
         recorder.end(recorder.begin(Kind.PUT, "k", digest="A"), Outcome.OK)
-    os.truncate(path, path.stat().st_size - 1)
+    os.truncate(path, path.stat().st_size - 2)
+    assert read_histories([path]).torn == [str(path)]
     (one,) = read(path)
     assert one.outcome is Outcome.UNKNOWN
 

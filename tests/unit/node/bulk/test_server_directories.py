@@ -34,3 +34,11 @@ def test_only_folders_that_nobody_serves_any_more_are_removed(
     assert made.stat().st_mode & 0o777 == 0o700
     left = {folder.name for folder in tmp_path.iterdir()} - {made.name}
     assert left == {"kvorum-other", "strange", "kvorum-mixed", "kvorum-empty", "kvorum-live"}
+
+
+def test_without_a_temporary_directory_the_fallback_is_used(tmp_path, monkeypatch) -> None:
+    def none_is_writable() -> str:
+        raise FileNotFoundError
+
+    monkeypatch.setattr("tempfile.gettempdir", none_is_writable)
+    assert Path(private_directory("n", str(tmp_path / "state"))).parent == tmp_path / "state"

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -30,6 +31,9 @@ from kvorum.consensus.errors import DiskFailedError, DiskFullError
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MODE: Final = 0o600
+DESCRIPTOR_WAIT_S_MAX: Final = 300.0
+"""Time without a free file descriptor after which the disk counts as failed."""
+_DESCRIPTOR_POLL_S: Final = 0.05
 _T = TypeVar("_T")
 
 
@@ -43,6 +47,7 @@ class LocalDisk:
     def __init__(self, path: Path, loop: asyncio.AbstractEventLoop) -> None:
         self._path = path
         self._loop = loop
+        self._loop_thread = threading.get_ident()
         self._closed = False
         self._released = threading.Event()
         self._failures: dict[Lane, DiskError] = {}
@@ -77,7 +82,7 @@ class LocalDisk:
     def read(self, name: str, offset: int, size_bytes: int) -> bytes:
         """See `Disk`."""
         with _translated(self._path / name):
-            file = os.open(self._path / name, os.O_RDONLY)
+            file = self._open_file(name, os.O_RDONLY)
             try:
                 return os.pread(file, size_bytes, offset)
             finally:
@@ -113,8 +118,21 @@ class LocalDisk:
         file = self._files.get(name)
         if file is None:
             flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-            file = self._files[name] = os.open(self._path / name, flags, _MODE)
+            file = self._files[name] = self._open_file(name, flags)
         return file
+
+    def _open_file(self, name: str, flags: int) -> int:
+        """Open a file. An I/O thread waits for a free descriptor, as an error stops the replica."""
+        may_wait = threading.get_ident() != self._loop_thread
+        deadline_s = time.monotonic() + (DESCRIPTOR_WAIT_S_MAX if may_wait else 0.0)
+        while True:
+            try:
+                return os.open(self._path / name, flags, _MODE)
+            except OSError as error:
+                is_late = self._closed or time.monotonic() >= deadline_s
+                if is_late or error.errno not in (errno.EMFILE, errno.ENFILE):
+                    raise
+            time.sleep(_DESCRIPTOR_POLL_S)
 
     def _close_file(self, name: str) -> None:
         file = self._files.pop(name, None)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -110,6 +111,9 @@ class PayloadStore:
     async def open(cls, path: Path, capacity_bytes: int) -> PayloadStore:
         """Open the store in a directory and recover all complete payloads.
 
+        A capacity of 0 means half of the space that is free or already used by the store, so that
+        a restart does not lower it.
+
         Raises:
             PayloadDiskError: the directory is unusable or locked by another process.
         """
@@ -117,6 +121,8 @@ class PayloadStore:
         store = cls(segments, capacity_bytes)
         try:
             store._checkpoints.changed(store.index, await store.run_in_thread(store._rebuild))
+            if not capacity_bytes:
+                store.capacity_bytes = (shutil.disk_usage(path).free + store.used_bytes) // 2
         except BaseException:
             await store.close()
             raise

@@ -10,6 +10,7 @@ A full disk raises `ArenaFullError` and any other I/O error `PayloadDiskError`.
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import hashlib
 import os
@@ -24,7 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.checksum import FrameSums, crc32c
-from kvorum.core.errors import ArenaFullError, ChecksumError, UnavailableError
+from kvorum.core.errors import ArenaFullError, ChecksumError, OverloadedError, UnavailableError
 from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
 from kvorum.node.strong.payload import (
     GRANULE_BYTES,
@@ -47,6 +48,7 @@ STEP_GRANULES: Final = (8 << 20) // GRANULE_BYTES
 """Preallocation step."""
 SUFFIX: Final = ".seg"
 
+_NO_DESCRIPTOR_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)
 _OLDER: Final = re.compile(r"[0-9a-f]{32}\.[0-9]+")
 _HEAD: Final = struct.Struct("<4sIQI")  # magic, number, salt, CRC-32C
 _MAGIC: Final = b"KVPS"
@@ -71,6 +73,12 @@ def disk_errors(action: str) -> Iterator[None]:
                 field="state_dir",
                 hint="free space on the disk of state_dir",
             ) from error
+        if error.errno in _NO_DESCRIPTOR_ERRNOS:  # only an open fails so, before any write
+            raise OverloadedError(
+                f"cannot {action}: {code}",
+                hint="raise the node's limit on open files",
+                retry_after_s=0.1,
+            ) from error
         raise PayloadDiskError(f"cannot {action}: {code}", field="state_dir") from error
 
 
@@ -92,7 +100,7 @@ def punch_hole(fd: int, offset: int, size: int) -> None:
         raise OSError(number, os.strerror(number))
 
 
-WriteError = PayloadDiskError | ArenaFullError
+WriteError = PayloadDiskError | ArenaFullError | OverloadedError
 
 
 class CompletedPayload(NamedTuple):
@@ -209,7 +217,12 @@ class Segments:
                 if not self._live[number] and number != self._active:
                     self._unlink(number)
                     continue
-            with self.opened(number) as fd, disk_errors("remove payloads"):
+            # Without a descriptor, the space is freed later, together with the segment.
+            with (
+                suppress(OverloadedError),
+                self.opened(number) as fd,
+                disk_errors("remove payloads"),
+            ):
                 for extent in removed:
                     punch_hole(fd, extent.offset, extent.disk_bytes)
 
@@ -322,7 +335,7 @@ class Segments:
             head = encode_header(record.payload, self.seal(fd, extent), batch, durable)
             with disk_errors("write a payload"):
                 write_all(fd, [memoryview(head), *pieces], extent.offset)
-        except (PayloadDiskError, ArenaFullError) as error:
+        except (PayloadDiskError, ArenaFullError, OverloadedError) as error:
             return CommitResult(extent, error)
         return CommitResult(extent, None)
 
@@ -392,7 +405,7 @@ def _sync(fd: int) -> WriteError | None:
     try:
         with disk_errors("sync payloads"):
             os.fdatasync(fd)
-    except (PayloadDiskError, ArenaFullError) as error:
+    except (PayloadDiskError, ArenaFullError, OverloadedError) as error:
         return error
     return None
 

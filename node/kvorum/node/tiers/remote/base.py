@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import NamespaceId, ReplicaBlock
+
+Lifetime = Callable[[ReplicaBlock], int]
+"""Returns the milliseconds until a block expires; 0 if it does not."""
 
 
 class ColdName(NamedTuple):

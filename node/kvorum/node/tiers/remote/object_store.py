@@ -50,9 +50,11 @@ class ObjectBackend:
                 f"cannot open the object store: {type(error).__name__}", field="cold_store"
             ) from None  # the original message repeats the URL
 
-    async def put(self, path: str, data: bytes) -> None:
-        """See `Backend`."""
-        await obstore.put_async(self._store, path, data)
+    async def put(self, path: str, data: bytes, ttl_ms: int = 0) -> None:
+        """See `Backend`. Objects expire only through the bucket's lifecycle rules."""
+        del ttl_ms
+        # A cancelled multipart upload is not aborted, and its parts would be billed indefinitely.
+        await obstore.put_async(self._store, path, data, use_multipart=False)
 
     async def get(self, path: str) -> bytes | None:
         """See `Backend`."""

@@ -31,6 +31,8 @@ class RedisBackend:
                 socket_timeout=settings.call_s_max,
                 socket_connect_timeout=settings.call_s_max,
                 max_connections=settings.calls_max,
+                # Keep the URL's name: the IP addresses that would replace it may all change.
+                dynamic_startup_nodes=False,
                 retry=Retry(NoBackoff(), 1),  # only to follow a moved slot
             )
         except (RedisError, ValueError) as error:
@@ -43,10 +45,10 @@ class RedisBackend:
         # MOVED replies leaks connections.
         return await self._redis.initialize()
 
-    async def put(self, path: str, data: bytes) -> None:
+    async def put(self, path: str, data: bytes, ttl_ms: int = 0) -> None:
         """See `Backend`."""
         redis = await self._connected()
-        await redis.set(_PREFIX + path, data)
+        await redis.set(_PREFIX + path, data, px=ttl_ms or None)
 
     async def get(self, path: str) -> bytes | None:
         """See `Backend`."""

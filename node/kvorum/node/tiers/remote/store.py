@@ -24,7 +24,7 @@ from kvorum.node.engine.events import NamespaceId, ReplicaBlock
 from kvorum.node.tiers.cold.format import pack_record
 from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.errors import ColdStoreError
-from kvorum.node.tiers.remote.base import ColdName, ColdValue
+from kvorum.node.tiers.remote.base import ColdName, ColdValue, Lifetime
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.v1 import cold_pb2
 
@@ -161,8 +161,8 @@ def _header_crc32c(block: ReplicaBlock) -> int:
 class Backend(Protocol):
     """A remote key-value store. Calls may raise any exception and have no time limit."""
 
-    async def put(self, path: str, data: bytes) -> None:
-        """Store a value, replacing any existing one."""
+    async def put(self, path: str, data: bytes, ttl_ms: int = 0) -> None:
+        """Store a value, replacing any existing one. It may expire after a nonzero `ttl_ms`."""
         ...
 
     async def get(self, path: str) -> bytes | None:
@@ -190,12 +190,19 @@ class RemoteStore:
         skipped: calls rejected by the open circuit breaker.
     """
 
-    def __init__(self, backend: Backend, settings: RemoteSettings) -> None:
+    def __init__(
+        self, backend: Backend, settings: RemoteSettings, lifetime_ms: Lifetime | None = None
+    ) -> None:
         self.failures = 0
         self.skipped = 0
         self._backend = backend
         self._settings = settings
-        self._breaker = CircuitBreaker(settings.breaker_failures, settings.breaker_s)
+        self._lifetime_ms = lifetime_ms
+        # One each, because a store may be full or deny deletes and still serve the rest.
+        self._breakers = {
+            kind: CircuitBreaker(settings.breaker_failures, settings.breaker_s)
+            for kind in ("put", "get", "delete", "list")
+        }
         self._calls = asyncio.Semaphore(settings.calls_max)
 
     async def put(self, values: Sequence[ColdValue], timeout_s: float) -> list[KvorumError | None]:
@@ -203,9 +210,10 @@ class RemoteStore:
 
         async def put_one(value: ColdValue) -> None:
             data = await asyncio.to_thread(pack_envelope, value)
-            await self._call(lambda: self._backend.put(path_of(value.name), data))
+            ttl_ms = self._lifetime_ms(value.block) if self._lifetime_ms else 0
+            await self._call("put", lambda: self._backend.put(path_of(value.name), data, ttl_ms))
 
-        return await self._each(put_one, values, timeout_s)
+        return await self._each("put", put_one, values, timeout_s)
 
     async def get(
         self, names: Sequence[ColdName], timeout_s: float
@@ -213,25 +221,25 @@ class RemoteStore:
         """See `ColdStore`."""
 
         async def get_one(name: ColdName) -> ColdValue | None:
-            data = await self._call(lambda: self._backend.get(path_of(name)))
+            data = await self._call("get", lambda: self._backend.get(path_of(name)))
             return None if data is None else await asyncio.to_thread(parse_envelope, name, data)
 
-        return await self._each(get_one, names, timeout_s)
+        return await self._each("get", get_one, names, timeout_s)
 
     async def delete(self, names: Sequence[ColdName], timeout_s: float) -> list[KvorumError | None]:
         """See `ColdStore`."""
 
         async def delete_one(name: ColdName) -> None:
-            await self._call(lambda: self._backend.delete(path_of(name)))
+            await self._call("delete", lambda: self._backend.delete(path_of(name)))
 
-        return await self._each(delete_one, names, timeout_s)
+        return await self._each("delete", delete_one, names, timeout_s)
 
     async def names(self, namespace: NamespaceId) -> AsyncIterator[ColdName]:
         """See `ColdStore`. Foreign paths are skipped."""
         directory = prefix_of(namespace)
         paths = self._backend.paths(directory)
         while True:
-            path = await self._call(lambda: anext(paths, None), attempts_max=1)
+            path = await self._call("list", lambda: anext(paths, None), attempts_max=1)
             if path is None:
                 return
             try:
@@ -246,7 +254,7 @@ class RemoteStore:
         await self._backend.close()
 
     async def _each(
-        self, call: Callable[[T], Awaitable[U]], items: Sequence[T], timeout_s: float
+        self, kind: str, call: Callable[[T], Awaitable[U]], items: Sequence[T], timeout_s: float
     ) -> list[U | KvorumError]:
         """Run `call` for each item with bounded concurrency and one shared deadline."""
         began_s = time.monotonic()
@@ -257,7 +265,7 @@ class RemoteStore:
                 async with asyncio.timeout_at(deadline_s), self._calls:
                     return await call(item)
             except TimeoutError:
-                self._failed(began_s)
+                self._failed(kind, began_s)
                 return DeadlineError(
                     f"remote store timed out after {timeout_s:g} s", field="cold_store"
                 )
@@ -266,13 +274,13 @@ class RemoteStore:
 
         return await asyncio.gather(*map(answer, items))
 
-    async def _call(self, call: Callable[[], Awaitable[U]], attempts_max: int = 0) -> U:
+    async def _call(self, kind: str, call: Callable[[], Awaitable[U]], attempts_max: int = 0) -> U:
         """Run `call` with retries; raise `ColdStoreError` if all fail or the breaker is open."""
         attempts_max = attempts_max or self._settings.attempts_max
         backoff = Backoff(self._settings.backoff_s, math.inf)
         for attempt in range(1, attempts_max + 1):
             began_s = time.monotonic()
-            if not self._breaker.admit(began_s):
+            if not self._breakers[kind].admit(began_s):
                 self.skipped += 1
                 raise ColdStoreError("remote store circuit breaker is open", field="cold_store")
             try:
@@ -280,18 +288,17 @@ class RemoteStore:
             except (ChecksumError, asyncio.CancelledError):
                 raise
             except Exception as error:  # noqa: BLE001  # backend errors have no common base class
-                self._failed(began_s)
+                self._failed(kind, began_s)
                 if attempt == attempts_max:
-                    kind = type(error).__name__
                     raise ColdStoreError(
-                        f"remote store failed: {kind}", field="cold_store"
+                        f"remote store failed: {type(error).__name__}", field="cold_store"
                     ) from None
             else:
-                self._breaker.record_success()
+                self._breakers[kind].record_success()
                 return result
             await asyncio.sleep(backoff.next_s())
         raise ColdStoreError("remote store was not called", field="cold_store")
 
-    def _failed(self, began_s: float) -> None:
+    def _failed(self, kind: str, began_s: float) -> None:
         self.failures += 1
-        self._breaker.record_failure(time.monotonic(), started_at=began_s)
+        self._breakers[kind].record_failure(time.monotonic(), started_at=began_s)

@@ -2,23 +2,25 @@
 
 Newly demoted blocks are uploaded from a bounded queue that drops its oldest entries. Blocks that a
 lookup missed are downloaded, so that the next lookup finds them.
-Deleted blocks must not return. Deletes have their own queue and run first, and a block with a
-pending delete is not downloaded. If pending deletes are lost, `DeleteWatermark` blocks all older
-data.
+Deleted blocks must not return. Deletes have their own queue, and a block with a pending delete is
+not downloaded. If pending deletes are lost, `DeleteWatermark` blocks all older data. Deletes,
+namespace purges and uploads take turns, so a store that refuses one kind gets the others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import mmap
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
+from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortReplica,
@@ -31,65 +33,18 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.tiers.cold.io import copy
 from kvorum.node.tiers.cold.store import SegmentStore
+from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.remote.base import ColdName, ColdStore, ColdValue
+from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
+
+_LOG: Final = logging.getLogger(__name__)
 
 _PAUSE_S: Final = 1.0
 _CLOSE_S: Final = 1.5
 _BATCH_BYTES: Final = 8 << 20
 _ABSENT_MAX: Final = 65_536
 _ABSENT_MS: Final = 30_000
-
-
-class DeleteWatermark:
-    """The time up to which remote blocks may have missed a delete and must not be read back.
-
-    A marker file exists while deletes are pending. Finding it at startup, or overflowing the delete
-    queue, raises `floor_ms` (Unix time, 0 for none) to the present.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._marker = directory / "deletes.waiting"
-        self._file = directory / "recall.floor"
-        self._is_marked = False
-        self.floor_ms = 0
-
-    def start(self, now_ms: int) -> None:
-        """Load the watermark, and raise it if the previous process left deletes pending.
-
-        Raises:
-            InvalidArgumentError: the watermark file is unreadable.
-        """
-        try:
-            if self._file.exists():
-                self.floor_ms = int(self._file.read_text())
-        except (OSError, ValueError) as error:
-            raise InvalidArgumentError(
-                f"cannot read the delete watermark {self._file}", field="cold_dir"
-            ) from error
-        if self._marker.exists():
-            self.raise_to(now_ms)
-            self._is_marked = True
-            self.unmark()
-
-    def mark(self) -> None:
-        """Record that deletes are pending."""
-        if not self._is_marked:
-            self._is_marked = True
-            self._marker.touch()
-
-    def unmark(self) -> None:
-        """Record that no deletes are pending."""
-        if self._is_marked:
-            self._is_marked = False
-            self._marker.unlink(missing_ok=True)
-
-    def raise_to(self, now_ms: int) -> None:
-        """Raise the watermark to `now_ms` and persist it."""
-        self.floor_ms = max(self.floor_ms, now_ms)
-        fresh = self._file.with_suffix(".new")
-        fresh.write_text(str(self.floor_ms))
-        fresh.replace(self._file)
 
 
 @dataclass(slots=True)
@@ -101,6 +56,7 @@ class RemoteCounters:
     overflowed: int = 0
     failed: int = 0
     deleted: int = 0
+    deletes_failed: int = 0
     deletes_lost: int = 0
     recalled: int = 0
     recall_misses: int = 0
@@ -124,12 +80,14 @@ class RemoteTier:
         self._segments = segments
         self._store = store
         self._settings = settings
-        self._watermark = DeleteWatermark(directory)
+        self.watermark = DeleteWatermark(directory)
         self._puts: OrderedDict[ColdName, tuple[int, ReplicaBlock, int]] = OrderedDict()
         self._deletes: OrderedDict[ColdName, None] = OrderedDict()
         self._recalls: OrderedDict[ColdName, None] = OrderedDict()
         self._queued_bytes = 0
-        self._purges: dict[NamespaceId, None] = {}
+        self._purges: dict[NamespaceId, AsyncIterator[ColdName] | None] = {}  # listings in progress
+        self._block_bytes: dict[NamespaceId, int] = {}  # of the largest block seen
+        self._retry_at_s: dict[str, float] = {}  # by kind of work that is failing
         self._absent: OrderedDict[ColdName, int] = OrderedDict()
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
@@ -138,7 +96,7 @@ class RemoteTier:
 
     def start(self) -> None:
         """Load the delete watermark and start the background tasks."""
-        self._watermark.start(self._driver.clock.now_ms())
+        self.watermark.start(self._driver.clock.now_ms())
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="cold-persistence"),
@@ -151,6 +109,7 @@ class RemoteTier:
         if self._closing.is_set():
             return
         size = sum(map(sum, block.frame_sizes))
+        self._note_size(block)
         self._forget_put(name)
         self._puts[name] = (handle, block, size)
         self._queued_bytes += size
@@ -165,17 +124,20 @@ class RemoteTier:
         self._forget_put(name)
         self._recalls.pop(name, None)
         self._deletes[name] = None
-        self._watermark.mark()
+        self.watermark.mark()
+        self._idle.clear()
         if len(self._deletes) > self._settings.deletes_max:
             self._deletes.popitem(last=False)
             self.counters.deletes_lost += 1
-            self._watermark.raise_to(self._driver.clock.now_ms())
+            self.watermark.raise_to(self._driver.clock.now_ms())
         self._wake.set()
 
     def purge_soon(self, namespace: NamespaceId) -> None:
         """Queue the deletion of a namespace, and block its downloads until then."""
-        self._watermark.mark()
-        self._purges[namespace] = None
+        self.watermark.mark()
+        self._purges.setdefault(namespace, None)
+        self._block_bytes.pop(namespace, None)
+        self._idle.clear()
         self._wake.set()
 
     def recall_soon(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
@@ -203,50 +165,88 @@ class RemoteTier:
         self._wake.set()
         for task in self._tasks:
             await task
+        await self._settle_watermark()
         await self._store.close()
 
     # Uploads and deletes
 
     async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        kinds = (
+            ("delete", self._deletes, self._delete_some),
+            ("purge", self._purges, self._purge_some),
+            ("put", self._puts, self._put_some),
+        )
         while not self._closing.is_set():
-            if self._purges:
-                succeeded = await self._purge(next(iter(self._purges)))
-            elif self._deletes:
-                succeeded = await self._delete_some()
-            elif self._puts:
-                succeeded = await self._put_some()
-            else:
-                self._watermark.unmark()
+            worked = False
+            for kind, queue, work in kinds:
+                if queue and loop.time() >= self._retry_at_s.get(kind, 0.0):
+                    worked = True
+                    self._record(kind, await work(), loop.time())
+            await self._settle_watermark()
+            if not (self._deletes or self._purges or self._puts):
                 self._idle.set()
                 await self._wait()
                 self._idle.clear()
-                continue
-            if not succeeded:
-                await self._pause()
+            elif not worked:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._wait(), _PAUSE_S)
 
-    async def _delete_some(self) -> bool:
-        names = list(self._deletes)[: self._settings.batch_items_max]
-        answers = await self._store.delete(names, self._settings.call_s_max)
+    def _record(self, kind: str, error: KvorumError | None, now_s: float) -> None:
+        """Pause a kind of work after a failure; log when it starts and stops failing."""
+        if error is None:
+            if self._retry_at_s.pop(kind, None) is not None:
+                _LOG.info("remote store recovered: operation=%s", kind)
+            return
+        if kind not in self._retry_at_s:
+            _LOG.warning("remote store failing, will retry: operation=%s: %s", kind, error)
+        self._retry_at_s[kind] = now_s + _PAUSE_S
+
+    async def _settle_watermark(self) -> None:
+        """Make the watermark durable, and remove its marker if no delete is pending."""
+        with contextlib.suppress(ColdStoreError):  # logged by `sync`; the marker stays
+            await self.watermark.sync()
+        if not (self._deletes or self._purges):
+            self.watermark.unmark()
+
+    async def _delete_some(self) -> KvorumError | None:
+        names = list(islice(self._deletes, self._settings.batch_items_max))
+        answers = await self._delete(names)
         for name, answer in zip(names, answers, strict=True):
             if answer is None:
                 self._deletes.pop(name, None)
-                self.counters.deleted += 1
-        return all(answer is None for answer in answers)
+            elif name in self._deletes:
+                self._deletes.move_to_end(name)  # a locked object must not block the others
+        return next(filter(None, answers), None)
 
-    async def _purge(self, namespace: NamespaceId) -> bool:
-        """Queue the deletes of all blocks of a namespace."""
+    async def _purge_some(self) -> KvorumError | None:
+        """Delete the next blocks of a deleted namespace; after an error, list it again."""
+        namespace, listing = next(iter(self._purges.items()))
+        listing = listing or self._store.names(namespace)
+        names: list[ColdName] = []
         try:
-            async for name in self._store.names(namespace):
-                self.delete_soon(*name)
-        except KvorumError:
-            return False
-        del self._purges[namespace]
-        return True
+            while len(names) < self._settings.batch_items_max and (
+                name := await anext(listing, None)
+            ):
+                names.append(name)
+            error = next(filter(None, await self._delete(names)), None)
+        except KvorumError as failure:
+            error = failure
+        del self._purges[namespace]  # the other namespaces go first next time
+        if error is not None or names:
+            self._purges[namespace] = None if error else listing
+        return error
 
-    async def _put_some(self) -> bool:
+    async def _delete(self, names: Sequence[ColdName]) -> list[KvorumError | None]:
+        answers = await self._store.delete(names, self._settings.call_s_max)
+        self.counters.deleted += answers.count(None)
+        self.counters.deletes_failed += len(answers) - answers.count(None)
+        return answers
+
+    async def _put_some(self) -> KvorumError | None:
         values, taken, size = list[ColdValue](), list[tuple[ColdName, int]](), 0
-        for name in list(self._puts)[: self._settings.batch_items_max]:
-            handle, block, block_bytes = self._puts[name]
+        batch = list(islice(self._puts.items(), self._settings.batch_items_max))
+        for name, (handle, block, block_bytes) in batch:
             size += block_bytes
             if values and size > _BATCH_BYTES:
                 break
@@ -270,7 +270,9 @@ class RemoteTier:
             is_done = answer is None or not answer.retryable
             if is_done and name in self._puts and self._puts[name][0] == handles[name]:
                 self._forget_put(name)
-        return all(answer is None or not answer.retryable for answer in answers)
+                if answer is None:  # it replaced the value that an earlier delete was meant for
+                    self._deletes.pop(name, None)
+        return next((answer for answer in answers if answer and answer.retryable), None)
 
     async def _read(self, handle: int, block: ReplicaBlock) -> ColdValue | None:
         if handle not in self._segments.catalog:
@@ -295,20 +297,37 @@ class RemoteTier:
             if not self._recalls:
                 await self._wait()
                 continue
-            names = list(self._recalls)[: self._settings.batch_items_max]
-            answers = await self._store.get(names, self._settings.call_s_max)
-            for name, answer in zip(names, answers, strict=True):
-                wanted = name in self._recalls and not self._has_pending_delete(name)
-                self._recalls.pop(name, None)
-                if isinstance(answer, ColdValue) and wanted:
-                    await self._take(name, answer)
-                elif isinstance(answer, ChecksumError):
-                    self.counters.corrupt += 1
-                    self.delete_soon(*name)  # a retry would fail again
-                else:
-                    self.counters.recall_misses += 1
-                    if answer is None:  # cache only confirmed absence, not errors
-                        self._miss(name)
+            await self._recall(self._next_recalls())
+
+    def _next_recalls(self) -> list[ColdName]:
+        """Return a batch of limited size, judged by each namespace's largest block so far."""
+        names, size = list[ColdName](), 0
+        for name in islice(self._recalls, self._settings.batch_items_max):
+            size += self._block_bytes.get(name.namespace, _BATCH_BYTES)
+            if names and size > _BATCH_BYTES:
+                break
+            names.append(name)
+        return names
+
+    def _note_size(self, block: ReplicaBlock) -> None:
+        known = self._block_bytes.get(block.namespace, 0)
+        self._block_bytes[block.namespace] = max(known, sum(map(sum, block.frame_sizes)))
+
+    async def _recall(self, names: Sequence[ColdName]) -> None:
+        answers = await self._store.get(names, self._settings.call_s_max)
+        for name, answer in zip(names, answers, strict=True):
+            wanted = name in self._recalls and not self._has_pending_delete(name)
+            self._recalls.pop(name, None)
+            if isinstance(answer, ColdValue) and wanted:
+                self._note_size(answer.block)
+                await self._take(name, answer)
+            elif isinstance(answer, ChecksumError):
+                self.counters.corrupt += 1
+                self.delete_soon(*name)  # a retry would fail again
+            else:
+                self.counters.recall_misses += 1
+                if answer is None:  # cache only confirmed absence, not errors
+                    self._miss(name)
 
     def _miss(self, name: ColdName) -> None:
         """Add a block to the negative cache."""
@@ -318,7 +337,7 @@ class RemoteTier:
 
     async def _take(self, name: ColdName, value: ColdValue) -> None:
         """Insert a block as a replica write, so that the engine applies tombstones and versions."""
-        if value.block.stored_ms <= self._watermark.floor_ms:
+        if value.block.stored_ms <= self.watermark.floor_ms:
             self.counters.recall_refused += 1
             return
         try:
@@ -340,10 +359,6 @@ class RemoteTier:
         self.counters.recalled += self._driver.tell(CommitReplica(grant.id)) is Outcome.STORED
 
     async def _wait(self) -> None:
-        self._wake.clear()
-        await self._wake.wait()
-
-    async def _pause(self) -> None:
-        """Pause after a store failure."""
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._closing.wait(), _PAUSE_S)
+        if not self._closing.is_set():
+            self._wake.clear()
+            await self._wake.wait()

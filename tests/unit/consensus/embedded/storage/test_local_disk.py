@@ -145,3 +145,16 @@ async def test_a_new_folder_s_name_is_durable_before_it_is_used(
         folder.close()
         assert folder.wait_released(5.0)
     assert synced == [str(tmp_path)]
+
+
+async def test_a_write_waits_for_a_free_descriptor(folder: LocalDisk, monkeypatch) -> None:
+    real_open, failures = os.open, [errno.EMFILE, errno.ENFILE]
+
+    def scarce(*arguments):
+        if failures:
+            raise OSError(failures.pop(), "no descriptor")
+        return real_open(*arguments)
+
+    monkeypatch.setattr(os, "open", scarce)
+    assert await submitted(folder, Lane.LOG, Append("a", b"1"), Sync("a")) is None
+    assert (failures, folder.read("a", 0, 1)) == ([], b"1")

@@ -9,10 +9,17 @@ import hashlib
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from kvorum.core.errors import ArenaFullError, ChecksumError, InvalidArgumentError, TooLargeError
+from kvorum.core.errors import (
+    ArenaFullError,
+    ChecksumError,
+    InvalidArgumentError,
+    OverloadedError,
+    TooLargeError,
+)
 from kvorum.node.strong.payload import GRANULE_BYTES, PayloadId
 from kvorum.node.strong.store import recovery
 from kvorum.node.strong.store.payload_store import CHUNK_BYTES, PayloadStore
@@ -387,5 +394,42 @@ def test_who_finishes_hears_of_whatever_fails(tmp_path: Path) -> None:
                 await finish(store, number)
         assert store.used_bytes == used_bytes
         await store.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("size", [100, 2 * CHUNK_BYTES])
+def test_running_out_of_descriptors_is_not_a_disk_failure(
+    tmp_path: Path, monkeypatch, size
+) -> None:
+    def exhausted(*_: object) -> int:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def scenario() -> None:
+        store = await opened(tmp_path)
+        first = await staged(store, octets(10))
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "open", exhausted)
+            with pytest.raises(OverloadedError):
+                await staged(store, octets(size))
+            await store.remove([first])
+        assert store.failure is None
+        assert (await store.load(await staged(store, octets(size))))[1] == octets(size)
+        await store.close()
+
+    run(scenario())
+
+
+def test_a_restart_keeps_the_default_capacity(tmp_path: Path, monkeypatch) -> None:
+    volume = SimpleNamespace(free=CAPACITY)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: volume)
+
+    async def scenario() -> None:
+        for _ in range(2):
+            store = await opened(tmp_path, 0)
+            assert store.capacity_bytes == CAPACITY // 2
+            await staged(store, octets(CHUNK_BYTES))
+            volume.free = CAPACITY - store.used_bytes
+            await store.close()
 
     run(scenario())

@@ -33,7 +33,8 @@ class Shelf:
             self.failures -= 1
             raise ConnectionError("secret://user:password@host")
 
-    async def put(self, path: str, data: bytes) -> None:
+    async def put(self, path: str, data: bytes, ttl_ms: int = 0) -> None:
+        del ttl_ms
         await self._maybe_fail()
         self.values[path] = data
 

@@ -15,8 +15,8 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Policy,
 )
-from kvorum.node.tiers.remote.store import RemoteStore
-from kvorum.node.tiers.remote.write_behind import DeleteWatermark
+from kvorum.node.tiers.remote.store import RemoteStore, path_of
+from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores import ColdName, open_store
 from tests.unit.node.stand import OPAQUE, SPACE
@@ -131,7 +131,7 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
         raise ConnectionError
 
     monkeypatch.setattr(backend, "put", fail)
-    monkeypatch.setattr(persistence._store._breaker, "_wait_s", 0.0)
+    monkeypatch.setattr(persistence._store._breakers["put"], "_wait_s", 0.0)
     first.put(0)
     await first.copied()
     await until(lambda: first.tiers.status()["remote_failed"] >= 1)
@@ -175,5 +175,100 @@ async def test_lost_deletes_raise_the_floor(tmp_path: Path) -> None:
     for number in range(3):
         persistence.delete_soon(*ColdName(SPACE, key(number)))
     assert first.tiers.status()["remote_deletes_lost"] == 2
-    assert persistence._watermark.floor_ms == first.driver.clock.now_ms()
+    assert persistence.watermark.floor_ms == first.driver.clock.now_ms()
+    await first.tiers.close()
+
+
+async def test_a_purge_larger_than_the_delete_queue_loses_no_delete(tmp_path: Path) -> None:
+    first = await open_persistent(tmp_path, "first")
+    remote = first.tiers._remote
+    object.__setattr__(remote._settings, "deletes_max", 4)
+    for number in range(40):
+        await remote._store._backend.put(path_of(ColdName(SPACE, key(number))), b"")
+    remote.purge_soon(SPACE)
+    await until(lambda: not (tmp_path / "first" / "deletes.waiting").exists())
+    assert await objects(tmp_path) == set()
+    assert remote.watermark.floor_ms == 0
+    await first.tiers.close()
+
+
+async def test_refused_deletes_do_not_stop_uploads(tmp_path: Path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("kvorum.node.tiers.remote.write_behind._CLOSE_S", 0.01)
+    first = await open_persistent(tmp_path, "first")
+
+    async def deny(_: str) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(first.tiers._remote._store._backend, "delete", deny)
+    delete(first, 100, 101, 102)
+    await until(lambda: first.tiers.status()["remote_deletes_failed"] >= 3)
+    first.put(0)
+    await stored(first, 1)
+    assert caplog.text.count("remote store failing") == 1
+    await first.tiers.close()
+    assert (tmp_path / "first" / "deletes.waiting").exists()
+
+
+async def test_downloads_are_batched_by_size(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("kvorum.node.tiers.remote.write_behind._BATCH_BYTES", 2 * SIZE)
+    first = await open_persistent(tmp_path, "first")
+    for number in range(5):
+        first.put(number)
+    await stored(first, 5)
+    await first.tiers.close()
+    second = await open_persistent(tmp_path, "second")
+    remote, batches = second.tiers._remote, []
+    get = remote._store.get
+
+    async def counted(names, timeout_s):
+        batches.append(len(names))
+        return await get(names, timeout_s)
+
+    monkeypatch.setattr(remote._store, "get", counted)
+    remote.recall_soon(SPACE, [key(number) for number in range(5)])
+    await until(lambda: second.tiers.status()["remote_recalled"] == 5)
+    assert batches == [1, 2, 2]  # the first shows how large the blocks are
+    await second.tiers.close()
+
+
+async def test_uploads_carry_the_rest_of_the_ttl(tmp_path: Path, monkeypatch) -> None:
+    first, lifetimes = await open_persistent(tmp_path, "first"), []
+
+    async def put(_path: str, _data: bytes, ttl_ms: int) -> None:
+        lifetimes.append(ttl_ms)
+
+    monkeypatch.setattr(first.tiers._remote._store._backend, "put", put)
+    first.put(0)
+    await stored(first, 1)
+    first.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2, ttl_ms=90_000), 2)))
+    first.put(1)
+    await stored(first, 2)
+    assert lifetimes[0] == 0 < lifetimes[1] <= 90_000
+    await first.tiers.close()
+
+
+async def test_the_marker_is_synced_and_outlives_an_unsynced_floor(
+    tmp_path: Path, monkeypatch
+) -> None:
+    synced = []
+    monkeypatch.setattr("kvorum.node.tiers.remote.watermark.sync_path", synced.append)
+    watermark, marker = DeleteWatermark(tmp_path), tmp_path / "deletes.waiting"
+    watermark.mark()
+    assert watermark.needs_sync
+    watermark.raise_to(7)
+    watermark.unmark()
+    assert marker.exists()
+    await watermark.sync()
+    assert synced == [marker, tmp_path]
+    watermark.unmark()
+    assert not marker.exists()
+    assert (tmp_path / "recall.floor").read_text() == "7"
+
+
+async def test_a_delete_waits_for_the_marker(tmp_path: Path) -> None:
+    first = await open_persistent(tmp_path, "first")
+    delete(first, 100)
+    assert first.tiers.needs_sync
+    await first.tiers.sync()
+    assert not first.tiers.needs_sync
     await first.tiers.close()

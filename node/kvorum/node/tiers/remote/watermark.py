@@ -1,0 +1,104 @@
+"""The durable record that deletes may not have reached the remote store."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from pathlib import Path
+from typing import Final
+
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.storage.files import atomic_write, sync_path
+from kvorum.node.tiers.errors import disk_error
+
+_LOG: Final = logging.getLogger(__name__)
+
+
+class DeleteWatermark:
+    """The time up to which remote blocks may have missed a delete and must not be read back.
+
+    A marker file exists while deletes are pending. Finding it at startup, or overflowing the delete
+    queue, raises `floor_ms` (Unix time, 0 for none) to the present.
+
+    A delete is acknowledged only once the marker is durable, and the marker is removed only once
+    the floor is. Its removal needs no sync: a marker that returns only causes misses.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._marker = directory / "deletes.waiting"
+        self._file = directory / "recall.floor"
+        self._mark = 0  # nonzero while marked, and different for each marker
+        self._last_mark = 0
+        self._synced_mark = 0
+        self._synced_floor_ms = 0
+        self._is_failing = False
+        self._syncing = asyncio.Lock()
+        self.floor_ms = 0
+
+    def start(self, now_ms: int) -> None:
+        """Load the watermark, and raise it if the previous process left deletes pending.
+
+        Raises:
+            InvalidArgumentError: the watermark file cannot be read or written.
+        """
+        try:
+            if self._file.exists():
+                self.floor_ms = int(self._file.read_text())
+            if self._marker.exists():
+                self.raise_to(now_ms)
+                self._write(self.floor_ms, is_marked=False)
+                self._marker.unlink()
+        except (OSError, ValueError) as error:
+            raise InvalidArgumentError(
+                f"cannot read or write the delete watermark {self._file}", field="cold_dir"
+            ) from error
+        self._synced_floor_ms = self.floor_ms
+
+    def mark(self) -> None:
+        """Record that deletes are pending."""
+        if not self._mark:
+            self._mark = self._last_mark = self._last_mark + 1
+            with contextlib.suppress(OSError):  # `sync` tries again and reports it
+                self._marker.touch()
+
+    def unmark(self) -> None:
+        """Record that no deletes are pending, unless the floor is not durable yet."""
+        is_settled = self.floor_ms == self._synced_floor_ms and not self._syncing.locked()
+        if self._mark and is_settled:
+            self._mark = 0
+            with contextlib.suppress(OSError):
+                self._marker.unlink()
+
+    def raise_to(self, now_ms: int) -> None:
+        """Raise the watermark to `now_ms`. Until `sync`, the marker stands in for it on disk."""
+        self.floor_ms = max(self.floor_ms, now_ms)
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether a power loss could lose the marker or the floor."""
+        return self._mark not in (0, self._synced_mark) or self.floor_ms != self._synced_floor_ms
+
+    async def sync(self) -> None:
+        """Make the marker and the floor durable; raises `ColdStoreError` if the disk fails."""
+        async with self._syncing:
+            if not self.needs_sync:
+                return
+            mark, floor_ms = self._mark, self.floor_ms
+            try:
+                await asyncio.to_thread(self._write, floor_ms, is_marked=bool(mark))
+            except OSError as error:
+                if not self._is_failing:
+                    _LOG.warning("cannot sync the delete watermark: %s", error)
+                self._is_failing = True
+                raise disk_error(error, "sync the delete watermark") from error
+            self._synced_mark, self._synced_floor_ms, self._is_failing = mark, floor_ms, False
+
+    def _write(self, floor_ms: int, *, is_marked: bool) -> None:
+        if is_marked:
+            self._marker.touch()
+            sync_path(self._marker)
+            sync_path(self._marker.parent)
+        if floor_ms != self._synced_floor_ms:
+            with atomic_write(self._file) as file:
+                file.write(str(floor_ms).encode())
