@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -23,12 +23,17 @@ from kvorum.cli.commands.node import descriptions
 from kvorum.cli.errors import MEANING
 from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
+from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.node.config import NodeConfig
+from kvorum.node.metrics import catalog
 from kvorum.offload import OffloadSettings
+from kvorum.v1.exposition import Metric
 
 ROOT: Final = Path(__file__).parents[1]
-PAGES: Final = [ROOT / f"docs/reference/{name}.md" for name in ("cli", "configuration", "limits")]
+PAGES: Final = [
+    ROOT / f"docs/reference/{name}.md" for name in ("cli", "configuration", "limits", "metrics")
+]
 _SECTION: Final = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _EVERY_COMMAND: Final = {"--json", "--debug"}
 
@@ -153,7 +158,19 @@ def component_limits() -> str:
     return "\n".join(sections)
 
 
+def metrics(listed: Iterable[Metric[Any]]) -> str:
+    """Return a table of Prometheus metrics."""
+    return table(
+        "Name, Type, Labels, Description",
+        ((f"`{m.name}`", m.kind, ", ".join(f"`{x}`" for x in m.labels), m.help) for m in listed),
+    )
+
+
 SECTIONS: Final[dict[str, Callable[[], str]]] = {
+    "node metrics": lambda: "\n".join(
+        f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
+    ),
+    "client metrics": lambda: metrics(client_metrics.METRICS),
     "exit codes": lambda: table(
         "Code, Name, Meaning", ((code.value, code.name, text) for code, text in MEANING.items())
     ),

@@ -80,6 +80,13 @@ class Connection:
         """Return a connected client of a namespace of files; see `opened`."""
         return self.opened(namespace, block_format.FINGERPRINT, create=create, policy=policy)
 
+    def for_key(self, namespace: str, key: str | block_format.TokenArray) -> Client:
+        """Return a connected client for a file's name, or for token ids in any namespace."""
+        if isinstance(key, str):
+            return self.files(namespace, create=False)
+        info = run_admin(self, lambda admin: admin.namespace(namespace))
+        return self.opened(namespace, info.fingerprint, create=False)
+
     def opened(
         self,
         namespace: str,

@@ -217,3 +217,14 @@ def common_options(function: FunctionT) -> FunctionT:
     for flag in reversed(flags):
         function = flag(function)
     return function
+
+
+def format_uptime(seconds: float) -> str:
+    """Format a time span in its largest convenient unit."""
+    whole = int(seconds)
+    if whole < 60:
+        return f"{whole} s"
+    if whole < 3_600:
+        return f"{whole // 60} min"
+    hours = whole // 3_600
+    return f"{hours} h" if hours < 48 else f"{hours // 24} d"

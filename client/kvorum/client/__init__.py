@@ -4,6 +4,7 @@ from kvorum.client import forks  # noqa: F401  # must come before any import of 
 from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
 from kvorum.client.client import AsyncClient
 from kvorum.client.cluster.checks import NodeHealth
+from kvorum.client.metrics import ClientMetrics
 from kvorum.client.named import AsyncNamedValues, NamedValues
 from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
 from kvorum.client.results import (
@@ -43,6 +44,7 @@ __all__ = [
     "AsyncNamedValues",
     "BlockStat",
     "Client",
+    "ClientMetrics",
     "ClientSettings",
     "ClientStats",
     "Consistency",

@@ -18,7 +18,7 @@ Series: TypeAlias = "Mapping[tuple[str, ...], float | Histogram]"
 """Values by label values."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # with slots, Python 3.11 cannot call `Metric[T](...)`
 class Metric(Generic[SourceT]):
     """A metric that is read from a source at scrape time.
 

@@ -29,6 +29,7 @@ class LookupSummary:
         size: size of the blocks found.
         zones: blocks held by each zone.
         reason: the first miss reason, if any.
+        block_tokens: the namespace's tokens per block.
     """
 
     blocks: int = 0
@@ -36,12 +37,13 @@ class LookupSummary:
     size: int = 0
     zones: dict[str, int] = field(default_factory=dict)
     reason: MissReason | None = None
+    block_tokens: int = BLOCK_TOKENS
 
     def add_lookup(
         self, client: Client, tokens: TokenArray, timeout_s: float, extras: KeyExtras | None = None
     ) -> None:
         """Look up one chain and add its result."""
-        self.blocks_total += tokens.size // BLOCK_TOKENS
+        self.blocks_total += tokens.size // self.block_tokens
         hit = client.lookup(tokens, extras=extras, budget_s=timeout_s, lease_s=0.0)
         self.blocks += len(hit.blocks)
         self.size += sum(block.size_bytes for block in hit.blocks)
@@ -71,11 +73,12 @@ def command(*, name: str | None, naming: FileAddress, connection: Connection, as
     found = LookupSummary()
     record_size: int | None = None
     try:
-        with connection.files(naming.namespace, create=False) as client:
+        with connection.for_key(naming.namespace, key) as client:
+            found.block_tokens = client.fingerprint.block_tokens
             if isinstance(key, str):
                 record_size = _lookup_name(client, key, connection.timeout_s, found)
             else:
-                block_format.full_blocks(key)
+                block_format.full_blocks(key, found.block_tokens)
                 found.add_lookup(client, key, connection.timeout_s, naming.extras)
     except NamespaceNotFoundError:
         found.blocks_total = 1 if isinstance(key, str) else block_format.full_blocks(key)
@@ -116,11 +119,13 @@ def _lookup_name(client: Client, name: str, timeout_s: float, found: LookupSumma
 def _named(key: str | TokenArray, found: LookupSummary) -> dict[str, Any]:
     if isinstance(key, str):
         return {"name": key}
-    return {"tokens": int(key.size), "tokens_found": found.blocks * BLOCK_TOKENS}
+    return {"tokens": int(key.size), "tokens_found": found.blocks * found.block_tokens}
 
 
 def _text(key: str | TokenArray, found: LookupSummary, good: bool) -> str:
-    what = key if isinstance(key, str) else f"{found.blocks * BLOCK_TOKENS} of {key.size} tokens"
+    what = (
+        key if isinstance(key, str) else f"{found.blocks * found.block_tokens} of {key.size} tokens"
+    )
     total = format_count(found.blocks_total, "block")
     parts = [
         f"{what}: {found.blocks} of {total}, {format_size(found.size)}",

@@ -12,10 +12,18 @@ import click
 
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import Connection, common_options, connection_options
-from kvorum.cli.output import Table, format_count, format_size, is_terminal, print_json
+from kvorum.cli.output import (
+    Table,
+    format_count,
+    format_size,
+    format_uptime,
+    is_terminal,
+    print_json,
+)
 from kvorum.cli.parameters import duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.core.errors import UnauthenticatedError
+from kvorum.core.node_latency import NodeLatency, node_latencies
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -60,6 +68,7 @@ def report(
     shards = sorted({node.info.shard for node in nodes})
     # Shard 0 hosts the control group, so it is needed even without slots.
     idle = {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
+    latencies = node_latencies({node.info.name: node for node in nodes if node.reachable})
     return {
         "cluster": topology.cluster,
         "health": health(nodes, idle).value,
@@ -82,7 +91,7 @@ def report(
             }
             for shard in shards
         ],
-        "nodes": [_node(node) for node in ordered],
+        "nodes": [_node(node, latencies.get(node.info.name)) for node in ordered],
         "groups": _groups(ordered),
         "namespaces": _namespaces(nodes, gib_price),
         "total": _sums(nodes),
@@ -155,7 +164,7 @@ def _sums(nodes: Iterable[NodeStatus]) -> dict[str, Any]:
     }
 
 
-def _node(node: NodeStatus) -> dict[str, Any]:
+def _node(node: NodeStatus, latency: NodeLatency | None) -> dict[str, Any]:
     return {
         "name": node.info.name,
         "zone": node.info.zone,
@@ -166,6 +175,11 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "incarnation": node.info.incarnation,
         "version": node.version,
         "uptime_s": node.uptime_s,
+        "http_url": node.http_url or None,
+        "latency_s": latency and latency.latency_s,
+        "round_trip_s": latency and latency.round_trip_s,
+        "loop_delay_s": node.loop_delay_s or None,
+        "slow": latency is not None and latency.is_slow,
         "resident_bytes": node.resident_bytes,
         "pinned_bytes": node.pinned_bytes,
         "staged_bytes": node.staged_bytes,
@@ -249,11 +263,13 @@ def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[di
 def headline(report: dict[str, Any]) -> str:
     """Return the summary line, without the health."""
     total = report["total"]
+    slow = ", ".join(node["name"] for node in report["nodes"] if node["slow"])
     return (
         f"cluster {report['cluster']}, epoch {report['epoch']}: "
         f"{total['nodes_up']} of {total['nodes']} nodes up in "
         f"{format_count(len(report['zones']), 'zone')} and "
         f"{format_count(len(report['shards']), 'shard')}, hit ratio {_percent(total['hit_ratio'])}"
+        + (f", slow: {slow}" if slow else "")
     )
 
 
@@ -263,7 +279,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
         "Nodes",
         (
             *("node", "zone", "shard", "address", "state", "up for", "fill", "arena", "blocks"),
-            *("hit ratio", "memory", "behind"),
+            *("hit ratio", "memory", "latency", "behind"),
         ),
         [_node_row(node) for node in report["nodes"]],
         _LEFT,
@@ -342,15 +358,16 @@ def _namespace_row(use: dict[str, Any]) -> tuple[str, ...]:
 def _node_row(node: dict[str, Any]) -> tuple[str, ...]:
     head = (node["name"], node["zone"], str(node["shard"]), node["address"], node["state"])
     if node["state"] == "down":
-        return (*head, *["-"] * 7)
+        return (*head, *["-"] * 8)
     return (
         *head,
-        _duration(node["uptime_s"]),
+        format_uptime(node["uptime_s"]),
         _percent(node["fill"]),
         format_size(node["arena_bytes"]),
         str(node["blocks"]),
         _percent(node["hit_ratio"]),
         format_size(node["resident_bytes"]),
+        _latency(node),
         _behind(node["replication"]),
     )
 
@@ -372,14 +389,10 @@ def _percent(share: float | None) -> str:
     return "-" if share is None else f"{share:.1%}"
 
 
-def _duration(seconds: float) -> str:
-    whole = int(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    if whole < 3_600:
-        return f"{whole // 60} min"
-    hours = whole // 3_600
-    return f"{hours} h" if hours < 48 else f"{hours // 24} d"
+def _latency(node: dict[str, Any]) -> str:
+    if node["latency_s"] is None:
+        return "-"
+    return f"{1000 * node['latency_s']:.1f} ms" + (" slow" if node["slow"] else "")
 
 
 def plain(report: dict[str, Any]) -> str:
@@ -430,7 +443,7 @@ def command(
     connection: Connection,
     as_json: bool,
 ) -> int:
-    """Show zones, shards, health, fill, hit ratio and replication lag."""
+    """Show zones, shards, health, fill, hit ratio, latency and replication lag."""
     with connection.observer() as client:
 
         def fetch_report() -> dict[str, Any]:

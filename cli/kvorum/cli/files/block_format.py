@@ -144,23 +144,23 @@ class FileRecord:
         return (self.sha256, self.size) == (other.sha256, other.size)
 
 
-def full_blocks(tokens: TokenArray) -> int:
+def full_blocks(tokens: TokenArray, block_tokens: int = BLOCK_TOKENS) -> int:
     """Return the number of full blocks in a token list.
 
     Raises:
         InvalidArgumentError: there is none.
         TooLargeError: more than one lookup allows.
     """
-    blocks = tokens.size // BLOCK_TOKENS
+    blocks = tokens.size // block_tokens
     if blocks > limits.LOOKUP_BLOCKS_MAX:
         raise TooLargeError(
             f"the list has {tokens.size} tokens",
             field="tokens",
-            limit=f"{(limits.LOOKUP_BLOCKS_MAX + 1) * BLOCK_TOKENS - 1} tokens",
+            limit=f"{(limits.LOOKUP_BLOCKS_MAX + 1) * block_tokens - 1} tokens",
         )
     if not blocks:
         raise InvalidArgumentError(
-            f"the list has {tokens.size} tokens", field="tokens", limit=f"at least {BLOCK_TOKENS}"
+            f"the list has {tokens.size} tokens", field="tokens", limit=f"at least {block_tokens}"
         )
     return int(blocks)
 

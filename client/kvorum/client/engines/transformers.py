@@ -179,8 +179,13 @@ class CachedGenerator:
         read_at = time.perf_counter()
         cache = new_cache(self._model)
         known = 0 if prefix is None else self._restore(cache, prefix, tokens.size)
-        sequence = self._run(tokens, cache, arguments)
+        try:
+            sequence = self._run(tokens, cache, arguments)
+        except Exception:
+            self._record_request(started, tokens.size, 0, ok=False)
+            raise
         total_s = time.perf_counter() - started
+        self._record_request(started, tokens.size, len(sequence) - tokens.size, ok=True)
         self._reader.prefill_rate.observe(tokens.size - known, first.at - read_at)
         queued = 0
         if prefix is not None and extras is not None:
@@ -202,6 +207,10 @@ class CachedGenerator:
             store_queued=queued,
             prefix=prefix,
         )
+
+    def _record_request(self, started_s: float, prompt: int, output: int, *, ok: bool) -> None:
+        if (metrics := self._client.core.operations.metrics) is not None:
+            metrics.record_request(time.perf_counter() - started_s, prompt, output, ok=ok)
 
     def generate_batch(
         self,

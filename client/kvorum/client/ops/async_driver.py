@@ -25,6 +25,7 @@ from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher,
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.history.recording import BlockRecorder
+from kvorum.client.metrics import ClientMetrics
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
@@ -55,6 +56,10 @@ from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
 _WARN_INTERVAL_S: Final = 10.0
+_FAILURES: Final = frozenset(
+    {MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.CHECKSUM}
+)
+"""Miss reasons with which a call counts as failed in the metrics."""
 
 
 class AsyncDriver:
@@ -69,6 +74,7 @@ class AsyncDriver:
         settings: ClientSettings,
     ) -> None:
         self.stats = ClientStats()
+        self.metrics: ClientMetrics | None = None
         self._target = target
         self.part = part
         self._settings = settings
@@ -131,6 +137,9 @@ class AsyncDriver:
     def record_lookup(self, call: LookupCall, hit: Hit) -> Hit:
         """Update statistics for a finished lookup and return its hit."""
         self.stats.count_lookup(hit, call.tokens.size, call.blocks)
+        if self.metrics is not None:
+            ok = hit.reason not in _FAILURES
+            self.metrics.record_call("lookup", call.created_s, call.tokens.size, ok=ok)
         if hit.reason is not None:
             self._refresher.on_miss(hit.reason)
             if hit.reason is MissReason.TIMEOUT:
@@ -181,6 +190,9 @@ class AsyncDriver:
     def record_fetch(self, call: FetchCall, outcome: FetchOutcome) -> Fetched:
         """Update statistics and history for a finished fetch and return its result."""
         self.stats.count_fetch(len(call.hit.blocks), outcome)
+        if self.metrics is not None and call.hit:
+            ok = outcome.reason not in _FAILURES
+            self.metrics.record_call("fetch", call.created_s, call.hit.tokens, ok=ok)
         self._refresher.on_miss(outcome.reason)
         tokens = outcome.blocks * self._target.fingerprint.block_tokens
         return self.recording.record_fetch(call, Fetched(tokens, outcome, call.destination))
@@ -244,6 +256,9 @@ class AsyncDriver:
     def record_store(self, call: StoreCall, blocks: Sequence[StoredBlock]) -> StoreResult:
         """Update statistics and history for a finished store and return its result."""
         self.stats.count_store(blocks)
+        if self.metrics is not None:
+            ok = not any(block.error for block in blocks)
+            self.metrics.record_call("store", call.created_s, call.tokens.size, ok=ok)
         self._log_refused(blocks)
         meta, first = self.meta, next(iter(blocks), None)
         if meta is not None and first is not None and first.index == 0 and not first.error:

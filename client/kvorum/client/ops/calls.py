@@ -68,6 +68,7 @@ class _Call:
 
     failures: FailedAttempts | None = field(default=None, init=False)
     started_ns: int = field(default=0, init=False)
+    created_s: float = field(default_factory=time.perf_counter, init=False)
 
     def failed_attempts(self) -> FailedAttempts:
         """Return `failures`, creating it on first use."""

@@ -19,7 +19,7 @@ from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 
-_REASON_PRIORITY: Final = (
+REASON_PRIORITY: Final = (
     MissReason.DENIED,
     MissReason.FINGERPRINT,
     MissReason.INVALIDATED,
@@ -128,7 +128,7 @@ class PrefixMerge:
             elif info is None and node in replicas:  # the node has a newer map
                 reasons.add(MissReason.STALE_EPOCH)
         return next(
-            (reason for reason in _REASON_PRIORITY if reason in reasons), MissReason.NODE_DOWN
+            (reason for reason in REASON_PRIORITY if reason in reasons), MissReason.NODE_DOWN
         )
 
     def _advance(self) -> None:

@@ -9,14 +9,13 @@ import pytest
 
 from kvorum.cli.commands.status import (
     Health,
-    _duration,
     check_admitted,
     health,
     plain,
     report,
     tables,
 )
-from kvorum.cli.output import Table, format_size
+from kvorum.cli.output import Table, format_size, format_uptime
 from kvorum.client import (
     GroupReplica,
     NamespaceUse,
@@ -199,7 +198,7 @@ def test_sizes_are_binary(count: int, text: str) -> None:
     ("seconds", "text"), [(59.9, "59 s"), (60, "1 min"), (7_200, "2 h"), (200_000, "2 d")]
 )
 def test_durations_have_one_unit(seconds: float, text: str) -> None:
-    assert _duration(seconds) == text
+    assert format_uptime(seconds) == text
 
 
 def test_a_group_is_led_by_whom_the_highest_term_names() -> None:

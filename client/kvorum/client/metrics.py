@@ -1,0 +1,214 @@
+"""Optional Prometheus metrics of clients and of the inference service that uses them."""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from bisect import bisect_left
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, fields
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+
+from kvorum.client.stats import ClientStats
+from kvorum.core.histogram import Histogram
+from kvorum.v1.exposition import Metric, Series, families
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+    from prometheus_client.metrics_core import Metric as Family
+
+
+class _Driver(Protocol):
+    stats: ClientStats
+    metrics: ClientMetrics | None
+
+
+class _AsyncClient(Protocol):
+    @property
+    def namespace(self) -> str: ...
+    @property
+    def operations(self) -> _Driver: ...
+
+
+@runtime_checkable
+class _Client(Protocol):
+    @property
+    def core(self) -> _AsyncClient: ...
+
+
+PROMPT_TOKENS: Final = tuple(256 << power for power in range(10))
+"""Upper bounds of the classes of prompt length, from 256 to 131,072 tokens."""
+
+_PROMPT_LABELS: Final = (*map(str, PROMPT_TOKENS), "+Inf")
+
+
+@dataclass(slots=True)
+class _Counts:
+    """Everything that is exported. `stats` has the sums of all clients, by namespace."""
+
+    stats: dict[str, ClientStats] = field(default_factory=dict)
+    durations: defaultdict[tuple[str, str], Histogram] = field(
+        default_factory=lambda: defaultdict(Histogram)
+    )
+    failures: Counter[str] = field(default_factory=Counter)
+    tokens: Counter[str] = field(default_factory=Counter)
+
+
+class ClientMetrics:
+    """A Prometheus collector for any number of clients. Create one per process.
+
+    Args:
+        registry: where to register; None for `prometheus_client`'s default registry.
+
+    Example:
+        >>> metrics = ClientMetrics()  # doctest: +SKIP
+        >>> metrics.track(client)  # doctest: +SKIP
+        >>> prometheus_client.start_http_server(9400)  # doctest: +SKIP
+    """
+
+    def __init__(self, registry: CollectorRegistry | None = None) -> None:
+        from prometheus_client import REGISTRY  # noqa: PLC0415  # 3 MB, unused by most clients
+
+        self._lock = threading.Lock()
+        self._counts = _Counts()
+        self._live: dict[int, tuple[str, ClientStats]] = {}
+        self._collected: deque[int] = deque()  # no lock: finalizers run in any thread, at any time
+        (REGISTRY if registry is None else registry).register(self)
+
+    def track(self, client: _Client | _AsyncClient) -> None:
+        """Export the counters of a `Client` or `AsyncClient`, and time its calls from now on.
+
+        Its counts remain in the totals after it is closed.
+        """
+        core = client.core if isinstance(client, _Client) else client
+        driver = core.operations
+        with self._lock:
+            self._retire()
+            if id(driver.stats) not in self._live:
+                self._live[id(driver.stats)] = core.namespace, driver.stats
+                weakref.finalize(driver, self._collected.append, id(driver.stats))
+        driver.metrics = self
+
+    def record_request(
+        self, duration_s: float, prompt_tokens: int, output_tokens: int = 0, *, ok: bool = True
+    ) -> None:
+        """Count one inference request as the operation "generate".
+
+        `CachedGenerator` calls this if its client is tracked. Other engines call it themselves.
+        """
+        self._record("generate", duration_s, prompt_tokens, ok=ok)
+        if ok:
+            with self._lock:
+                self._counts.tokens.update(prompt=prompt_tokens, output=output_tokens)
+
+    def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
+        """Internal: count a call that started at `time.perf_counter()` value `started_s`."""
+        self._record(operation, time.perf_counter() - started_s, tokens, ok=ok)
+
+    def _record(self, operation: str, duration_s: float, tokens: int, *, ok: bool) -> None:
+        length = _PROMPT_LABELS[bisect_left(PROMPT_TOKENS, tokens)]
+        with self._lock:
+            self._counts.durations[operation, length].observe(duration_s)
+            if not ok:
+                self._counts.failures[operation] += 1
+
+    def collect(self) -> Iterator[Family]:
+        """Return the current values; Prometheus's registry calls this at each scrape."""
+        now = _Counts()
+        with self._lock:
+            self._retire()
+            for namespace, stats in (*self._counts.stats.items(), *self._live.values()):
+                _add(now.stats, namespace, stats.snapshot())
+            for labels, histogram in self._counts.durations.items():
+                now.durations[labels] = Histogram.merged([histogram])
+            now.failures, now.tokens = self._counts.failures.copy(), self._counts.tokens.copy()
+        return families(METRICS, now, {})
+
+    def _retire(self) -> None:
+        """Move the counts of garbage-collected clients to the totals."""
+        while self._collected:
+            _add(self._counts.stats, *self._live.pop(self._collected.popleft()))
+
+
+def _add(totals: dict[str, ClientStats], namespace: str, stats: ClientStats) -> None:
+    total = totals.setdefault(namespace, ClientStats())
+    for one in fields(ClientStats):
+        setattr(total, one.name, getattr(total, one.name) + getattr(stats, one.name))
+
+
+def _stat(name: str, text: str, source: str) -> Metric[_Counts]:
+    return Metric(
+        f"kvorum_client_{name}",
+        "counter",
+        text,
+        ("cache_namespace",),
+        lambda now: {(space,): getattr(stats, source) for space, stats in now.stats.items()},
+    )
+
+
+def _stats(name: str, text: str, label: str, source: str) -> Metric[_Counts]:
+    """Export a counter of `ClientStats` that has keys."""
+    normalize: Callable[[str], str] = str if label in ("node_zone", "error") else str.lower
+
+    def read(now: _Counts) -> Series:
+        return {
+            (space, normalize(key)): count
+            for space, stats in now.stats.items()
+            for key, count in getattr(stats, source).items()
+        }
+
+    return Metric(f"kvorum_client_{name}", "counter", text, ("cache_namespace", label), read)
+
+
+def _calls(now: _Counts) -> Mapping[tuple[str, ...], int]:
+    calls: Counter[tuple[str, ...]] = Counter()
+    for (operation, _), histogram in now.durations.items():
+        calls[operation, "success"] += sum(histogram.counts)
+    for operation, _ in list(calls):
+        calls[operation, "failure"] = now.failures[operation]
+        calls[operation, "success"] -= now.failures[operation]
+    return calls
+
+
+METRICS: Final[tuple[Metric[_Counts], ...]] = (
+    Metric(
+        "kvorum_client_call_duration_seconds",
+        "histogram",
+        "Duration of a lookup, fetch, store or generate. prompt_tokens is the length rounded up "
+        "to 256, 512, 1024 and so on to 131072, or +Inf; a fetch has the length of its hit.",
+        ("operation", "prompt_tokens"),
+        lambda now: dict(now.durations.items()),
+    ),
+    Metric(
+        "kvorum_client_calls_total",
+        "counter",
+        "The same calls, as success or failure. A miss is a success unless a node failed, timed "
+        "out or refused; a store fails if any block is refused.",
+        ("operation", "result"),
+        _calls,
+    ),
+    Metric(
+        "kvorum_client_served_tokens_total",
+        "counter",
+        "Prompt and output tokens of successful generate calls.",
+        ("kind",),
+        lambda now: {(kind,): now.tokens[kind] for kind in ("prompt", "output")},
+    ),
+    _stat("lookup_tokens_total", "Tokens of the prompts that were looked up.", "lookup_tokens"),
+    _stat("hit_tokens_total", "Tokens of the prefixes that were found.", "hit_tokens"),
+    _stats("missed_blocks_total", "Blocks that lookups missed.", "reason", "missing_blocks"),
+    _stats("unfetched_blocks_total", "Blocks that fetches missed.", "reason", "unfetched_blocks"),
+    _stats("stored_blocks_total", "Blocks of stores.", "outcome", "stored_blocks"),
+    _stats("fetched_bytes_total", "Payload received.", "node_zone", "fetched_bytes_by_zone"),
+    _stats("stored_bytes_total", "Payload sent.", "node_zone", "stored_bytes_by_zone"),
+    _stat("codec_raw_bytes_total", "Bytes that a codec encoded.", "encoded_raw_bytes"),
+    _stat("codec_encoded_bytes_total", "Their size after encoding.", "encoded_bytes"),
+    _stat("views_total", "Zero-copy views.", "views"),
+    _stat("hedges_total", "Requests also sent to a second replica.", "hedges"),
+    _stat("failovers_total", "Requests sent to another replica after the first.", "failovers"),
+    _stat("breaker_opens_total", "Times that a node's circuit breaker opened.", "breaker_opens"),
+    _stat("corrupt_blocks_total", "Received blocks that failed their checksum.", "corrupt_blocks"),
+    _stats("errors_total", "Failed requests to nodes.", "error", "errors"),
+)

@@ -1,0 +1,198 @@
+// Renders status.json. Names come from users, so content is only ever added as text nodes.
+"use strict";
+
+const REFRESH_MS = 2500;
+const TIMEOUT_MS = 12000;
+const RECENT_SAMPLES = 12; // one minute
+const GAP_S = 7.5; // samples further apart are not joined
+const TONES = { up: "good", slow: "warn", draining: "warn", "not ready": "warn", down: "bad" };
+
+function el(tag, className, ...children) {
+  const element = document.createElement(tag);
+  if (className) element.className = className;
+  element.append(...children);
+  return element;
+}
+
+function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+const show = (id, ...children) => document.getElementById(id).replaceChildren(...children);
+const badge = (text, tone) => el("span", `badge ${tone}`, text);
+const sum = (items, key) => items.reduce((total, item) => total + (item[key] ?? 0), 0);
+const ratio = (part, rest) => (part + rest ? part / (part + rest) : null);
+const hitRatio = (item) => ratio(item.lookup_hits, item.lookup_misses);
+const percent = (share) => (share === null ? "–" : `${(100 * share).toFixed(1)} %`);
+const count = (number) => Math.round(number).toLocaleString("en");
+const short = (number) => String(Number(number.toPrecision(3)));
+
+function size(bytes) {
+  const power = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), 5);
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(power && value < 100 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
+}
+
+function duration(seconds) {
+  if (seconds === null) return "–";
+  if (seconds === 0) return "0 s";
+  if (seconds < 0.001) return `${short(seconds * 1e6)} µs`;
+  if (seconds < 1) return `${short(seconds * 1e3)} ms`;
+  if (seconds < 120) return `${short(seconds)} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
+}
+
+function table(heads, rows, empty) {
+  if (!rows.length) return el("p", "muted", empty);
+  const row = (tag, cells) => el("tr", "", ...cells.map((cell) => el(tag, "", cell)));
+  return el("table", "", row("th", heads), ...rows.map((cells) => row("td", cells)));
+}
+
+// `lines` map a sample to a value, or to null where there is none.
+function chart(samples, lines, format, top) {
+  const values = samples.flatMap((sample) => lines.map((line) => line(sample))).filter((v) => v !== null);
+  if (!values.length) return el("p", "muted", "No traffic in the last 15 minutes.");
+  if (top === undefined) {
+    const highest = Math.max(...values, 1e-5);
+    const decade = 10 ** Math.floor(Math.log10(highest));
+    top = decade * [1, 2, 4, 6, 8, 10].find((step) => step * decade >= highest * 0.999);
+  }
+  const [width, height, left, right, upper, lower] = [580, 150, 54, 572, 8, 128];
+  const end = samples.at(-1).unix_s;
+  const start = Math.min(samples[0].unix_s, end - 60);
+  const x = (time) => left + ((right - left) * (time - start)) / (end - start);
+  const y = (value) => lower - ((lower - upper) * value) / top;
+  const parts = [];
+  for (const [step, anchor] of [[0, "start"], [0.5, "middle"], [1, "end"]]) {
+    const [level, time] = [y(step * top), start + step * (end - start)];
+    const clock = new Date(1000 * time).toLocaleTimeString("en-GB");
+    parts.push(
+      svg("line", { x1: left, x2: right, y1: level, y2: level }),
+      svg("text", { x: left - 8, y: level + 4, "text-anchor": "end" }, format(step * top)),
+      svg("text", { x: x(time), y: height - 4, "text-anchor": anchor }, clock),
+    );
+  }
+  lines.forEach((line, index) => {
+    let [path, last] = ["", -Infinity];
+    for (const sample of samples.filter((one) => line(one) !== null)) {
+      path += `${sample.unix_s - last > GAP_S ? "M" : "L"}${x(sample.unix_s)} ${y(line(sample))}h0`;
+      last = sample.unix_s;
+    }
+    parts.push(svg("path", { d: path, class: `line${index}` }));
+  });
+  const label = `Latest value: ${format(values.at(-1))}`;
+  return svg("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": label }, ...parts);
+}
+
+function nodeCard(node, leaders) {
+  if (!node) return "";
+  const roles = Object.entries(leaders)
+    .filter(([, leader]) => leader === node.name)
+    .map(([group]) => badge(group === "control" ? "control leader" : "leader", "info"));
+  const tone = TONES[node.state];
+  const card = el("div", `node ${tone}`, el("div", "", el("strong", "", node.name), ...roles, badge(node.state, tone)));
+  if (node.state === "down") {
+    card.append(el("div", "muted", `no response from ${node.address}`));
+    return card;
+  }
+  const fill = el("span", "");
+  fill.style.width = `${(100 * node.used_bytes) / node.arena_bytes}%`;
+  const fact = (name, value) => el("span", "", `${name} `, el("b", "", value));
+  card.title = `${node.address}, version ${node.version}, up for ${duration(node.uptime_s)}`;
+  card.append(
+    el("div", "bar", fill),
+    el("div", "facts muted",
+      fact("fill", percent(node.used_bytes / node.arena_bytes)), fact("hits", percent(hitRatio(node))),
+      fact("latency", duration(node.latency_s)), fact("lag", duration(node.lag_s))),
+  );
+  return card;
+}
+
+function nodeGrid({ zones, shards, nodes, leaders }) {
+  const byPlace = new Map(nodes.map((node) => [`${node.shard}/${node.zone}`, node]));
+  const head = el("tr", "", el("th", ""), ...zones.map((zone) => el("th", "", `zone ${zone}`)));
+  const rows = shards.map(({ shard, slots }) => el("tr", "",
+    el("td", "", el("b", "", `shard ${shard}`), el("div", "muted", `${count(slots)} slots`)),
+    ...zones.map((zone) => el("td", "", nodeCard(byPlace.get(`${shard}/${zone}`), leaders)))));
+  return el("table", "grid", head, ...rows);
+}
+
+function verdict({ shards, nodes, leaders }) {
+  const needed = shards.filter(({ shard, slots }) => slots || shard === 0).map(({ shard }) => shard);
+  const leaderless = ["control", ...needed.map((shard) => `shard-${shard}`)].filter((group) => !leaders[group]);
+  if (leaderless.length) return badge(`no leader: ${leaderless.join(", ")}`, "bad");
+  const troubled = nodes.filter((node) => needed.includes(node.shard) && node.state !== "up");
+  if (!troubled.length) return badge("healthy", "good");
+  const states = [...new Set(troubled.map((node) => node.state))];
+  return badge(states.map((s) => `${troubled.filter((node) => node.state === s).length} ${s}`).join(", "), "warn");
+}
+
+function totals({ nodes, samples }) {
+  const recent = samples.slice(-RECENT_SAMPLES);
+  const [used, arena] = [sum(nodes, "used_bytes"), sum(nodes, "arena_bytes")];
+  const up = nodes.filter((node) => node.state !== "down").length;
+  return [
+    ["Nodes responding", `${up} of ${nodes.length}`],
+    [`Memory used, of ${size(arena)}`, size(used)],
+    ["Hit ratio, last minute", percent(ratio(sum(recent, "lookup_hits"), sum(recent, "lookup_misses")))],
+    ["Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
+    ["Highest p99, last minute", duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
+  ].map(([name, value]) => el("div", "card", el("span", "muted", name), el("strong", "", value)));
+}
+
+// One row for all batches with the same shards and step.
+function moveRows(moves) {
+  const rows = new Map();
+  for (const move of moves) {
+    const key = `${move.source}/${move.target}/${move.step}`;
+    rows.set(key, [...(rows.get(key) ?? []), move]);
+  }
+  return [...rows.values()].map((batches) => [
+    `shard ${batches[0].source} → shard ${batches[0].target}`,
+    badge(batches[0].step, batches[0].step === "planned" ? "muted" : "info"),
+    count(batches.length), count(sum(batches, "slots")),
+    duration(Math.max(...batches.map((batch) => batch.since_s))),
+  ]);
+}
+
+function render(data) {
+  document.title = `Kvorum ${data.cluster}`;
+  show("cluster", data.cluster);
+  show("verdict", verdict(data));
+  show("source", `epoch ${data.epoch} · from ${data.served_by} at ${new Date().toLocaleTimeString("en-GB")}`);
+  show("totals", ...totals(data));
+  show("hit-chart", chart(data.samples, [hitRatio], (share) => `${Math.round(100 * share)} %`, 1));
+  show("latency-chart", chart(data.samples, [(s) => s.p50_s || null, (s) => s.p99_s || null], duration));
+  show("nodes", nodeGrid(data));
+  show("namespaces", table(
+    ["tenant/namespace", "blocks", "used", "hit ratio", "to other zones"],
+    data.namespaces.map((one) => [
+      one.name, count(one.blocks), size(one.used_bytes), percent(hitRatio(one)), size(one.cross_zone_bytes),
+    ]),
+    "There is no namespace yet.",
+  ));
+  show("moves", table(["move", "step", "batches", "slots", "for"], moveRows(data.moves), "No migration is running."));
+}
+
+async function refresh() {
+  const banner = document.getElementById("error");
+  try {
+    if (!document.hidden || !document.getElementById("cluster").textContent) {
+      // Built from parts, because `fetch` rejects a base URL that contains credentials.
+      const url = new URL("status.json", location.origin + location.pathname);
+      const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+      if (!response.ok) throw new Error(`${response.status} ${await response.text()}`);
+      render(await response.json());
+      banner.hidden = true;
+    }
+  } catch (error) {
+    banner.textContent = `This page is out of date, because the node did not respond: ${error.message}`;
+    banner.hidden = false;
+  }
+  setTimeout(refresh, REFRESH_MS);
+}
+
+refresh();

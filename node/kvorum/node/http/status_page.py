@@ -1,0 +1,180 @@
+"""The status page: its static files, and the cluster summary that they display."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from functools import partial
+from importlib import resources
+from typing import Any, Final, TypeAlias
+
+import grpc.aio
+
+from kvorum.core.node_latency import NodeLatency, node_latencies
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.http.routes import Access, Request, Response, Route
+from kvorum.node.metrics.monitor import SAMPLE_S, SAMPLES_MAX
+from kvorum.placement import ClusterMap, Member
+from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
+
+_Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
+
+STATUS_CALLS_MAX: Final = 128
+"""Members whose status the page requests at once."""
+
+_STATUS_S: Final = 2.0
+_GATHER_S: Final = 8.0
+_CACHE_S: Final = 1.0
+_FILES: Final = {
+    "/": ("index.html", "text/html; charset=utf-8"),
+    "/status.css": ("status.css", "text/css; charset=utf-8"),
+    "/status.js": ("status.js", "text/javascript; charset=utf-8"),
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+}
+
+
+class StatusPage:
+    """The routes of the status page. Any number of viewers cause one round of RPCs per second."""
+
+    def __init__(self, name: str, map_store: ClusterMapStore, channels: PeerChannels) -> None:
+        self.routes = {
+            path: Route(partial(_static, *file), Access.ADMIN) for path, file in _FILES.items()
+        } | {"/status.json": Route(self._serve, Access.ADMIN)}
+        self._name = name
+        self._map_store = map_store
+        self._channels = channels
+        self._stubs: dict[Member, cluster_pb2_grpc.ClusterServiceAsyncStub] = {}
+        self._lock = asyncio.Lock()
+        self._cached: tuple[float, Response] | None = None
+
+    async def _serve(self, _: Request) -> Response:
+        async with self._lock:
+            if self._cached is None or time.monotonic() >= self._cached[0]:
+                cluster_map = self._map_store.map
+                value = summary(cluster_map, await self._gather(cluster_map.members))
+                response = Response.json({**value, "served_by": self._name})
+                self._cached = time.monotonic() + _CACHE_S, response
+            return self._cached[1]
+
+    async def _gather(self, members: Iterable[Member]) -> dict[str, _Status]:
+        """Return the status of the members that respond in time."""
+        request = cluster_pb2.GetNodeStatusRequest(context=request_context(b""), with_activity=True)
+        found: dict[str, _Status] = {}
+        slots = asyncio.Semaphore(STATUS_CALLS_MAX)
+
+        async def fetch(member: Member) -> None:
+            if member not in self._stubs:
+                self._stubs[member] = cluster_pb2_grpc.ClusterServiceStub(
+                    self._channels.open(member)
+                )
+            async with slots:
+                with contextlib.suppress(grpc.aio.AioRpcError):
+                    found[member.name] = await self._stubs[member].GetNodeStatus(
+                        request, timeout=_STATUS_S, metadata=tuple(self._channels.metadata)
+                    )
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_GATHER_S), asyncio.TaskGroup() as group:
+                for member in members:
+                    group.create_task(fetch(member))
+        return found
+
+
+async def _static(name: str, content_type: str, _: Request) -> Response:
+    file = resources.files("kvorum.node.http") / "static" / name
+    return Response(200, file.read_bytes(), content_type)
+
+
+def summary(cluster_map: ClusterMap, statuses: Mapping[str, _Status]) -> dict[str, Any]:
+    """Return what the page displays. A member without a status is down."""
+    latencies, slots = node_latencies(statuses), cluster_map.slots.counts()
+    leaders = _leaders(statuses)
+    # The replica of the control group that has applied the most knows the migrations best.
+    informed = max(statuses.values(), key=_control_index, default=_Status())
+    return {
+        "cluster": cluster_map.cluster,
+        "epoch": cluster_map.epoch,
+        "zones": sorted({member.zone for member in cluster_map.members}),
+        "shards": [{"shard": shard, "slots": slots.get(shard, 0)} for shard in cluster_map.shards],
+        "leaders": leaders,
+        "nodes": [
+            _node(member, statuses.get(member.name), latencies.get(member.name))
+            for member in cluster_map.members
+        ],
+        "namespaces": _namespaces(statuses.values()),
+        "samples": _samples(statuses.values()),
+        "moves": [
+            {name: getattr(one, name) for name in ("source", "target", "slots", "step", "since_s")}
+            for one in informed.activity.moves
+        ],
+    }
+
+
+def _control_index(status: _Status) -> int:
+    return max((one.applied_index for one in status.groups if one.name == "control"), default=-1)
+
+
+def _leaders(statuses: Mapping[str, _Status]) -> dict[str, str | None]:
+    """Return each group's leader in its highest term; None if it has none that responds."""
+    replicas = [group for status in statuses.values() for group in status.groups]
+    replicas.sort(key=lambda group: (group.term, bool(group.leader)))
+    return {group.name: group.leader if group.leader in statuses else None for group in replicas}
+
+
+def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -> dict[str, Any]:
+    identity = {"name": member.name, "zone": member.zone, "shard": member.shard}
+    if status is None:
+        return {**identity, "state": "down", "address": member.address}
+    state = "slow" if latency is not None and latency.is_slow else "up"
+    if status.state == cluster_pb2.MEMBER_STATE_DRAINING:
+        state = "draining"
+    elif not status.counters.get("ready", 1):  # older releases do not report it
+        state = "not ready"
+    return {
+        **identity,
+        "state": state,
+        "address": member.address,
+        "version": status.version,
+        "uptime_s": status.uptime_s,
+        "used_bytes": status.used_bytes,
+        "arena_bytes": status.arena_bytes,
+        "lookup_hits": status.lookup_hits,
+        "lookup_misses": status.lookup_misses,
+        "latency_s": None if latency is None else latency.latency_s,
+        "lag_s": max((peer.lag_ms for peer in status.peers), default=0) / 1000,
+    }
+
+
+def _namespaces(statuses: Iterable[_Status]) -> list[dict[str, Any]]:
+    uses = defaultdict(list)
+    for status in statuses:
+        for use in status.namespaces:
+            uses[use.name].append(use)
+    fields = ("blocks", "used_bytes", "lookup_hits", "lookup_misses", "cross_zone_bytes")
+    return [
+        {"name": name} | {field: sum(getattr(use, field) for use in found) for field in fields}
+        for name, found in sorted(uses.items())
+    ]
+
+
+def _samples(statuses: Iterable[_Status]) -> list[dict[str, Any]]:
+    """Merge the nodes' samples: counts add up, and the latencies are the slowest node's."""
+    by_time = defaultdict(list)
+    for status in statuses:
+        for sample in status.activity.samples:
+            by_time[sample.unix_s].append(sample)
+    return [
+        {
+            "unix_s": unix_s,
+            "lookup_hits": sum(one.lookup_hits for one in found),
+            "lookup_misses": sum(one.lookup_misses for one in found),
+            "requests_per_s": sum(one.requests for one in found) / SAMPLE_S,
+            "p50_s": max(one.p50_s for one in found),
+            "p99_s": max(one.p99_s for one in found),
+        }
+        for unix_s, found in sorted(by_time.items())[-SAMPLES_MAX:]
+    ]

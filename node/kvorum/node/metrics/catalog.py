@@ -1,0 +1,413 @@
+"""Every Prometheus metric of a node, and how it is read from a snapshot.
+
+The help texts are also the reference documentation: `make docs` copies them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+from kvorum.core.errors import ErrorCode
+from kvorum.core.histogram import Histogram
+from kvorum.node.engine.events import Miss
+from kvorum.node.metrics.requests import CallStats, DataTimings
+from kvorum.v1 import cluster_pb2
+from kvorum.v1.exposition import Metric, Series
+
+_Kind: TypeAlias = Literal["counter", "gauge"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Snapshot:
+    """The state of a node at one scrape.
+
+    Attributes:
+        status: as an operator gets it, with the activity.
+        control_cpu_s: CPU time of the control process.
+        delays: see `Monitor.delays`.
+        members: the number of members by zone and state, as this node sees them.
+        block_tokens: by namespace, named as in `status`.
+        slots: slots that this node's shard owns.
+        disk_bytes: size and free space of the file systems, by directory setting.
+        expiry_s: Unix times at which the "certificate" and the "ca" expire; empty without TLS.
+    """
+
+    status: cluster_pb2.GetNodeStatusResponse
+    timings: DataTimings
+    calls: CallStats
+    control_cpu_s: float
+    delays: Histogram
+    members: Mapping[tuple[str, ...], int]
+    block_tokens: Mapping[str, int]
+    epoch: int
+    slots: int
+    disk_bytes: Mapping[str, tuple[int, int]]
+    expiry_s: Mapping[str, float]
+
+    def counter(self, name: str) -> int:
+        """Return a status counter; 0 if its component is off."""
+        return self.status.counters.get(name, 0)
+
+
+def _kind(name: str) -> _Kind:
+    return "counter" if name.endswith("_total") else "gauge"
+
+
+def _metric(
+    name: str, text: str, labels: str, read: Callable[[Snapshot], Series | float]
+) -> Metric[Snapshot]:
+    return Metric(f"kvorum_{name}", _kind(name), text, tuple(labels.split()), read)
+
+
+def _field(name: str, text: str, field: str) -> Metric[Snapshot]:
+    """Export a field of the status."""
+    return _metric(name, text, "", lambda now: getattr(now.status, field))
+
+
+def _counter(name: str, text: str, *sources: str) -> Metric[Snapshot]:
+    """Export the sum of some status counters."""
+    return _metric(name, text, "", lambda now: sum(map(now.counter, sources)))
+
+
+def _counters(name: str, text: str, label: str, **sources: str) -> Metric[Snapshot]:
+    """Export one status counter for each value of `label`."""
+    return _metric(
+        name,
+        f"{text} By {label}: {', '.join(sources)}.",
+        label,
+        lambda now: {(value,): now.counter(source) for value, source in sources.items()},
+    )
+
+
+def _per_namespace(name: str, text: str, field: str, *, tokens: bool = False) -> Metric[Snapshot]:
+    def read(now: Snapshot) -> Series:
+        return {
+            tuple(use.name.split("/", 1)): getattr(use, field)
+            * (now.block_tokens.get(use.name, 0) if tokens else 1)
+            for use in now.status.namespaces
+        }
+
+    # Not `namespace`, which Prometheus sets to the Kubernetes namespace.
+    return _metric(f"namespace_{name}", text, "tenant cache_namespace", read)
+
+
+def _per_peer(
+    name: str, text: str, value: Callable[[cluster_pb2.PeerStatus], float]
+) -> Metric[Snapshot]:
+    return _metric(
+        f"replication_{name}",
+        text,
+        "peer peer_zone",
+        lambda now: {(peer.node, peer.zone): value(peer) for peer in now.status.peers},
+    )
+
+
+def _per_group(
+    name: str, text: str, value: Callable[[cluster_pb2.GroupStatus], float]
+) -> Metric[Snapshot]:
+    return _metric(
+        f"raft_{name}",
+        text,
+        "group",
+        lambda now: {(group.name,): value(group) for group in now.status.groups},
+    )
+
+
+def _durations(now: Snapshot) -> Series:
+    return {
+        (plane, operation): histogram
+        for plane, timed in (("bulk", now.timings.requests), ("grpc", now.calls.durations))
+        for operation, histogram in timed.items()
+    }
+
+
+def _errors(now: Snapshot) -> Series:
+    """Return every code, because `rate` misses the first increase of a new series."""
+    return {
+        (code.name.lower(),): now.calls.errors[code.name]
+        + now.counter(f"bulk_errors_{code.name.lower()}")
+        for code in ErrorCode
+    }
+
+
+def _cross_zone_bytes(now: Snapshot) -> Series:
+    return {
+        ("replication",): sum(peer.wire_bytes for peer in now.status.peers),
+        ("strong_read",): now.counter("strong_remote_bytes"),
+    }
+
+
+def _round_trips(now: Snapshot) -> Series:
+    trips = now.status.round_trip_s
+    return {(peer.node,): trips[peer.node] for peer in now.status.peers if peer.node in trips}
+
+
+def _moving_slots(now: Snapshot) -> Series:
+    slots: Counter[tuple[str, ...]] = Counter()
+    for batch in now.status.activity.moves:
+        slots[batch.step,] += batch.slots
+    return slots
+
+
+_NODE: Final = (
+    _metric("node_info", "Always 1.", "version", lambda now: {(now.status.version,): 1}),
+    _field("uptime_seconds", "Time since the node started.", "uptime_s"),
+    _counter("live", "1 if /livez passes.", "live"),
+    _counter("ready", "1 if /readyz passes.", "ready"),
+    _counter("safe_to_stop", "1 if /safe-to-stop passes.", "safe_to_stop"),
+    _metric(
+        "draining",
+        "1 if the node is draining.",
+        "",
+        lambda now: now.status.state == cluster_pb2.MEMBER_STATE_DRAINING,
+    ),
+    _metric(
+        "members",
+        "Members as this node sees them: up, down, draining or unknown. Shards without slots are "
+        "left out, except shard 0.",
+        "member_zone state",
+        lambda now: now.members,
+    ),
+    _metric("slot_map_epoch", "Version of the slot map.", "", lambda now: now.epoch),
+    _metric("shard_slots", "Slots that the node's shard owns.", "", lambda now: now.slots),
+    _metric(
+        "tls_expiry_timestamp_seconds",
+        "When the node's certificate or its CA expires; absent without TLS.",
+        "kind",
+        lambda now: {(kind,): at_s for kind, at_s in now.expiry_s.items()},
+    ),
+)
+
+_RESOURCES: Final = (
+    _metric(
+        "cpu_seconds_total",
+        "CPU time of the control process and of the data process. Each is limited to about one "
+        "core, and the data process busy-polls for up to poll_s after a request.",
+        "process",
+        lambda now: {("control",): now.control_cpu_s, ("data",): now.timings.cpu_s},
+    ),
+    _field("resident_memory_bytes", "Memory of both processes, with the arena.", "resident_bytes"),
+    _field("arena_size_bytes", "Size of the arena.", "arena_bytes"),
+    _field("arena_used_bytes", "Arena bytes of blocks and unfinished stores.", "used_bytes"),
+    _field("arena_pinned_bytes", "Arena bytes of pinned blocks.", "pinned_bytes"),
+    _counter("index_bytes", "Memory of block metadata.", "index_bytes"),
+    _metric(
+        "filesystem_size_bytes",
+        "Size of the file system of state_dir or cold_dir.",
+        "directory",
+        lambda now: {(name,): size for name, (size, _) in now.disk_bytes.items()},
+    ),
+    _metric(
+        "filesystem_free_bytes",
+        "Its free space.",
+        "directory",
+        lambda now: {(name,): free for name, (_, free) in now.disk_bytes.items()},
+    ),
+    _counters(
+        "disk_used_bytes",
+        "Disk space of a tier's payloads.",
+        "tier",
+        strong="strong_payload_bytes",
+        cold="cold_file_bytes",
+    ),
+    _counter("strong_capacity_bytes", "The effective payload_max.", "strong_payload_bytes_max"),
+    _counter("strong_disk_failed", "1 if the strong tier's disk failed.", "strong_disk_failed"),
+    _counter(
+        "cold_disk_errors_total",
+        "Failed I/O of the cold tier.",
+        "cold_disk_errors",
+        "cold_space_errors",
+    ),
+    _counters(
+        "bulk_network_bytes_total",
+        "Bytes on the bulk plane's sockets, without shared-memory transfers.",
+        "direction",
+        received="bulk_bytes_in",
+        sent="bulk_bytes_out",
+    ),
+    _counter("bulk_connections", "Open connections of the bulk plane.", "bulk_connections"),
+)
+
+_REQUESTS: Final = (
+    Metric[Snapshot](
+        "kvorum_request_duration_seconds",
+        "histogram",
+        "Time from the arrival of a data request until its last response is queued, on the bulk "
+        "or grpc plane. The count is the number of requests.",
+        ("plane", "operation"),
+        _durations,
+    ),
+    _metric("request_errors_total", "Error responses to any caller.", "code", _errors),
+    _counters(
+        "refused_requests_total",
+        "Requests, connections or stored parts that a limit refused.",
+        "limit",
+        calls="refused_calls",
+        gets="refused_gets",
+        puts="refused_puts",
+        connections="bulk_refused",
+        bulk="bulk_overloaded",
+        engine="refused_overloaded",
+        arena="refused_arena_full",
+        quota="refused_quota",
+    ),
+    _counters(
+        "requests_in_progress",
+        "Work that is admitted and not finished.",
+        "kind",
+        calls="open_calls",
+        reads="open_reads",
+        writes="open_writes",
+    ),
+    Metric[Snapshot](
+        "kvorum_event_loop_delay_seconds",
+        "histogram",
+        "How late a probe through both processes completed; four are due each second.",
+        (),
+        lambda now: now.delays,
+    ),
+    _metric(
+        "peer_round_trip_seconds",
+        "90th percentile of the heartbeats to a member of the shard, over 30 seconds.",
+        "peer",
+        _round_trips,
+    ),
+)
+
+_CACHE: Final = (
+    _metric(
+        "blocks",
+        "Blocks on the eventual or the strong tier.",
+        "tier",
+        lambda now: {("eventual",): now.status.blocks, ("strong",): now.counter("strong_blocks")},
+    ),
+    _metric(
+        "missed_blocks_total",
+        "Blocks that lookups and eventual-tier reads did not find.",
+        "reason",
+        lambda now: {(miss.name.lower(),): now.status.misses.get(miss.name, 0) for miss in Miss},
+    ),
+    _counters(
+        "stored_blocks_total",
+        "New blocks on the eventual tier.",
+        "source",
+        client="stored_blocks",
+        peer="replica_blocks",
+    ),
+    _counter("read_parts_total", "Parts read from the eventual tier.", "read_hits"),
+    _counter("evicted_blocks_total", "Blocks dropped to free memory.", "evicted_blocks"),
+    _counter("evicted_bytes_total", "Their arena bytes.", "evicted_bytes"),
+    _counters(
+        "removed_blocks_total",
+        "Blocks dropped for other reasons than eviction.",
+        "reason",
+        expired="expired_blocks",
+        strong_expired="strong_blocks_expired",
+        deleted="deleted_blocks",
+        invalidated="unnamed_blocks",
+        moved="departed_blocks",
+    ),
+    _counters(
+        "corrupt_blocks_total",
+        "Stored copies that failed their checksum.",
+        "tier",
+        eventual="corrupt_blocks",
+        strong="strong_payloads_corrupt",
+        cold="cold_corrupt_records",
+    ),
+    _counters(
+        "cold_blocks_total",
+        "Blocks moved between the arena and the cold tier.",
+        "direction",
+        demoted="chilled_blocks",
+        promoted="promoted_blocks",
+    ),
+    _counter("warm_raw_bytes_total", "Bytes that the warm tier compressed.", "warm_recoded_bytes"),
+    _counter("warm_saved_bytes_total", "Bytes that this saved.", "warm_saved_bytes"),
+    _counter("hot_slots", "Hot slots of which the node holds extra copies.", "spread_slots"),
+    _per_namespace("blocks", "Blocks of the namespace.", "blocks"),
+    _per_namespace("used_bytes", "Their bytes.", "used_bytes"),
+    _per_namespace(
+        "hit_tokens_total", "Tokens of the blocks that lookups found.", "lookup_hits", tokens=True
+    ),
+    _per_namespace(
+        "missed_tokens_total",
+        "Tokens of the blocks that lookups did not find. A client may try several replicas, and "
+        "each counts the miss.",
+        "lookup_misses",
+        tokens=True,
+    ),
+    _per_namespace(
+        "cross_zone_bytes_total",
+        "Eventual-tier payload replicated to other zones, after compression.",
+        "cross_zone_bytes",
+    ),
+)
+
+_REPLICATION: Final = (
+    _per_peer("connected", "1 if the stream to the peer is connected.", lambda one: one.connected),
+    _per_peer(
+        "lag_seconds", "Age of the oldest unacknowledged write.", lambda one: one.lag_ms / 1000
+    ),
+    _per_peer("queued_entries", "Unacknowledged entries.", lambda one: one.lag_entries),
+    _per_peer("queued_bytes", "Their payload.", lambda one: one.lag_bytes),
+    _per_peer("queue_capacity_bytes", "Limit of that payload.", lambda one: one.capacity_bytes),
+    _per_peer(
+        "dropped_entries_total",
+        "Entries dropped from the full queue, which repair sends later.",
+        lambda one: one.overflowed_entries,
+    ),
+    _per_peer(
+        "raw_bytes_total", "Payload sent, before compression.", lambda one: one.payload_bytes
+    ),
+    _per_peer("sent_bytes_total", "Payload sent, after compression.", lambda one: one.wire_bytes),
+    _metric(
+        "cross_zone_bytes_total",
+        "Payload that crossed zones: sent by eventual-tier replication, or received for a "
+        "strong_read.",
+        "kind",
+        _cross_zone_bytes,
+    ),
+    _metric(
+        "under_replicated_blocks",
+        "Eventual-tier copies that are queued for a peer or owed to one that restarted, and "
+        "strong-tier blocks in too few zones.",
+        "tier",
+        lambda now: {
+            ("eventual",): now.counter("replication_queued_entries")
+            + now.counter("refill_unsent_blocks"),
+            ("strong",): now.counter("strong_under_replicated"),
+        },
+    ),
+    _metric(
+        "migration_slots",
+        "Slots of unfinished migration batches; only members of shard 0 report them.",
+        "step",
+        _moving_slots,
+    ),
+    _counter("migration_sent_bytes_total", "Eventual-tier payload migrated away.", "moved_bytes"),
+)
+
+_RAFT: Final = (
+    _per_group("is_leader", "1 if this replica leads.", lambda one: one.role == "leader"),
+    _per_group("has_leader", "1 if it knows a leader.", lambda one: bool(one.leader)),
+    _per_group("is_voter", "1 if it votes.", lambda one: one.is_voter),
+    _per_group("halted", "1 if an error stopped it.", lambda one: bool(one.halted)),
+    _per_group("term", "Its current term.", lambda one: one.term),
+    _per_group("commit_index", "Highest committed log index.", lambda one: one.commit_index),
+    _per_group("applied_index", "Highest applied log index.", lambda one: one.applied_index),
+    _per_group("log_bytes", "Size of its log on disk.", lambda one: one.log_bytes),
+)
+
+SECTIONS: Final[Mapping[str, Sequence[Metric[Snapshot]]]] = {
+    "Node": _NODE,
+    "Resources": _RESOURCES,
+    "Requests": _REQUESTS,
+    "Cache": _CACHE,
+    "Replication and migration": _REPLICATION,
+    "Consensus": _RAFT,
+}
+METRICS: Final = tuple(metric for section in SECTIONS.values() for metric in section)

@@ -1,0 +1,138 @@
+"""Serves /metrics from a snapshot that is taken at each scrape."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from kvorum.consensus.machines.control.namespaces import fingerprint_of
+from kvorum.core.histogram import Histogram
+from kvorum.node.cluster.membership import Membership, MemberState
+from kvorum.node.config import NodeConfig
+from kvorum.node.http import Access, Request, Response, Route
+from kvorum.node.ipc.messages import GetTimings
+from kvorum.node.metrics.catalog import METRICS, Snapshot
+from kvorum.node.metrics.monitor import Monitor
+from kvorum.node.service.context import ServiceContext
+from kvorum.v1 import cluster_pb2
+from kvorum.v1.exposition import families
+
+if TYPE_CHECKING:
+    from prometheus_client.metrics_core import Metric as Family
+
+_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_DISK_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Scrape:
+    """A collector of one snapshot."""
+
+    snapshot: Snapshot
+    labels: Mapping[str, str]
+
+    def collect(self) -> Iterator[Family]:
+        return families(METRICS, self.snapshot, self.labels)
+
+    def render(self) -> bytes:
+        from prometheus_client import generate_latest  # noqa: PLC0415  # see `families`
+
+        return generate_latest(self)
+
+
+class MetricsEndpoint:
+    """The /metrics route.
+
+    `status` returns the node's status as an operator gets it, and `expiry_s` its certificates'.
+    """
+
+    def __init__(  # keyword-only
+        self,
+        config: NodeConfig,
+        node: ServiceContext,
+        membership: Membership,
+        monitor: Monitor,
+        *,
+        status: Callable[[], Awaitable[cluster_pb2.GetNodeStatusResponse]],
+        expiry_s: Callable[[], Mapping[str, float]],
+    ) -> None:
+        self.routes = {"/metrics": Route(self._serve, Access.METRICS)}
+        self._directories = {"state_dir": str(config.state_folder), "cold_dir": config.cold_dir}
+        self._node = node
+        self._membership = membership
+        self._monitor = monitor
+        self._status = status
+        self._expiry_s = expiry_s
+        self._measuring: asyncio.Future[dict[str, tuple[int, int]]] | None = None
+
+    async def _serve(self, _: Request) -> Response:
+        member = self._node.lifecycle.identity.member
+        labels = {
+            "cluster": self._node.map_store.map.cluster,
+            "member": member.name,
+            "zone": member.zone,
+            "shard": str(member.shard),
+        }
+        # In a thread, because a thousand namespaces would stall the loop.
+        body = await asyncio.to_thread(_Scrape(await self._snapshot(), labels).render)
+        return Response(200, body, _CONTENT_TYPE)
+
+    async def _snapshot(self) -> Snapshot:
+        node, disk_bytes = self._node, await self._disk_bytes()
+        timings, status = await node.driver.tell(GetTimings()), await self._status()
+        status.activity.CopyFrom(self._monitor.activity())
+        status.counters["open_calls"] = node.admission.calls.active
+        cluster_map = node.map_store.map
+        return Snapshot(
+            status=status,
+            timings=timings,
+            calls=copy.deepcopy(node.admission.stats),
+            control_cpu_s=time.process_time(),
+            delays=Histogram.merged([self._monitor.delays]),
+            members=self._members(),
+            block_tokens={
+                f"{name.tenant}/{name.name}": fingerprint_of(entry.fingerprint).block_tokens
+                for name, entry in node.groups.view.namespaces.items()
+            },
+            epoch=cluster_map.epoch,
+            slots=cluster_map.slots.counts().get(status.shard, 0),
+            disk_bytes=disk_bytes,
+            expiry_s=self._expiry_s(),
+        )
+
+    def _members(self) -> dict[tuple[str, ...], int]:
+        cluster_map, lifecycle = self._node.map_store.map, self._node.lifecycle
+        slots = cluster_map.slots.counts()
+        needed = [one for one in cluster_map.members if one.shard == 0 or slots.get(one.shard)]
+        counts: dict[tuple[str, ...], int] = {
+            (one.zone, state.name.lower()): 0 for one in needed for state in MemberState
+        }
+        for one in needed:
+            if one.name == lifecycle.identity.member.name:
+                state = MemberState.DRAINING if lifecycle.draining else MemberState.UP
+            else:
+                state = self._membership.state(one.name)
+            counts[one.zone, state.name.lower()] += 1
+        return counts
+
+    async def _disk_bytes(self) -> dict[str, tuple[int, int]]:
+        """Measure the file systems. A hung one fails no scrape and blocks only one thread."""
+        if self._measuring is None or self._measuring.done():
+            self._measuring = asyncio.get_running_loop().run_in_executor(None, self._measure_disks)
+        measuring = self._measuring
+        await asyncio.wait([measuring], timeout=_DISK_S)
+        return measuring.result() if measuring.done() else {}
+
+    def _measure_disks(self) -> dict[str, tuple[int, int]]:
+        found = {}
+        for setting, path in self._directories.items():
+            with contextlib.suppress(OSError):  # also for an empty path
+                usage = shutil.disk_usage(path)
+                found[setting] = usage.total, usage.free
+        return found
