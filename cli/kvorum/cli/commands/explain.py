@@ -47,8 +47,8 @@ _CAUSES: Final = {
     ),
     "FORGOTTEN": (
         (
-            "The replicas have removed more blocks than they keep records of. The block was probably "
-            "evicted long ago."
+            "The replicas have removed more blocks than they keep records of. The block was "
+            "probably evicted long ago."
         ),
         "Add memory, shards or a cold tier if prompts return after such a time.",
     ),

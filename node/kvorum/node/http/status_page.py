@@ -37,13 +37,21 @@ _FILES: Final = {
 }
 
 
+async def _static(name: str, content_type: str, _: Request) -> Response:
+    file = resources.files("kvorum.node.http") / "static" / name
+    return Response(200, file.read_bytes(), content_type)
+
+
+STATIC_ROUTES: Final = {
+    path: Route(partial(_static, *file), Access.ADMIN) for path, file in _FILES.items()
+}
+
+
 class StatusPage:
     """The routes of the status page. Any number of viewers cause one round of RPCs per second."""
 
     def __init__(self, name: str, map_store: ClusterMapStore, channels: PeerChannels) -> None:
-        self.routes = {
-            path: Route(partial(_static, *file), Access.ADMIN) for path, file in _FILES.items()
-        } | {"/status.json": Route(self._serve, Access.ADMIN)}
+        self.routes = {**STATIC_ROUTES, "/status.json": Route(self._serve, Access.ADMIN)}
         self._name = name
         self._map_store = map_store
         self._channels = channels
@@ -82,11 +90,6 @@ class StatusPage:
                 for member in members:
                     group.create_task(fetch(member))
         return found
-
-
-async def _static(name: str, content_type: str, _: Request) -> Response:
-    file = resources.files("kvorum.node.http") / "static" / name
-    return Response(200, file.read_bytes(), content_type)
 
 
 def summary(cluster_map: ClusterMap, statuses: Mapping[str, _Status]) -> dict[str, Any]:

@@ -1,0 +1,401 @@
+"""Builds the Grafana dashboards. Run `make docs` after a change; the JSON is committed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from grafana_foundation_sdk.builders import common, dashboard, heatmap, prometheus, stat, timeseries
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.models import common as common_model
+from grafana_foundation_sdk.models import dashboard as model
+from grafana_foundation_sdk.models import heatmap as heatmap_model
+from grafana_foundation_sdk.models.prometheus import PromQueryFormat
+
+from kvorum.client.metrics import PROMPT_TOKENS
+
+FOLDER: Final = Path(__file__).parent
+SOURCE: Final = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
+
+GPU_MEMORY_MAX: Final = 0.85
+CACHED_SHARE_MIN: Final = 0.7
+P99_S_MAX: Final = 2.0
+SUCCESS_MIN: Final = 0.99
+
+NODES: Final = 'cluster=~"$cluster"'
+CLIENTS: Final = 'job=~"$job"'
+
+Panel = timeseries.Panel | stat.Panel | heatmap.Panel
+Steps = Sequence[tuple[float | None, str]]
+
+
+def series(name: str, extra: str = "") -> str:
+    """Return the selector of a Kvorum metric, limited by the dashboard's variable."""
+    scope = CLIENTS if name.startswith("client_") else NODES
+    return f"kvorum_{name}{{{scope}{', ' if extra else ''}{extra}}}"
+
+
+def total(name: str, by: str = "", extra: str = "") -> str:
+    """Return the sum of a gauge."""
+    return f"sum by ({by}) ({series(name, extra)})"
+
+
+def rate(name: str, by: str = "", extra: str = "") -> str:
+    """Return the sum of a counter's rates."""
+    return f"sum by ({by}) (rate({series(name, extra)}[$__rate_interval]))"
+
+
+def quantile(share: float, name: str, by: str = "", extra: str = "") -> str:
+    """Return a quantile of a histogram."""
+    return f"histogram_quantile({share}, {rate(f'{name}_bucket', f'le, {by}'.strip(', '), extra)})"
+
+
+def at_most(limit: float) -> Steps:
+    """Return thresholds that are red from `limit` on."""
+    return (None, "green"), (limit, "red")
+
+
+def at_least(target: float) -> Steps:
+    """Return thresholds that are red below `target`."""
+    return (None, "red"), (target, "green")
+
+
+def thresholds(steps: Steps) -> dashboard.ThresholdsConfig:
+    """Return the builder of some thresholds."""
+    built = [model.Threshold(value=value, color=color) for value, color in steps]
+    return dashboard.ThresholdsConfig().mode(model.ThresholdsMode.ABSOLUTE).steps(built)
+
+
+def query(index: int, legend: str, expression: str) -> prometheus.Dataquery:
+    """Return a panel's query."""
+    return (
+        prometheus.Dataquery().ref_id(chr(ord("A") + index)).expr(expression).legend_format(legend)
+    )
+
+
+def graph(
+    title: str, unit: str, queries: Mapping[str, str], line: Steps = (), note: str = ""
+) -> timeseries.Panel:
+    """Return a graph of `queries`, which are keyed by legend, with a dashed threshold `line`."""
+    panel = timeseries.Panel().title(title).datasource(SOURCE).unit(unit).min(0).span(8).height(8)
+    panel.fill_opacity(8).targets([query(at, *item) for at, item in enumerate(queries.items())])
+    panel.legend(common.VizLegendOptions().show_legend(True))
+    if note:
+        panel.description(note)
+    if line:
+        dashed = common_model.GraphThresholdsStyleMode.DASHED
+        panel.thresholds(thresholds(line))
+        panel.thresholds_style(common.GraphThresholdsStyleConfig().mode(dashed))
+        # Grafana draws no threshold outside the axis.
+        panel.axis_soft_max(1 if unit == "percentunit" else 1.1 * (line[-1][0] or 0))
+    return panel
+
+
+def number(title: str, unit: str, expression: str, steps: Steps = ((None, "blue"),)) -> stat.Panel:
+    """Return a panel with the latest value."""
+    panel = stat.Panel().title(title).datasource(SOURCE).unit(unit).span(6).height(4)
+    panel.reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
+    return panel.thresholds(thresholds(steps)).with_target(query(0, title, expression))
+
+
+def heat(title: str, rows: Sequence[prometheus.Dataquery], axis: str, cell: str) -> heatmap.Panel:
+    """Return a heat map whose rows are the series of some queries; `axis` and `cell` are units."""
+    colors = heatmap.HeatmapColorOptions().mode(heatmap_model.HeatmapColorMode.SCHEME)
+    return (
+        heatmap.Panel()
+        .title(title)
+        .datasource(SOURCE)
+        .span(12)
+        .height(10)
+        .calculate(False)
+        .color(colors.scheme("YlOrRd").fill("dark-orange").steps(64).exponent(0.5).reverse(True))
+        .y_axis(heatmap.YAxisConfig().unit(axis))
+        .cell_values(heatmap.CellValues().unit(cell))
+        .show_legend()
+        .targets(list(rows))
+    )
+
+
+def variable(name: str, label: str, metric: str) -> dashboard.QueryVariable:
+    """Return a variable with the values that the label `name` has in `metric`."""
+    return (
+        dashboard.QueryVariable(name)
+        .label(label)
+        .datasource(SOURCE)
+        .query(f"label_values({metric}, {name})")
+        .refresh(model.VariableRefresh.ON_TIME_RANGE_CHANGED)
+        .current(model.VariableOption(text="All", value="$__all"))
+        .multi(True)
+        .include_all(True)
+        .all_value(".*")
+    )
+
+
+def board(
+    name: str, rows: Mapping[str, Sequence[Panel]], *variables: dashboard.QueryVariable
+) -> dashboard.Dashboard:
+    """Return a dashboard with one row of panels for each title."""
+    built = dashboard.Dashboard(f"Kvorum {name}").uid(f"kvorum-{name}").tags(["kvorum"])
+    built.refresh("30s").time("now-1h", "now").tooltip(model.DashboardCursorSync.CROSSHAIR)
+    others = dashboard.DashboardLink("Kvorum").type(model.DashboardLinkType.DASHBOARDS)
+    built.link(others.tags(["kvorum"]).keep_time(True).include_vars(True))
+    source = dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus")
+    for one in (source, *variables):
+        built.with_variable(one)
+    for title, panels in rows.items():
+        built.with_row(dashboard.Row(title))
+        for panel in panels:
+            built.with_panel(panel)
+    return built
+
+
+def cluster_variable() -> dashboard.QueryVariable:
+    """Return the variable that selects nodes."""
+    return variable("cluster", "Cluster", "kvorum_node_info")
+
+
+def job_variable() -> dashboard.QueryVariable:
+    """Return the variable that selects clients."""
+    return variable("job", "Client job", "kvorum_client_lookup_tokens_total")
+
+
+def infrastructure() -> dashboard.Dashboard:
+    """Return the dashboard of machines, replication and consensus."""
+    gpu = "DCGM_FI_DEV_FB_USED / (DCGM_FI_DEV_FB_USED + DCGM_FI_DEV_FB_FREE)"
+    down = series("members", 'state="down"')
+    disks = f"1 - {series('filesystem_free_bytes')} / {series('filesystem_size_bytes')}"
+    leaderless = f"max by (cluster, group) ({series('raft_has_leader')}) == bool 0"
+    rows: dict[str, Sequence[Panel]] = {
+        "Health": [
+            number("Nodes ready", "none", total("ready")),
+            number(
+                "Nodes down", "none", f"sum(min by (cluster, member_zone) ({down}))", at_most(1)
+            ),
+            number("Groups without a leader", "none", f"sum({leaderless})", at_most(1)),
+            number("Nodes safe to stop", "none", total("safe_to_stop")),
+        ],
+        "Resources": [
+            graph(
+                "GPU memory",
+                "percentunit",
+                {"{{Hostname}} GPU {{gpu}}": gpu},
+                at_most(GPU_MEMORY_MAX),
+                "Of the inference workers, from NVIDIA's DCGM exporter. The line is at 85 %.",
+            ),
+            graph(
+                "CPU",
+                "percentunit",
+                {"{{member}} {{process}}": rate("cpu_seconds_total", "member, process")},
+                note="Of one core, which is about all that a process can use.",
+            ),
+            graph("Memory", "bytes", {"{{member}}": series("resident_memory_bytes")}),
+            graph("Disk used", "percentunit", {"{{member}} {{directory}}": disks}, at_most(0.9)),
+            graph(
+                "Bulk network traffic",
+                "Bps",
+                {"{{member}} {{direction}}": rate("bulk_network_bytes_total", "member, direction")},
+            ),
+            graph(
+                "Event-loop delay, p90",
+                "s",
+                {"{{member}}": quantile(0.9, "event_loop_delay_seconds", "member")},
+                note="A node that is paused, throttled or overloaded stands out here.",
+            ),
+        ],
+        "Requests": [
+            graph(
+                "Requests",
+                "reqps",
+                {"{{member}}": rate("request_duration_seconds_count", "member")},
+            ),
+            graph(
+                "Refused requests", "reqps", {"{{limit}}": rate("refused_requests_total", "limit")}
+            ),
+            graph(
+                "Requests in progress",
+                "none",
+                {"{{member}}": total("requests_in_progress", "member")},
+            ),
+        ],
+        "Replication": [
+            graph(
+                "Replication lag",
+                "s",
+                {"{{member}} to {{peer_zone}}": series("replication_lag_seconds")},
+            ),
+            graph(
+                "Under-replicated blocks",
+                "none",
+                {"{{tier}}": total("under_replicated_blocks", "tier")},
+            ),
+            graph(
+                "Cross-zone traffic",
+                "Bps",
+                {"{{zone}} {{kind}}": rate("cross_zone_bytes_total", "zone, kind")},
+            ),
+        ],
+        "Consensus": [
+            graph("Groups led", "none", {"{{member}}": total("raft_is_leader", "member")}),
+            graph("Term", "none", {"{{group}}": f"max by (group) ({series('raft_term')})"}),
+            graph(
+                "Slots", "none", {"shard {{shard}}": f"max by (shard) ({series('shard_slots')})"}
+            ),
+        ],
+    }
+    return board("infrastructure", rows, cluster_variable())
+
+
+def cache() -> dashboard.Dashboard:
+    """Return the dashboard of the cache's effectiveness."""
+
+    def cached(by: str = "") -> str:
+        return f"{rate('client_hit_tokens_total', by)} / {rate('client_lookup_tokens_total', by)}"
+
+    def found(by: str = "") -> str:
+        hits = rate("namespace_hit_tokens_total", by)
+        return f"{hits} / ({hits} + {rate('namespace_missed_tokens_total', by)})"
+
+    def fill(by: str = "") -> str:
+        return f"{total('arena_used_bytes', by)} / {total('arena_size_bytes', by)}"
+
+    target, spaces = at_least(CACHED_SHARE_MIN), "tenant, cache_namespace"
+    space = "{{tenant}}/{{cache_namespace}}"
+    gain = f"{rate('replication_raw_bytes_total')} / {rate('replication_sent_bytes_total')}"
+    rows: dict[str, Sequence[Panel]] = {
+        "Summary": [
+            number("Cached-token share", "percentunit", f"{cached()} or {found()}", target),
+            number("Arena fill", "percentunit", fill()),
+            number("Blocks, all copies", "short", total("blocks")),
+            number("Evicted blocks", "ops", rate("evicted_blocks_total")),
+        ],
+        "Hits": [
+            graph(
+                "Cached-token share",
+                "percentunit",
+                {"clients": cached(), "nodes": found()},
+                target,
+                "The target is 70 %. The clients' figure is exact and needs ClientMetrics. The "
+                "nodes count full blocks, and a miss once for each replica that was tried.",
+            ),
+            graph(
+                "Token hit ratio per namespace, at the nodes",
+                "percentunit",
+                {space: found(spaces)},
+                target,
+            ),
+            graph(
+                "Token hit ratio per namespace, at the clients",
+                "percentunit",
+                {"{{cache_namespace}}": cached("cache_namespace")},
+                target,
+            ),
+        ],
+        "Misses": [
+            graph(
+                "Missed blocks by reason",
+                "ops",
+                {"{{reason}}": rate("missed_blocks_total", "reason")},
+            ),
+            graph("Evicted blocks", "ops", {"{{member}}": rate("evicted_blocks_total", "member")}),
+            graph(
+                "Other removed blocks",
+                "ops",
+                {"{{reason}}": rate("removed_blocks_total", "reason")},
+            ),
+        ],
+        "Capacity": [
+            graph("Arena fill", "percentunit", {"{{member}}": fill("member")}),
+            graph("Size per namespace", "bytes", {space: total("namespace_used_bytes", spaces)}),
+            graph("Disk tiers", "bytes", {"{{tier}}": total("disk_used_bytes", "tier")}),
+        ],
+        "Traffic": [
+            graph(
+                "Node latency, p99",
+                "s",
+                {"{{operation}}": quantile(0.99, "request_duration_seconds", "operation")},
+            ),
+            graph(
+                "Cross-zone traffic per namespace",
+                "Bps",
+                {space: rate("namespace_cross_zone_bytes_total", spaces)},
+            ),
+            graph("Compression ratio of replication", "none", {"raw / sent": gain}),
+        ],
+    }
+    return board("cache", rows, cluster_variable(), job_variable())
+
+
+def service() -> dashboard.Dashboard:
+    """Return the dashboard of the inference service, from the clients' metrics."""
+    duration, chosen = "client_call_duration_seconds", 'operation=~"$operation"'
+
+    def success(by: str = "", extra: str = "") -> str:
+        good = rate("client_calls_total", by, f'result="success", {extra}'.strip(", "))
+        return f"{good} / {rate('client_calls_total', by, extra)}"
+
+    # One query per row, because Prometheus would order the lengths as text.
+    by_length = [
+        query(at, length, quantile(0.99, duration, extra=f'{chosen}, prompt_tokens="{length}"'))
+        for at, length in enumerate((*map(str, PROMPT_TOKENS), "+Inf"))
+    ]
+    spread = query(0, "{{le}}", rate(f"{duration}_bucket", "le", chosen))
+    sla, slowest = at_most(P99_S_MAX), quantile(0.99, duration, "operation", chosen)
+    rows: dict[str, Sequence[Panel]] = {
+        "Summary": [
+            number("p99 of the slowest operation", "s", f"max({slowest})", sla),
+            number("Success rate", "percentunit", success(extra=chosen), at_least(SUCCESS_MIN)),
+            number("Prompt tokens per second", "short", rate("client_lookup_tokens_total")),
+            number("Calls", "reqps", rate("client_calls_total", extra=chosen)),
+        ],
+        "Service level": [
+            graph(
+                "Latency, p99",
+                "s",
+                {"{{operation}}": slowest},
+                sla,
+                "The SLA is 2 s. generate is an inference request; the others are cache calls.",
+            ),
+            graph(
+                "Tokens per second",
+                "short",
+                {
+                    "looked up": rate("client_lookup_tokens_total"),
+                    "cached": rate("client_hit_tokens_total"),
+                    "served {{kind}}": rate("client_served_tokens_total", "kind"),
+                },
+            ),
+            graph(
+                "Success rate",
+                "percentunit",
+                {"{{operation}}": success("operation", chosen)},
+                at_least(SUCCESS_MIN),
+            ),
+        ],
+        "Latency by prompt length": [
+            heat("p99 by prompt length, in tokens", by_length, "none", "s").rows_frame(
+                heatmap.RowsHeatmapOptions().layout(common_model.HeatmapCellLayout.UNKNOWN)
+            ),
+            heat("Calls by latency", [spread.format(PromQueryFormat.HEATMAP)], "s", "reqps"),
+        ],
+    }
+    operation = variable("operation", "Operation", "kvorum_client_calls_total")
+    return board("service", rows, job_variable(), operation)
+
+
+def render() -> dict[Path, str]:
+    """Return the text of each dashboard file."""
+    rendered = {}
+    for build in (infrastructure, cache, service):
+        value = json.loads(JSONEncoder().encode(build().build()))
+        for identity, panel in enumerate(value["panels"], 1):
+            panel["id"] = identity
+        text = json.dumps(value, indent=1, sort_keys=True) + "\n"
+        rendered[FOLDER / f"{build.__name__}.json"] = text
+    return rendered
+
+
+if __name__ == "__main__":
+    for path, content in render().items():
+        path.write_text(content, encoding="utf-8")

@@ -1,0 +1,332 @@
+# Run with `promtool test rules alerts.test.yml`. In each test the first ten minutes are healthy, or
+# unhealthy in a way that must not fire the alert.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: KvorumZoneDown
+    interval: 1m
+    input_series:
+      - series: kvorum_members{cluster="c",member="a-0",zone="a",member_zone="c",state="up"}
+        values: 1x10 0x90
+      - series: kvorum_members{cluster="c",member="c-0",zone="c",member_zone="c",state="up"}
+        values: 1x100
+      - series: kvorum_members{cluster="c",member="c-0",zone="c",member_zone="a",state="up"}
+        values: 1x10 0x90
+      - series: kvorum_members{cluster="c",member="b-0",zone="b",member_zone="a",state="up"}
+        values: 1x100
+      - series: kvorum_node_info{cluster="c",member="c-0",zone="c"}
+        values: 1x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumZoneDown", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumZoneDown", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNodeDown
+    interval: 1m
+    input_series:
+      - series: kvorum_members{cluster="c",member="a-0",zone="a",member_zone="c",state="down"}
+        values: 0x10 1x90
+      - series: kvorum_members{cluster="c",member="b-0",zone="b",member_zone="c",state="down"}
+        values: 0x10 1x90
+      - series: kvorum_members{cluster="c",member="a-0",zone="a",member_zone="b",state="down"}
+        values: 1x100
+      - series: kvorum_members{cluster="c",member="b-0",zone="b",member_zone="b",state="down"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNodeDown", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNodeDown", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumScrapeFailing
+    interval: 1m
+    input_series:
+      - series: up{job="k",instance="a"}
+        values: 1x10 0x90
+      - series: kvorum_node_info{job="k",instance="a"}
+        values: 1x10 stale
+      - series: up{job="other",instance="b"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
+        eval_time: 17m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNodeNotReady
+    interval: 1m
+    input_series:
+      - series: kvorum_ready{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 1x10 0x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNodeNotReady", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNodeNotReady", alertstate="firing"})
+        eval_time: 22m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNodeNotSafeToStop
+    interval: 1m
+    input_series:
+      - series: kvorum_safe_to_stop{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 1x10 0x90
+      - series: kvorum_replication_connected{cluster="c",member="a-0",zone="a",shard="0",peer="b"}
+        values: 1x100
+      - series: kvorum_replication_connected{cluster="c",member="a-0",zone="a",shard="0",peer="c"}
+        values: 1x100
+      - series: kvorum_safe_to_stop{cluster="single",member="a-0"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNodeNotSafeToStop", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNodeNotSafeToStop", alertstate="firing"})
+        eval_time: 42m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNodeSlow
+    interval: 1m
+    input_series:
+      - series: kvorum_event_loop_delay_seconds_bucket{cluster="c",member="a-0",zone="a",shard="0",le="0.01"}
+        values: 0+60x10 600x90
+      - series: kvorum_event_loop_delay_seconds_bucket{cluster="c",member="a-0",zone="a",shard="0",le="0.5"}
+        values: 0+60x100
+      - series: kvorum_event_loop_delay_seconds_bucket{cluster="c",member="a-0",zone="a",shard="0",le="+Inf"}
+        values: 0+60x100
+      - series: kvorum_peer_round_trip_seconds{cluster="c",member="a-0",zone="a",shard="0",peer="b-0"}
+        values: 0.001x10 0.3x90
+      - series: kvorum_peer_round_trip_seconds{cluster="c",member="c-0",peer="b-0"}
+        values: 0.001x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNodeSlow", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNodeSlow", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNoLeader
+    interval: 1m
+    input_series:
+      - series: kvorum_raft_has_leader{cluster="c",member="a-0",zone="a",shard="0",group="control"}
+        values: 1x10 0x90
+      - series: kvorum_raft_has_leader{cluster="c",member="b-0",group="control"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNoLeader", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNoLeader", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumReplicaNotVoting
+    interval: 1m
+    input_series:
+      - series: kvorum_raft_halted{cluster="c",member="a-0",zone="a",shard="0",group="control"}
+        values: 0x100
+      - series: kvorum_raft_is_voter{cluster="c",member="a-0",zone="a",shard="0",group="control"}
+        values: 1x10 0x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumReplicaNotVoting", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumReplicaNotVoting", alertstate="firing"})
+        eval_time: 22m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumDiskFailed
+    interval: 1m
+    input_series:
+      - series: kvorum_strong_disk_failed{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 0x10 1x90
+      - series: kvorum_cold_disk_errors_total{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumDiskFailed", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumDiskFailed", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumDiskAlmostFull
+    interval: 1m
+    input_series:
+      - series: kvorum_filesystem_free_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="state_dir"}
+        values: 50x100
+      - series: kvorum_filesystem_size_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="state_dir"}
+        values: 100x100
+      - series: kvorum_disk_used_bytes{cluster="c",member="a-0",zone="a",shard="0",tier="strong"}
+        values: 50x10 95x90
+      - series: kvorum_strong_capacity_bytes{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 100x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 22m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumReplicationLagging
+    interval: 1m
+    input_series:
+      - series: kvorum_replication_lag_seconds{cluster="c",member="a-0",zone="a",shard="0",peer="b-0"}
+        values: 1x10 30x90
+      - series: kvorum_replication_connected{cluster="c",member="a-0",zone="a",shard="0",peer="b-0"}
+        values: 1x100
+      - series: kvorum_replication_lag_seconds{cluster="c",member="a-0",zone="a",shard="0",peer="c-0"}
+        values: 99x100
+      - series: kvorum_replication_connected{cluster="c",member="a-0",zone="a",shard="0",peer="c-0"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumReplicationLagging", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumReplicationLagging", alertstate="firing"})
+        eval_time: 17m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumUnderReplicated
+    interval: 1m
+    input_series:
+      - series: kvorum_under_replicated_blocks{cluster="c",member="a-0",zone="a",shard="0",tier="strong"}
+        values: 0x10 1x90
+      - series: kvorum_under_replicated_blocks{cluster="c",member="a-0",zone="a",shard="0",tier="eventual"}
+        values: 5x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumUnderReplicated", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumUnderReplicated", alertstate="firing"})
+        eval_time: 27m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumRequestsRefused
+    interval: 1m
+    input_series:
+      - series: kvorum_refused_requests_total{cluster="c",member="a-0",zone="a",shard="0",limit="puts"}
+        values: 0x10 60+60x90
+      - series: kvorum_request_duration_seconds_count{cluster="c",member="a-0",zone="a",shard="0",operation="put"}
+        values: 0+600x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumRequestsRefused", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumRequestsRefused", alertstate="firing"})
+        eval_time: 23m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumCorruptBlocks
+    interval: 1m
+    input_series:
+      - series: kvorum_corrupt_blocks_total{cluster="c",member="a-0",zone="a",shard="0",tier="cold"}
+        values: 0x10 1x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumCorruptBlocks", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumCorruptBlocks", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumCertificateExpiring
+    interval: 1m
+    input_series:
+      - series: kvorum_tls_expiry_timestamp_seconds{cluster="c",member="a-0",zone="a",shard="0",kind="ca"}
+        values: 1210500x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumCertificateExpiring", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumCertificateExpiring", alertstate="firing"})
+        eval_time: 22m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumMigrationStalled
+    interval: 1m
+    input_series:
+      - series: kvorum_migration_slots{cluster="c",member="a-0",zone="a",shard="0",step="copy"}
+        values: 64x100
+      - series: kvorum_slot_map_epoch{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 3x100
+      - series: kvorum_migration_sent_bytes_total{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 0+60x10 600x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumMigrationStalled", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumMigrationStalled", alertstate="firing"})
+        eval_time: 52m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumCachedShareLow
+    interval: 1m
+    input_series:
+      - series: kvorum_client_hit_tokens_total{job="w",cache_namespace="n"}
+        values: 0+50x10 500x90
+      - series: kvorum_client_lookup_tokens_total{job="w",cache_namespace="n"}
+        values: 0+60x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumCachedShareLow", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumCachedShareLow", alertstate="firing"})
+        eval_time: 50m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumLatencyHigh
+    interval: 1m
+    input_series:
+      - series: kvorum_client_call_duration_seconds_bucket{job="w",operation="generate",le="2.0"}
+        values: 0+60x10 650+50x90
+      - series: kvorum_client_call_duration_seconds_bucket{job="w",operation="generate",le="5.0"}
+        values: 0+60x100
+      - series: kvorum_client_call_duration_seconds_bucket{job="w",operation="generate",le="+Inf"}
+        values: 0+60x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumLatencyHigh", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumLatencyHigh", alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumSuccessRateLow
+    interval: 1m
+    input_series:
+      - series: kvorum_client_calls_total{job="w",operation="lookup",result="failure"}
+        values: 0x10 60+60x90
+      - series: kvorum_client_calls_total{job="w",operation="lookup",result="success"}
+        values: 0+600x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumSuccessRateLow", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumSuccessRateLow", alertstate="firing"})
+        eval_time: 23m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumGpuMemoryHigh
+    interval: 1m
+    input_series:
+      - series: DCGM_FI_DEV_FB_USED{gpu="0"}
+        values: 80x10 90x90
+      - series: DCGM_FI_DEV_FB_FREE{gpu="0"}
+        values: 20x10 10x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumGpuMemoryHigh", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumGpuMemoryHigh", alertstate="firing"})
+        eval_time: 27m
+        exp_samples: [{value: 1}]

@@ -1,0 +1,38 @@
+"""The dashboards and alerts are current, complete, and use only metrics that exist."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from deploy.grafana import generate
+from kvorum.client import metrics
+from kvorum.node.metrics import catalog
+
+ROOT = Path(__file__).parents[1]
+ALERTS = (ROOT / "deploy/prometheus/alerts.yml").read_text()
+
+
+def test_the_dashboards_are_current():
+    committed = {path: path.read_text() for path in generate.FOLDER.glob("*.json")}
+    assert committed == generate.render(), "run `make docs`"
+
+
+def test_every_alert_has_a_test_and_a_runbook():
+    names = re.findall(r"- alert: (\w+)", ALERTS)
+    tests = (ROOT / "deploy/prometheus/alerts.test.yml").read_text()
+    runbooks = (ROOT / "docs/guides/runbooks.md").read_text()
+    assert names
+    assert re.findall(r"- name: (\w+)", tests) == names
+    assert re.findall(r"^## (\w+)", runbooks, re.MULTILINE) == names
+    assert re.findall(r"runbooks\.md#(\w+)", ALERTS) == [name.lower() for name in names]
+
+
+@pytest.mark.parametrize("path", ["deploy/prometheus/alerts.yml", "docs/guides/runbooks.md"])
+def test_only_existing_metrics_are_named(path):
+    known = {metric.name for metric in (*catalog.METRICS, *metrics.METRICS)}
+    named = re.findall(r"\b(kvorum_\w+?)(?:_bucket|_count)?\b", (ROOT / path).read_text())
+    assert named
+    assert set(named) <= known

@@ -1,0 +1,39 @@
+"""Client metrics, from real clients whose cluster is down."""
+
+from __future__ import annotations
+
+import gc
+
+from prometheus_client import CollectorRegistry
+
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import AsyncClient, ClientMetrics
+from tests.integration.support.values import TENSORS
+
+
+async def test_failures_and_tokens_are_summed_and_outlive_their_clients():
+    registry = CollectorRegistry()
+    metrics = ClientMetrics(registry)
+    for tokens in (256, 257):
+        client = AsyncClient(f"127.0.0.1:{free_ports(1)[0]}", namespace="n", fingerprint=TENSORS)
+        metrics.track(client)
+        metrics.track(client)
+        assert not await client.lookup(list(range(tokens)), budget_s=0.01)
+        await client.close()
+    del client
+    gc.collect()
+    metrics.record_request(3.0, 1 << 20, 7)
+
+    def value(name, **labels):
+        return registry.get_sample_value(f"kvorum_client_{name}", labels)
+
+    assert value("lookup_tokens_total", cache_namespace="n") == 513
+    assert len(metrics._live) < 2
+    assert value("calls_total", operation="lookup", result="failure") == 2
+    assert value("calls_total", operation="lookup", result="success") == 0
+    assert value("call_duration_seconds_count", operation="lookup", prompt_tokens="256") == 1
+    assert value("call_duration_seconds_count", operation="lookup", prompt_tokens="512") == 1
+    longest = {"operation": "generate", "prompt_tokens": "+Inf"}
+    buckets = [value("call_duration_seconds_bucket", le=le, **longest) for le in ("2.0", "3.0")]
+    assert buckets == [0, 1]
+    assert value("served_tokens_total", kind="output") == 7
