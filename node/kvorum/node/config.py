@@ -436,7 +436,7 @@ class NodeConfig:
         if not self.listen:
             return
         host, _ = split_address(self.listen, "listen")
-        if not self.tls and not is_loopback(host):
+        if not self.tls and not is_loopback_host(host):
             raise InvalidArgumentError(
                 f"listen address {self.listen} is not loopback and TLS is off",
                 field="listen",
@@ -449,11 +449,6 @@ def _check(holds: bool, config: NodeConfig, name: str) -> None:
         raise InvalidArgumentError(
             f"{name} is {getattr(config, name)}", field=name, limit="at most concurrent_calls_max"
         )
-
-
-def is_loopback(host: str) -> bool:
-    """Whether a host name or IP address is certain to mean this machine."""
-    return is_loopback_host(host.removeprefix("::ffff:"))
 
 
 def load_config(

@@ -31,6 +31,8 @@ def run(
 ) -> None:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
+    SIGHUP reloads the certificates.
+
     Args:
         config: the node's settings.
         cluster_file_text: contents of the cluster file; None for a node that joins through
@@ -42,6 +44,7 @@ def run(
         InvalidArgumentError: a setting or the cluster file is invalid.
         UnavailableError: the listen address cannot be bound, or no seed responds.
     """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node exists; startup reads the files
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
     index_bytes = config.index_max or default_index_bytes(config.capacity_bytes)
     check_memory_limit(config.capacity_bytes, index_bytes + config.staging_max)

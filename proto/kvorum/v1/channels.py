@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partialmethod
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import grpc
 import grpc.aio
@@ -74,12 +74,13 @@ class ReopeningChannel:
         self._replaced: list[_Generation] = []
         self._closed = False
 
-    def reopen(self, address: str) -> None:
-        """Use a new connection, to `address`, for later calls."""
+    def reopen(self, address: str | None = None) -> None:
+        """Use a new connection for later calls, to `address` if one is given."""
         if self._closed:
             return
         old, material = self._generation, self._files.loaded if self._files else None
-        self._address, self._generation = address, _Generation(address, material, self._options)
+        self._address = address or self._address
+        self._generation = _Generation(self._address, material, self._options)
         self._replaced = [old, *(one for one in self._replaced if not one.is_closed)]
         old.is_replaced = True
         old.close_if_unused()
@@ -95,11 +96,17 @@ class ReopeningChannel:
             generation.is_replaced = False  # its cancelled calls must not start another close
             await (generation.closing or generation.channel.close(grace))
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     def _current(self) -> _Generation:
         if self._files is not None and not self._closed:
             is_ready = self._generation.channel.get_state() is grpc.ChannelConnectivity.READY
             if not is_ready and self._files.current() is not self._generation.material:
-                self.reopen(self._address)
+                self.reopen()
         return self._generation
 
     def _method(self, kind: str, *args: object, **kwargs: object) -> Callable[..., grpc.aio.Call]:

@@ -8,8 +8,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from kvorum.client.transport import rpc
 from kvorum.consensus.embedded.transport import grpc_streams
-from kvorum.node import server
 from kvorum.node.cluster import channels
+from kvorum.node.service import server
 from kvorum.v1.channels import ReopeningChannel
 
 
@@ -42,5 +42,6 @@ async def test_a_replaced_channel_is_closed_when_its_last_call_ends() -> None:
     async with asyncio.timeout(10):
         while not old.is_closed:
             await asyncio.sleep(0.001)
-    await channel.close()
+    async with channel:
+        await stub.Check(health_pb2.HealthCheckRequest())
     await node.stop(None)

@@ -13,12 +13,11 @@ import grpc.aio
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
-from kvorum.node.cluster.reopening_channel import ReopeningChannel
 from kvorum.node.config import NodeConfig
 from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, status
-from kvorum.v1.channels import channel_credentials, open_channel
+from kvorum.v1.channels import ReopeningChannel, channel_credentials, open_channel
 from kvorum.v1.proxy import proxy_option
 from kvorum.v1.tls_files import TlsFiles
 
@@ -68,7 +67,7 @@ class PeerChannels:
     def open(self, member: Member) -> grpc.aio.Channel:
         """Return a new channel to `member`. It connects on first use."""
         channel = ReopeningChannel(
-            lambda: self.connect(self.addresses.get(member.name, member.address))
+            self.addresses.get(member.name, member.address), self._tls, _OPTIONS
         )
         self._open[member.name].append(channel)
         return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
@@ -85,15 +84,10 @@ class PeerChannels:
             self.addresses[name] = address
             self.reopen(name)
 
-    def reopen(self, name: str | None = None) -> None:
-        """Use new connections for later calls to one peer, or to all."""
-        for channel in self._all() if name is None else self._open[name]:
-            channel.reopen()
-
-    async def close_replaced(self) -> None:
-        """Close the connections that `reopen` replaced, once they are idle."""
-        for channel in self._all():
-            await channel.close_replaced()
+    def reopen(self, name: str) -> None:
+        """Close the connections to a peer once they are idle; later calls use new ones."""
+        for channel in self._open[name]:
+            channel.reopen(self.addresses.get(name))
 
     async def close(self) -> None:
         """Close every channel, cancelling in-flight RPCs."""

@@ -8,7 +8,6 @@ than two peers relies on its own clock.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import statistics
 import time
@@ -48,7 +47,6 @@ FRESH_MS: Final = 10_000
 """How long a peer's clock sample is used."""
 
 _OTHERS_MIN: Final = 2
-_SWEEP_S: Final = 10.0
 
 
 class ClockSkewEstimator:
@@ -136,10 +134,7 @@ class Heartbeats:
                 for name in peers.keys() - tasks.keys():
                     sending = self._run_for(peers[name])
                     tasks[name] = group.create_task(sending, name=f"heartbeat {name}")
-                await self._channels.close_replaced()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_SWEEP_S):
-                        await self._map_store.wait_newer(cluster_map.epoch)
+                await self._map_store.wait_newer(cluster_map.epoch)
 
     async def _run_for(self, member: Member) -> None:
         if member.name not in self._stubs:

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.auth import Metadata, credentials
-from kvorum.node.config import is_loopback
 from kvorum.node.http.routes import Access, Request, Response
 
 _LOG: Final = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class AccessPolicy:
 
     def refusal(self, access: Access, request: Request, peer: str, *, tls: bool) -> Response | None:
         """Return the response that refuses a request from the IP address `peer`, or None."""
-        local = is_loopback(peer)
+        local = is_loopback_host(peer.removeprefix("::ffff:"))
         if access is Access.PUBLIC or (local and _is_addressed_to_loopback(request)):
             return None
         if not (tls or local):
@@ -95,7 +95,7 @@ def _is_addressed_to_loopback(request: Request) -> bool:
         return False
     host = request.headers.get("host", "").lower()
     name, colon, port = host.rpartition(":")
-    return is_loopback((name if colon and port.isdigit() else host).strip("[]"))
+    return is_loopback_host((name if colon and port.isdigit() else host).strip("[]"))
 
 
 def _token(request: Request) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import logging
 import socket
@@ -15,18 +16,20 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import replace
 from http import HTTPStatus
-from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl
 
 import h11
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.config import NodeConfig, is_loopback
+from kvorum.core.parsing.values import is_loopback_host
+from kvorum.node.config import NodeConfig
 from kvorum.node.http import listener
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Request, Response, Route
+from kvorum.node.tls.checks import node_files
 from kvorum.placement import ClusterMap, split_address
+from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -72,8 +75,7 @@ class HttpServer:
         self._routes = routes
         self._listener: socket.socket | None = None
         self._connections: dict[asyncio.Task[None], None] = {}  # oldest first
-        self._tls: ssl.SSLContext | None = None
-        self._tls_version: tuple[int, ...] = ()
+        self._tls: TlsFiles | None = None
 
     def open(self, cluster_map: ClusterMap) -> None:
         """Bind the port, unless HTTP is off. Connections wait until `run` is called.
@@ -86,11 +88,15 @@ class HttpServer:
             return
         bound, port = self._listener.getsockname()[:2]
         host, _ = split_address(cluster_map.member(self._config.name).address)
+        if (config := self._config).tls:
+            self._tls = node_files(
+                config.tls_cert, config.tls_key, config.tls_ca, (config.name, host)
+            )
         if not ipaddress.ip_address(bound).is_unspecified and (
-            self._config.http_listen or is_loopback(bound)
+            self._config.http_listen or is_loopback_host(bound)
         ):
             host = bound
-        scheme = "https" if self._config.tls and not is_loopback(host) else "http"
+        scheme = "https" if self._config.tls and not is_loopback_host(host) else "http"
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
         _LOG.info("HTTP serving: url=%s", self.url)
 
@@ -186,19 +192,7 @@ class HttpServer:
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the context of the current certificate, or of the last one that was valid."""
-        config = self._config
-        if not config.tls:
-            return None
-        try:
-            stats = [Path(path).stat() for path in (config.tls_cert, config.tls_key)]
-            version = tuple(value for stat in stats for value in (stat.st_ino, stat.st_ctime_ns))
-            if version != self._tls_version:
-                context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-                context.load_cert_chain(config.tls_cert, config.tls_key, password="")
-                self._tls, self._tls_version = context, version
-        except OSError as error:
-            _LOG.debug("failed to load the HTTPS certificate: %s", error)
-        return self._tls
+        return None if self._tls is None else _https_context(self._tls.current())
 
 
 async def _readable(source: socket.socket) -> None:
@@ -222,3 +216,10 @@ def _encode(parser: h11.Connection, response: Response, *, with_body: bool = Tru
         ],
     )
     return parser.send(head) + (response.body if with_body else b"")
+
+
+@functools.lru_cache(maxsize=1)
+def _https_context(material: TlsMaterial) -> ssl.SSLContext:
+    context = material.context(server_side=True)
+    context.verify_mode = ssl.CERT_NONE  # browsers and probes have no client certificate
+    return context
