@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import Self
 
@@ -48,7 +49,8 @@ class AsyncClient:
         namespace: name of the namespace.
         fingerprint: identity of the computation whose KV this client reads and writes.
         zone: the client's zone, whose nodes are preferred.
-        token: the tenant's token; without `tls` it is sent to loopback addresses only.
+        token: the tenant's token, or the `Path` of a file with it, which is read again when it
+            changes. Without `tls` it is sent to loopback addresses only.
         tls: certificates; None for plain text.
         policy: policy of the namespace if this client creates it.
         create: whether to create the namespace if it does not exist.
@@ -68,7 +70,7 @@ class AsyncClient:
         namespace: str,
         fingerprint: Fingerprint,
         zone: str | None = None,
-        token: str | None = None,
+        token: str | Path | None = None,
         tls: Tls | None = None,
         policy: NamespacePolicy = DEFAULT_POLICY,
         create: bool = True,
@@ -83,13 +85,16 @@ class AsyncClient:
             namespace, fingerprint, settings, calls.check_writer(writer)
         )
         target = ClientTarget(
-            endpoints=calls.check_endpoints(endpoints, token=token, tls=tls),
+            endpoints=calls.check_endpoints(
+                endpoints, token=None if token is None else str(token), tls=tls
+            ),
             zone=calls.check_zone(zone),
             namespace=namespace,
             fingerprint=fingerprint,
             policy=policy,
             create=create,
             loopback_only=token is not None and tls is None,
+            token_file=token.absolute() if isinstance(token, Path) else None,
         )
         self.operations = AsyncDriver(
             target,

@@ -124,7 +124,8 @@ class AsyncNamedValues:
         """
         check_value_name(prefix, "prefix", size_min=0)
         ops, meta, _, _ = await self._begin()
-        async for change in ops.watch(meta, prefix):
+        operations = self._client.use()
+        async for change in ops.watch(meta, prefix, lambda: operations.meta):
             yield change
 
     async def _with_redirects(

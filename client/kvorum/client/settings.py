@@ -16,6 +16,7 @@ from kvorum.core import limits
 from kvorum.core.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_token
 from kvorum.v1.channels import channel_credentials
 from kvorum.v1.tls_files import TlsFiles, TlsMaterial
@@ -306,8 +307,10 @@ class Tls:
         return [("grpc.ssl_target_name_override", self.server_name)]
 
 
-def call_metadata(token: str | None) -> Sequence[tuple[str, str]]:
-    """Return the gRPC metadata for a token; raises `InvalidArgumentError` if it is malformed."""
+def call_metadata(token: str | Path | None) -> Sequence[tuple[str, str]]:
+    """Return the gRPC metadata for a token or a token file, or raise `InvalidArgumentError`."""
     if token is None:
         return ()
+    if isinstance(token, Path):
+        token = read_text(token, limits.SETTINGS_FILE_BYTES_MAX, "token")
     return (("authorization", f"Bearer {parse_token(token)}"),)

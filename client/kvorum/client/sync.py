@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError, Future
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -120,7 +121,7 @@ class Client:
         namespace: str,
         fingerprint: Fingerprint,
         zone: str | None = None,
-        token: str | None = None,
+        token: str | Path | None = None,
         tls: Tls | None = None,
         policy: NamespacePolicy = DEFAULT_POLICY,
         create: bool = True,

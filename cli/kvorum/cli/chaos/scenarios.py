@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from kvorum.cli.chaos.faults.partition import Link
@@ -29,6 +30,7 @@ _FLAP_S: Final = 0.5
 _SKEW_S: Final = 3_600.0
 _LEADER_S: Final = 60.0
 _READY_S: Final = 120.0
+_MIGRATION_S: Final = 600.0
 _NOTICE_S: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -128,6 +130,48 @@ async def rolling_restart(fault: FaultInjector) -> None:
             if not passes(await wait_for(admin, [name], ["ready"], _READY_S), ["ready"]):
                 raise DeadlineError(f"{name} did not become ready", limit=f"{_READY_S:g} s")
             fault.confirm()
+
+
+async def resize(fault: FaultInjector) -> None:
+    """Add a shard, then empty and retire it while one of its nodes restarts."""
+    cluster = fault.local.cluster
+    async with AsyncAdmin(cluster.endpoints, token=fault.target.file.admin_token) as admin:
+        fault.begin()
+        shard = await asyncio.to_thread(cluster.add_shard)
+        await _migrate(admin, add=[shard])
+        await fault.hold()
+        victim = fault.rng.choice([one.name for one in cluster.members if one.shard == shard])
+        await asyncio.gather(_migrate(admin, remove=[shard]), fault.restart([victim]))
+        if await admin.shards.retire(shard):
+            fault.confirm()
+        await asyncio.to_thread(cluster.forget_shard, shard)
+
+
+async def address_change(fault: FaultInjector) -> None:
+    """Restart a node at another address, and then at its original one."""
+    member, cluster = fault.rng.choice(fault.target.members), fault.local.cluster
+    for address in (None, member.address):
+        fault.begin()
+        with fault.down([member.name]):
+            await asyncio.to_thread(cluster.move, member.name, address)
+        (moved,) = (one.address for one in cluster.members if one.name == member.name)
+        if await _reports(fault, member.name, partial(_serves_at, moved)):
+            fault.confirm()
+        await fault.hold()
+
+
+def _serves_at(address: str, node: NodeStatus) -> bool:
+    return node.reachable and node.info.address == address
+
+
+async def _migrate(admin: AsyncAdmin, add: Iterable[int] = (), remove: Iterable[int] = ()) -> None:
+    """Start a migration and wait until it has finished."""
+    await admin.shards.rebalance(add=add, remove=remove)
+    end_s = time.monotonic() + _MIGRATION_S
+    while not (await admin.shards.moves()).is_over:
+        if time.monotonic() > end_s:
+            raise DeadlineError("the migration did not finish", limit=f"{_MIGRATION_S:g} s")
+        await asyncio.sleep(_POLL_S)
 
 
 async def pause(fault: FaultInjector) -> None:
@@ -321,6 +365,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         _scenario(bit_flip, {**_HITS, **_KEPT}, Capability.MEMORY),
         _scenario(clock_skew, {**_QUICK, **_KEPT}, Capability.CLOCKS),
         _scenario(rolling_restart, {**_QUICK, **_KEPT}, Capability.RESTARTS),
+        _scenario(resize, {**_QUICK, **_KEPT}, Capability.RESTARTS),
+        _scenario(address_change, {**_QUICK, **_KEPT}, Capability.RESTARTS),
         _scenario(all_at_once, {}, Capability.RESTARTS),
     )
 }

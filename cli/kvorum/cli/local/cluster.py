@@ -149,6 +149,7 @@ class LocalCluster:
         self._processes: dict[str, NodeProcess] = {}
         self._scratch: ScratchDirectory | None = None
         self._cluster_file: Path | None = None
+        self._directory: Path | None = None
 
     def __enter__(self) -> Self:
         self.start()
@@ -164,7 +165,7 @@ class LocalCluster:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """All members, zone by zone; none before the start."""
+        """All members, zone by zone and then those added later; none before the start."""
         return () if self._map is None else self._map.members
 
     @property
@@ -215,7 +216,7 @@ class LocalCluster:
 
     def _start(self, cancelled: Callable[[], bool]) -> None:
         settings = self.settings
-        directory = settings.directory or self._temporary()
+        directory = self._directory = settings.directory or self._temporary()
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         deadline = time.monotonic() + settings.start_s
         for draw in range(1, _PORT_DRAWS_MAX + 1):
@@ -275,15 +276,29 @@ class LocalCluster:
 
     def _launch(self, directory: Path, deadline: float, cancelled: Callable[[], bool]) -> None:
         shutil.rmtree(directory / _STATE, ignore_errors=True)
-        for member in self.members:
-            log = directory / f"{member.name}.log"
-            process = NodeProcess(member.name, self._command(member, directory), log)
+        self._start_members(self.members, deadline, cancelled)
+
+    def _start_members(
+        self,
+        members: Sequence[Member],
+        deadline: float,
+        cancelled: Callable[[], bool] = never,
+        *,
+        announce: bool = False,
+    ) -> None:
+        """Start members and wait for them. With `announce`, the cluster file need not list them."""
+        directory = self._directory
+        assert directory is not None  # noqa: S101  # set before the first member starts
+        for member in members:
+            seat = {"zone": member.zone, "shard": str(member.shard), "address": member.address}
+            command = self._command(member, directory, seat if announce else {})
+            process = NodeProcess(member.name, command, directory / f"{member.name}.log")
             self._processes[member.name] = process
             process.start()
-        for process in self._processes.values():
-            process.wait_ready(deadline, cancelled)
+        for member in members:
+            self._processes[member.name].wait_ready(deadline, cancelled)
 
-    def _command(self, member: Member, directory: Path) -> list[str]:
+    def _command(self, member: Member, directory: Path, seat: Mapping[str, str]) -> list[str]:
         flags = {
             "cluster": str(self._cluster_file),
             "name": member.name,
@@ -292,6 +307,7 @@ class LocalCluster:
             "parent-pid": str(os.getpid()),
             "log-bytes-max": str(LOG_BYTES_MAX),
             "state-dir": str(directory / _STATE / member.name),
+            **seat,
             **_socket_flags(directory),
             **self.settings.node_flags,
         }
@@ -299,6 +315,53 @@ class LocalCluster:
         command += [f"--{name}={value}" for name, value in flags.items()]
         wrap = self.settings.wrap
         return command if wrap is None else wrap(member.name, command)
+
+    def add_shard(self) -> int:
+        """Start a new shard without slots, with one member per zone, and return its number.
+
+        Raises:
+            UnavailableError: the cluster is not running, or a node exited.
+            DeadlineError: a node was not ready in time.
+        """
+        directory, cluster_map = self._running()
+        shard, zones = 1 + max(cluster_map.shards), cluster_map.zones
+        _check_range("shards", shard + 1, 1, PROCESSES_MAX // len(zones))
+        added = [
+            Member(f"kvorum-{zone}-{shard}", zone, shard, f"{LOOPBACK}:{port}")
+            for zone, port in zip(zones, free_ports(len(zones)), strict=True)
+        ]
+        self._map = replace(cluster_map, members=(*cluster_map.members, *added))
+        for member in added:
+            shutil.rmtree(directory / _STATE / member.name, ignore_errors=True)
+        self._start_members(added, time.monotonic() + self.settings.start_s, announce=True)
+        return shard
+
+    def forget_shard(self, shard: int) -> None:
+        """Stop the members of a shard that has been retired, and drop them from `members`."""
+        _, cluster_map = self._running()
+        gone = cluster_map.shard_members(shard)
+        self._map = replace(cluster_map, members=tuple(m for m in self.members if m not in gone))
+        _end([self._processes.pop(member.name) for member in gone], self.settings.drain_s)
+
+    def move(self, name: str, address: str | None = None) -> None:
+        """Stop a member and start it at `address`, by default on another free port.
+
+        Raises:
+            UnavailableError: it exited.
+            DeadlineError: it was not ready in time.
+        """
+        _, cluster_map = self._running()
+        _end([self.process(name)], self.settings.drain_s)
+        address = address or f"{LOOPBACK}:{free_ports(1)[0]}"
+        moved = replace(cluster_map.member(name), address=address)
+        members = tuple(moved if one.name == name else one for one in self.members)
+        self._map = replace(cluster_map, members=members)
+        self._start_members([moved], time.monotonic() + self.settings.start_s, announce=True)
+
+    def _running(self) -> tuple[Path, ClusterMap]:
+        if self._directory is None or self._map is None or not self._processes:
+            raise UnavailableError("the cluster is not running")
+        return self._directory, self._map
 
     def kill(self, name: str) -> None:
         """Kill a member with SIGKILL."""

@@ -9,6 +9,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
 
 from kvorum.client.cluster.metadata import (
@@ -200,6 +201,7 @@ class ClientTarget:
     policy: NamespacePolicy
     create: bool
     loopback_only: bool
+    token_file: Path | None = None
 
 
 class Bootstrap:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final, NoReturn, TypeVar
 
 import grpc.aio
@@ -23,7 +24,7 @@ import grpc.aio
 from kvorum.client.cluster.bloom import BloomFilterCache
 from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
 from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.client.settings import ClientSettings
+from kvorum.client.settings import ClientSettings, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.pool import Transports
 from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
@@ -63,6 +64,7 @@ _UNKNOWN_S: Final = 0.25
 """Interval between probe rounds while a suspect node is not in the cluster map."""
 T = TypeVar("T")
 
+_TOKEN_POLL_S: Final = 0.5
 _REFRESH_S: Final = 30.0
 _REDIRECTS_MAX: Final = 8
 """Retries after a slot has moved; the new owner may learn of the move slightly late."""
@@ -401,6 +403,8 @@ class MetadataRefresher:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._refresh_loop(group))
+                if self._target.token_file is not None:
+                    group.create_task(self._follow_token(self._target.token_file))
                 if self._bulk.enabled:
                     group.create_task(self._bulk.run())
                 if self.filters.enabled:
@@ -412,6 +416,17 @@ class MetadataRefresher:
             self._crash = error
             async with self._attempted:
                 self._attempted.notify_all()
+
+    async def _follow_token(self, path: Path) -> NoReturn:
+        """Switch to a new token in the file, and renew the sessions that the old one opened."""
+        while True:
+            await asyncio.sleep(_TOKEN_POLL_S)
+            with contextlib.suppress(KvorumError):  # the file is being replaced
+                metadata = tuple(call_metadata(path))
+                if metadata != self._rpc.metadata:
+                    self._rpc.metadata = metadata
+                    self._bulk.renew_sessions()
+                    _LOG.info("token reloaded: file=%s", path)
 
     async def _refresh_loop(self, group: asyncio.TaskGroup) -> None:
         backoff = Backoff(

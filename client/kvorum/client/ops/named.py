@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -245,7 +245,7 @@ class NamedValueOps:
     ) -> list[NamedEntry]:
         """Return the entries of all shards whose names start with `prefix`, sorted by name."""
         found: list[NamedEntry] = []
-        for replicas in _shards(meta):
+        for replicas in _shards(meta, meta.map.slots.counts()):
             after = ""
             while True:
                 request = named_pb2.ListNamedRequest(
@@ -274,13 +274,12 @@ class NamedValueOps:
                 after = page.entries[-1].name
         return sorted(found, key=lambda entry: entry.name)
 
-    async def watch(self, meta: ClusterMetadata, prefix: str) -> AsyncIterator[NamedChange]:
-        """Yield changes under `prefix` forever, resuming at another replica after a failure."""
+    async def watch(
+        self, meta: ClusterMetadata, prefix: str, latest: Callable[[], ClusterMetadata | None]
+    ) -> AsyncIterator[NamedChange]:
+        """Yield changes under `prefix` forever, following failures and the `latest` map."""
         queue: asyncio.Queue[NamedChange | KvorumError] = asyncio.Queue(_PAGE)
-        tasks = [
-            asyncio.ensure_future(self._watch_shard(meta, prefix, replicas, queue))
-            for replicas in _shards(meta)
-        ]
+        task = asyncio.ensure_future(self._watch_shards(meta, prefix, latest, queue))
         try:
             while True:
                 change = await queue.get()
@@ -288,8 +287,30 @@ class NamedValueOps:
                     raise change
                 yield change
         finally:
-            for task in tasks:
-                task.cancel()
+            task.cancel()
+
+    async def _watch_shards(
+        self,
+        meta: ClusterMetadata,
+        prefix: str,
+        latest: Callable[[], ClusterMetadata | None],
+        queue: asyncio.Queue[NamedChange | KvorumError],
+    ) -> None:
+        """Watch every shard, and start over when the shards or their addresses change."""
+        is_restart = False
+        while True:
+            members = meta.map.members
+            async with asyncio.TaskGroup() as group:
+                tasks = [
+                    group.create_task(self._watch_shard(meta, prefix, one, queue, gap=is_restart))
+                    for one in _shards(meta, meta.map.shards)
+                ]
+                while meta.map.members == members:
+                    await asyncio.sleep(_RETRY_S)
+                    meta = latest() or meta
+                for task in tasks:
+                    task.cancel()
+            is_restart = True
 
     async def _watch_shard(
         self,
@@ -297,7 +318,10 @@ class NamedValueOps:
         prefix: str,
         replicas: Sequence[Member],
         queue: asyncio.Queue[NamedChange | KvorumError],
+        *,
+        gap: bool,
     ) -> None:
+        """Watch one shard. With `gap`, report missed changes once the stream is established."""
         revision, at = 0, 0
         while True:
             request = named_pb2.WatchNamedRequest(
@@ -307,17 +331,19 @@ class NamedValueOps:
                 after_revision=revision,
             )
             member = replicas[at % len(replicas)]
-            call = self._stub(member).WatchNamed(request, metadata=self._rpc.metadata)
+            metadata = self._rpc.metadata
+            call = self._stub(member).WatchNamed(request, metadata=metadata)
             try:
                 async for step in call:
                     revision = step.revision
-                    if step.missed:
+                    if step.missed or gap:
+                        gap = False
                         await queue.put(NamedChange("", 0, 0))
                     for one in step.changes:
                         await queue.put(NamedChange(one.name, one.version, one.size_bytes))
             except grpc.aio.AioRpcError as rpc_error:
                 error = from_rpc_error(rpc_error, member.name)
-                if not error.retryable:
+                if not error.retryable and metadata == self._rpc.metadata:  # same token
                     await queue.put(error)
                     return
             except asyncio.CancelledError:
@@ -383,10 +409,6 @@ def _replicas(meta: ClusterMetadata, name: str) -> tuple[Member, ...]:
     return meta.replicas_of(slot)
 
 
-def _shards(meta: ClusterMetadata) -> list[tuple[Member, ...]]:
-    """Return the members of every shard, nearest first."""
-    shards = sorted({member.shard for member in meta.map.members})
-    return [
-        meta.map.nearest([one for one in meta.map.members if one.shard == shard], meta.zone)
-        for shard in shards
-    ]
+def _shards(meta: ClusterMetadata, shards: Iterable[int]) -> list[tuple[Member, ...]]:
+    """Return the members of each of `shards`, nearest first."""
+    return [meta.map.nearest(meta.map.shard_members(shard), meta.zone) for shard in shards]

@@ -133,7 +133,7 @@ def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> Non
     async def first_change() -> str:
         async with asyncio.timeout(10.0):
             async for change in NamedValueOps(cast("Any", rpc)).watch(
-                cast("ClusterMetadata", meta), ""
+                cast("ClusterMetadata", meta), "", lambda: None
             ):
                 return change.name
         return ""

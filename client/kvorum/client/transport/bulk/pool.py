@@ -512,8 +512,13 @@ class BulkTransport:
         self._members = members
         if meta.map_digest != self._map_digest:
             self._map_digest = meta.map_digest
-            for pool in self._pools.values():
-                pool.hello_at = 0.0
+            self.renew_sessions()
+        self._wakeup.set()
+
+    def renew_sessions(self) -> None:
+        """Renew every session now."""
+        for pool in self._pools.values():
+            pool.hello_at = 0.0
         self._wakeup.set()
 
     async def wait_ready(self, timeout_s: float) -> None:
