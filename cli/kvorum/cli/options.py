@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import socket
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field, fields, replace
@@ -35,6 +36,7 @@ PORT_DEFAULT: Final = 7411
 ENDPOINTS_DEFAULT: Final = ",".join(f"127.0.0.1:{PORT_DEFAULT + zone}" for zone in range(3))
 """The default endpoints of `kvorum up`."""
 
+_DISCOVERY_LOG: Final = logging.getLogger("kvorum.client.cluster.discovery")
 _LISTENS_S: Final = 1.0
 _PATH: Final = click.Path(path_type=Path)
 
@@ -171,6 +173,9 @@ def connection_options(function: FunctionT) -> FunctionT:
     )
     @functools.wraps(function)
     def wrapped(endpoints: tuple[str, ...], **flags: object) -> object:
+        # The CLI logs only errors, but an unknown --zone is worth a warning.
+        if not _DISCOVERY_LOG.isEnabledFor(logging.WARNING):
+            _DISCOVERY_LOG.setLevel(logging.WARNING)
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
         connection = Connection(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
         try:

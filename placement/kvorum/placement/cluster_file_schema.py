@@ -17,6 +17,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.parsing.documents import parse_toml
+from kvorum.core.parsing.values import parse_duration, parse_size
 from kvorum.placement.tenancy import EVENTUAL
 
 FORMAT: Final = 1
@@ -111,9 +112,24 @@ def parse_document(text: str) -> ClusterDocument:
         raise InvalidArgumentError(
             f"unsupported cluster file format {shown(version)}", field="format", limit=f"{FORMAT}"
         )
+    _parse_units(values.get("namespaces"))
     document = _convert(values, ClusterDocument)
     _reject_unknown_keys(values, document, "")
     return document
+
+
+def _parse_units(namespaces: object) -> None:
+    """Replace text such as `quota_bytes = "8GiB"` and `ttl_ms = "1h"` with numbers."""
+    for index, table in enumerate(namespaces if isinstance(namespaces, list) else ()):
+        for key, text in table.items() if isinstance(table, dict) else ():
+            # Without a unit, "500" could be seconds or milliseconds; it stays a type error.
+            if not isinstance(text, str) or not text.rstrip()[-1:].isalpha():
+                continue
+            if key == "quota_bytes":
+                table[key] = parse_size(text, f"namespaces[{index}].{key}")
+            elif key in ("ttl_ms", "idle_ttl_ms"):
+                seconds = parse_duration(text, f"namespaces[{index}].{key}")
+                table[key] = max(round(seconds * 1_000), int(seconds > 0))
 
 
 @contextmanager

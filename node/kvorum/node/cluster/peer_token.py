@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_token
 from kvorum.node.auth import Authenticator, credentials
@@ -27,13 +27,18 @@ def token_reader(config: NodeConfig, cluster_path: Path | None) -> Callable[[], 
     """Return a function that reads the peer token from its file, or None if there is no file."""
     if config.peer_token_file:
         path, field = Path(config.peer_token_file), "peer_token_file"
-        return lambda: parse_token(read_text(path, limits.SETTINGS_FILE_BYTES_MAX, field), field)
+        return lambda: parse_token(_read(path, limits.SETTINGS_FILE_BYTES_MAX, field), field)
     if cluster_path is None or not cluster_path.is_file():  # a pipe can be read only once
         return None
     parse = lru_cache(maxsize=1)(ClusterFile.parse)
-    return lambda: (
-        parse(read_text(cluster_path, limits.CLUSTER_FILE_CHARS_MAX, "cluster")).peer_token
-    )
+    return lambda: parse(_read(cluster_path, limits.CLUSTER_FILE_CHARS_MAX, "cluster")).peer_token
+
+
+def _read(path: Path, bytes_max: int, field: str) -> str:
+    try:
+        return read_text(path, bytes_max, field)
+    except OSError as error:  # it may be gone, or the process out of descriptors
+        raise InvalidArgumentError(f"cannot read {path}: {error.strerror}", field=field) from error
 
 
 class PeerTokenReloader:

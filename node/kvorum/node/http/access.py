@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.parsing.values import is_loopback_host
+from kvorum.core.parsing.documents import read_text
+from kvorum.core.parsing.values import is_loopback_host, parse_token
 from kvorum.node.auth import Metadata, credentials
 from kvorum.node.http.routes import Access, Request, Response
 
@@ -67,22 +68,13 @@ class AccessPolicy:
         return True
 
     def _metrics_token(self) -> bytes:
-        path = self._metrics_token_file
+        path, field = Path(self._metrics_token_file), "metrics_token_file"
         try:
-            with Path(path).open("rb") as file:
-                content = file.read(TOKEN_BYTES_MAX + 1)
+            return parse_token(read_text(path, TOKEN_BYTES_MAX, field), field).encode()
         except OSError as error:
             raise InvalidArgumentError(
-                f"cannot read {path}: {error.strerror}", field="metrics_token_file"
+                f"cannot read {path}: {error.strerror}", field=field
             ) from error
-        token = content.removeprefix(b"\xef\xbb\xbf").strip()
-        if not token or len(content) > TOKEN_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"{path} does not contain a token",
-                field="metrics_token_file",
-                limit=f"1 to {TOKEN_BYTES_MAX} bytes",
-            )
-        return token
 
 
 def _is_addressed_to_loopback(request: Request) -> bool:
