@@ -40,6 +40,8 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "kvorum.cli.commands.readmit",
         "Readmit a node that lost its disk",
     ),
+    "backup": ("kvorum.cli.commands.backup", "Back up the strong tier, or verify a backup"),
+    "restore": ("kvorum.cli.commands.restore", "Restore a backup"),
     "bench": ("kvorum.cli.bench", "Compare throughput and latency with other systems"),
     "chaos": ("kvorum.cli.chaos.command", "Inject faults into a cluster under load"),
     "check": ("kvorum.cli.commands.check", "Check recorded histories for consistency"),

@@ -13,6 +13,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 import grpc.aio
 from google.protobuf.message import Message
 
+from kvorum.client.backups import Backups
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.health import HealthTracker
@@ -308,6 +309,7 @@ class AsyncAdmin:
         timeout_s: time limit of each call, in seconds.
 
     Attributes:
+        backups: the calls behind backup and restore.
         shards: slot distribution and migration.
         credentials: tenants and tokens.
 
@@ -339,6 +341,7 @@ class AsyncAdmin:
             loopback_only=token is not None and tls is None,
         )
         self._failover = FailoverCaller(self._rpc, self._discovery, self._timeout_s)
+        self.backups = Backups(self._rpc, self._discovery, self._failover)
         self.shards = Shards(self._failover, self._discovery)
         self.credentials = Credentials(self._failover)
 
@@ -357,21 +360,21 @@ class AsyncAdmin:
         """Close all connections."""
         await self._rpc.pool.close()
 
-    async def namespaces(self) -> list[NamespaceInfo]:
-        """Return the tenant's namespaces, sorted by name."""
-        request = namespace_pb2.ListNamespacesRequest()
+    async def namespaces(self, *, tenant: str = "") -> list[NamespaceInfo]:
+        """Return the tenant's namespaces, sorted by name. An operator names the `tenant`."""
+        request = namespace_pb2.ListNamespacesRequest(tenant=tenant)
         response = await self._call(lambda stub: stub.ListNamespaces, request)
         return [_info(one) for one in response.namespaces]
 
-    async def namespace(self, name: str) -> NamespaceInfo:
+    async def namespace(self, name: str, *, tenant: str = "") -> NamespaceInfo:
         """Return one namespace; raises `NamespaceNotFoundError` if it does not exist."""
         check_name(name, "name")
-        request = namespace_pb2.GetNamespaceRequest(name=name)
+        request = namespace_pb2.GetNamespaceRequest(name=name, tenant=tenant)
         response = await self._call(lambda stub: stub.GetNamespace, request)
         return _info(response.namespace)
 
     async def update(
-        self, name: str, policy: NamespacePolicy, *, if_revision: int = 0
+        self, name: str, policy: NamespacePolicy, *, if_revision: int = 0, tenant: str = ""
     ) -> NamespaceInfo:
         """Replace the policy of a namespace. Its tier and fingerprint cannot change.
 
@@ -379,6 +382,7 @@ class AsyncAdmin:
             name: the namespace.
             policy: the complete new policy.
             if_revision: required current revision; 0 for any.
+            tenant: with the admin token, the tenant that owns it.
 
         Raises:
             NamespaceNotFoundError: the namespace does not exist.
@@ -389,7 +393,7 @@ class AsyncAdmin:
         check_name(name, "name")
         _check_count(if_revision, "if_revision")
         request = namespace_pb2.UpdateNamespaceRequest(
-            name=name, policy=policy.to_message(), if_revision=if_revision
+            name=name, policy=policy.to_message(), if_revision=if_revision, tenant=tenant
         )
         response = await self._call(lambda stub: stub.UpdateNamespace, request, writes=True)
         return _info(response.namespace)
@@ -435,7 +439,7 @@ class AsyncAdmin:
 
         Args:
             tenant: the tenant; "default" in a cluster without tenants.
-            quota_bytes: arena bytes on the eventual tier; 0 for no limit.
+            quota_bytes: bytes in both tiers together; 0 for no limit.
 
         Returns:
             The nodes that have not applied the quota yet.

@@ -48,6 +48,7 @@ from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.context import Authorizer, ServiceContext
 from kvorum.node.service.interceptor import Admission
 from kvorum.node.service.server import SERVICES, ServerDependencies, make_server
+from kvorum.node.strong.quotas import ArenaQuotas
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterFile, NamespaceSpec, split_address
@@ -198,6 +199,7 @@ class Node:
                 self._membership,
             ),
             "strong tier": self._strong,
+            "arena quotas": ArenaQuotas(lambda: self._strong.tier.quotas, self._driver),
             "migration": self._migration,
             "http": self._http,
             "health": self.health,

@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvorum/v1/namespace.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x9d\x02\n\x0b\x46ingerprint\x12\r\n\x05model\x18\x01 \x01(\t\x12\x18\n\x10weights_revision\x18\x02 \x01(\t\x12\x11\n\ttokenizer\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x61pter\x18\x04 \x01(\t\x12\x10\n\x08kv_dtype\x18\x05 \x01(\t\x12\x0e\n\x06layout\x18\x06 \x01(\t\x12\x0e\n\x06layers\x18\x07 \x01(\r\x12\x10\n\x08kv_heads\x18\x08 \x01(\r\x12\x11\n\thead_size\x18\t \x01(\r\x12\x0c\n\x04rope\x18\n \x01(\t\x12\x0f\n\x07tp_size\x18\x0b \x01(\r\x12\x0f\n\x07pp_size\x18\x0c \x01(\r\x12\x0f\n\x07\x63p_size\x18\r \x01(\r\x12\x14\n\x0c\x62lock_tokens\x18\x0e \x01(\r\x12\x13\n\x0b\x63odec_class\x18\x0f \x01(\t\"\xe0\x01\n\x0fNamespacePolicy\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvorum.v1.Tier\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x13\n\x0bidle_ttl_ms\x18\x04 \x01(\x04\x12\x13\n\x0bquota_bytes\x18\x05 \x01(\x04\x12%\n\x05\x63odec\x18\x06 \x01(\x0e\x32\x16.kvorum.v1.CodecPolicy\x12\x14\n\x0c\x61\x64\x61ptive_ttl\x18\x07 \x01(\x08\x12%\n\x08locality\x18\x08 \x01(\x0e\x32\x13.kvorum.v1.Locality\"\xd3\x01\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x0b\x66ingerprint\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.Fingerprint\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x10\n\x08key_salt\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63reated\x18\x07 \x01(\x04\x12\x1a\n\x12\x66ingerprint_digest\x18\x08 \x01(\x0c\"m\n\x16\x43reateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\'\n\tnamespace\x18\x02 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x17\x43reateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"O\n\x13GetNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\"?\n\x14GetNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"C\n\x15ListNamespacesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"B\n\x16ListNamespacesResponse\x12(\n\nnamespaces\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.Namespace\"\x93\x01\n\x16UpdateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x13\n\x0bif_revision\x18\x04 \x01(\x04\"B\n\x17UpdateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"R\n\x16\x44\x65leteNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\"*\n\x17\x44\x65leteNamespaceResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"m\n\x1aInvalidateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rif_generation\x18\x03 \x01(\r\"j\n\x1bInvalidateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x03 \x03(\t\",\n\x05Quota\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x02 \x01(\x04\"^\n\x0fSetQuotaRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x05quota\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.Quota\"\"\n\x10SetQuotaResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t\"?\n\x11ListQuotasRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"6\n\x12ListQuotasResponse\x12 \n\x06quotas\x18\x01 \x03(\x0b\x32\x10.kvorum.v1.Quota*\xb8\x01\n\x0b\x43odecPolicy\x12\x1c\n\x18\x43ODEC_POLICY_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43ODEC_POLICY_RAW\x10\x01\x12\x19\n\x15\x43ODEC_POLICY_LOSSLESS\x10\x02\x12\x15\n\x11\x43ODEC_POLICY_AUTO\x10\x03\x12\x15\n\x11\x43ODEC_POLICY_INT8\x10\x04\x12\x16\n\x12\x43ODEC_POLICY_MIXED\x10\x05\x12\x14\n\x10\x43ODEC_POLICY_FP8\x10\x06*N\n\x08Locality\x12\x18\n\x14LOCALITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOCALITY_SPREAD\x10\x01\x12\x13\n\x0fLOCALITY_WRITER\x10\x02\x32\xbe\x05\n\x10NamespaceService\x12X\n\x0f\x43reateNamespace\x12!.kvorum.v1.CreateNamespaceRequest\x1a\".kvorum.v1.CreateNamespaceResponse\x12O\n\x0cGetNamespace\x12\x1e.kvorum.v1.GetNamespaceRequest\x1a\x1f.kvorum.v1.GetNamespaceResponse\x12U\n\x0eListNamespaces\x12 .kvorum.v1.ListNamespacesRequest\x1a!.kvorum.v1.ListNamespacesResponse\x12X\n\x0fUpdateNamespace\x12!.kvorum.v1.UpdateNamespaceRequest\x1a\".kvorum.v1.UpdateNamespaceResponse\x12X\n\x0f\x44\x65leteNamespace\x12!.kvorum.v1.DeleteNamespaceRequest\x1a\".kvorum.v1.DeleteNamespaceResponse\x12\x64\n\x13InvalidateNamespace\x12%.kvorum.v1.InvalidateNamespaceRequest\x1a&.kvorum.v1.InvalidateNamespaceResponse\x12\x43\n\x08SetQuota\x12\x1a.kvorum.v1.SetQuotaRequest\x1a\x1b.kvorum.v1.SetQuotaResponse\x12I\n\nListQuotas\x12\x1c.kvorum.v1.ListQuotasRequest\x1a\x1d.kvorum.v1.ListQuotasResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvorum/v1/namespace.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x9d\x02\n\x0b\x46ingerprint\x12\r\n\x05model\x18\x01 \x01(\t\x12\x18\n\x10weights_revision\x18\x02 \x01(\t\x12\x11\n\ttokenizer\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x61pter\x18\x04 \x01(\t\x12\x10\n\x08kv_dtype\x18\x05 \x01(\t\x12\x0e\n\x06layout\x18\x06 \x01(\t\x12\x0e\n\x06layers\x18\x07 \x01(\r\x12\x10\n\x08kv_heads\x18\x08 \x01(\r\x12\x11\n\thead_size\x18\t \x01(\r\x12\x0c\n\x04rope\x18\n \x01(\t\x12\x0f\n\x07tp_size\x18\x0b \x01(\r\x12\x0f\n\x07pp_size\x18\x0c \x01(\r\x12\x0f\n\x07\x63p_size\x18\r \x01(\r\x12\x14\n\x0c\x62lock_tokens\x18\x0e \x01(\r\x12\x13\n\x0b\x63odec_class\x18\x0f \x01(\t\"\xe0\x01\n\x0fNamespacePolicy\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvorum.v1.Tier\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x13\n\x0bidle_ttl_ms\x18\x04 \x01(\x04\x12\x13\n\x0bquota_bytes\x18\x05 \x01(\x04\x12%\n\x05\x63odec\x18\x06 \x01(\x0e\x32\x16.kvorum.v1.CodecPolicy\x12\x14\n\x0c\x61\x64\x61ptive_ttl\x18\x07 \x01(\x08\x12%\n\x08locality\x18\x08 \x01(\x0e\x32\x13.kvorum.v1.Locality\"\xd3\x01\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x0b\x66ingerprint\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.Fingerprint\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x10\n\x08key_salt\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63reated\x18\x07 \x01(\x04\x12\x1a\n\x12\x66ingerprint_digest\x18\x08 \x01(\x0c\"m\n\x16\x43reateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\'\n\tnamespace\x18\x02 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x17\x43reateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"_\n\x13GetNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\"?\n\x14GetNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x15ListNamespacesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"B\n\x16ListNamespacesResponse\x12(\n\nnamespaces\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.Namespace\"\xa3\x01\n\x16UpdateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x13\n\x0bif_revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\"B\n\x17UpdateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"R\n\x16\x44\x65leteNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\"*\n\x17\x44\x65leteNamespaceResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"m\n\x1aInvalidateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rif_generation\x18\x03 \x01(\r\"j\n\x1bInvalidateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x03 \x03(\t\",\n\x05Quota\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x02 \x01(\x04\"^\n\x0fSetQuotaRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x05quota\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.Quota\"\"\n\x10SetQuotaResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t\"?\n\x11ListQuotasRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"6\n\x12ListQuotasResponse\x12 \n\x06quotas\x18\x01 \x03(\x0b\x32\x10.kvorum.v1.Quota*\xb8\x01\n\x0b\x43odecPolicy\x12\x1c\n\x18\x43ODEC_POLICY_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43ODEC_POLICY_RAW\x10\x01\x12\x19\n\x15\x43ODEC_POLICY_LOSSLESS\x10\x02\x12\x15\n\x11\x43ODEC_POLICY_AUTO\x10\x03\x12\x15\n\x11\x43ODEC_POLICY_INT8\x10\x04\x12\x16\n\x12\x43ODEC_POLICY_MIXED\x10\x05\x12\x14\n\x10\x43ODEC_POLICY_FP8\x10\x06*N\n\x08Locality\x12\x18\n\x14LOCALITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOCALITY_SPREAD\x10\x01\x12\x13\n\x0fLOCALITY_WRITER\x10\x02\x32\xbe\x05\n\x10NamespaceService\x12X\n\x0f\x43reateNamespace\x12!.kvorum.v1.CreateNamespaceRequest\x1a\".kvorum.v1.CreateNamespaceResponse\x12O\n\x0cGetNamespace\x12\x1e.kvorum.v1.GetNamespaceRequest\x1a\x1f.kvorum.v1.GetNamespaceResponse\x12U\n\x0eListNamespaces\x12 .kvorum.v1.ListNamespacesRequest\x1a!.kvorum.v1.ListNamespacesResponse\x12X\n\x0fUpdateNamespace\x12!.kvorum.v1.UpdateNamespaceRequest\x1a\".kvorum.v1.UpdateNamespaceResponse\x12X\n\x0f\x44\x65leteNamespace\x12!.kvorum.v1.DeleteNamespaceRequest\x1a\".kvorum.v1.DeleteNamespaceResponse\x12\x64\n\x13InvalidateNamespace\x12%.kvorum.v1.InvalidateNamespaceRequest\x1a&.kvorum.v1.InvalidateNamespaceResponse\x12\x43\n\x08SetQuota\x12\x1a.kvorum.v1.SetQuotaRequest\x1a\x1b.kvorum.v1.SetQuotaResponse\x12I\n\nListQuotas\x12\x1c.kvorum.v1.ListQuotasRequest\x1a\x1d.kvorum.v1.ListQuotasResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.namespace_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CODECPOLICY']._serialized_start=2137
-  _globals['_CODECPOLICY']._serialized_end=2321
-  _globals['_LOCALITY']._serialized_start=2323
-  _globals['_LOCALITY']._serialized_end=2401
+  _globals['_CODECPOLICY']._serialized_start=2185
+  _globals['_CODECPOLICY']._serialized_end=2369
+  _globals['_LOCALITY']._serialized_start=2371
+  _globals['_LOCALITY']._serialized_end=2449
   _globals['_FINGERPRINT']._serialized_start=65
   _globals['_FINGERPRINT']._serialized_end=350
   _globals['_NAMESPACEPOLICY']._serialized_start=353
@@ -47,35 +47,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATENAMESPACERESPONSE']._serialized_start=904
   _globals['_CREATENAMESPACERESPONSE']._serialized_end=987
   _globals['_GETNAMESPACEREQUEST']._serialized_start=989
-  _globals['_GETNAMESPACEREQUEST']._serialized_end=1068
-  _globals['_GETNAMESPACERESPONSE']._serialized_start=1070
-  _globals['_GETNAMESPACERESPONSE']._serialized_end=1133
-  _globals['_LISTNAMESPACESREQUEST']._serialized_start=1135
-  _globals['_LISTNAMESPACESREQUEST']._serialized_end=1202
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=1204
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=1270
-  _globals['_UPDATENAMESPACEREQUEST']._serialized_start=1273
-  _globals['_UPDATENAMESPACEREQUEST']._serialized_end=1420
-  _globals['_UPDATENAMESPACERESPONSE']._serialized_start=1422
-  _globals['_UPDATENAMESPACERESPONSE']._serialized_end=1488
-  _globals['_DELETENAMESPACEREQUEST']._serialized_start=1490
-  _globals['_DELETENAMESPACEREQUEST']._serialized_end=1572
-  _globals['_DELETENAMESPACERESPONSE']._serialized_start=1574
-  _globals['_DELETENAMESPACERESPONSE']._serialized_end=1616
-  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_start=1618
-  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_end=1727
-  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_start=1729
-  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_end=1835
-  _globals['_QUOTA']._serialized_start=1837
-  _globals['_QUOTA']._serialized_end=1881
-  _globals['_SETQUOTAREQUEST']._serialized_start=1883
-  _globals['_SETQUOTAREQUEST']._serialized_end=1977
-  _globals['_SETQUOTARESPONSE']._serialized_start=1979
-  _globals['_SETQUOTARESPONSE']._serialized_end=2013
-  _globals['_LISTQUOTASREQUEST']._serialized_start=2015
-  _globals['_LISTQUOTASREQUEST']._serialized_end=2078
-  _globals['_LISTQUOTASRESPONSE']._serialized_start=2080
-  _globals['_LISTQUOTASRESPONSE']._serialized_end=2134
-  _globals['_NAMESPACESERVICE']._serialized_start=2404
-  _globals['_NAMESPACESERVICE']._serialized_end=3106
+  _globals['_GETNAMESPACEREQUEST']._serialized_end=1084
+  _globals['_GETNAMESPACERESPONSE']._serialized_start=1086
+  _globals['_GETNAMESPACERESPONSE']._serialized_end=1149
+  _globals['_LISTNAMESPACESREQUEST']._serialized_start=1151
+  _globals['_LISTNAMESPACESREQUEST']._serialized_end=1234
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=1236
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=1302
+  _globals['_UPDATENAMESPACEREQUEST']._serialized_start=1305
+  _globals['_UPDATENAMESPACEREQUEST']._serialized_end=1468
+  _globals['_UPDATENAMESPACERESPONSE']._serialized_start=1470
+  _globals['_UPDATENAMESPACERESPONSE']._serialized_end=1536
+  _globals['_DELETENAMESPACEREQUEST']._serialized_start=1538
+  _globals['_DELETENAMESPACEREQUEST']._serialized_end=1620
+  _globals['_DELETENAMESPACERESPONSE']._serialized_start=1622
+  _globals['_DELETENAMESPACERESPONSE']._serialized_end=1664
+  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_start=1666
+  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_end=1775
+  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_start=1777
+  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_end=1883
+  _globals['_QUOTA']._serialized_start=1885
+  _globals['_QUOTA']._serialized_end=1929
+  _globals['_SETQUOTAREQUEST']._serialized_start=1931
+  _globals['_SETQUOTAREQUEST']._serialized_end=2025
+  _globals['_SETQUOTARESPONSE']._serialized_start=2027
+  _globals['_SETQUOTARESPONSE']._serialized_end=2061
+  _globals['_LISTQUOTASREQUEST']._serialized_start=2063
+  _globals['_LISTQUOTASREQUEST']._serialized_end=2126
+  _globals['_LISTQUOTASRESPONSE']._serialized_start=2128
+  _globals['_LISTQUOTASRESPONSE']._serialized_end=2182
+  _globals['_NAMESPACESERVICE']._serialized_start=2452
+  _globals['_NAMESPACESERVICE']._serialized_end=3154
 # @@protoc_insertion_point(module_scope)

@@ -284,7 +284,7 @@ class CreateNamespaceRequest(_message.Message):
 
     @_builtins.property
     def namespace(self) -> Global___Namespace:
-        """The namespace; what the server sets is ignored."""
+        """The namespace; what the server sets is ignored, except that an operator names the `tenant`."""
 
     def __init__(
         self,
@@ -336,8 +336,11 @@ class GetNamespaceRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
+    tenant: _builtins.str
+    """The tenant for which an operator acts. Needs the admin token; empty with a tenant's token."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -347,10 +350,11 @@ class GetNamespaceRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         name: _builtins.str = ...,
+        tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "name", b"name", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -387,6 +391,9 @@ class ListNamespacesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The tenant for which an operator acts. Needs the admin token; empty with a tenant's token."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -395,10 +402,11 @@ class ListNamespacesRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
+        tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -438,10 +446,13 @@ class UpdateNamespaceRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     IF_REVISION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
     if_revision: _builtins.int
     """Revision that must be current; 0 for any."""
+    tenant: _builtins.str
+    """The tenant for which an operator acts. Needs the admin token; empty with a tenant's token."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -457,10 +468,11 @@ class UpdateNamespaceRequest(_message.Message):
         name: _builtins.str = ...,
         policy: Global___NamespacePolicy | None = ...,
         if_revision: _builtins.int = ...,
+        tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "if_revision", b"if_revision", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "if_revision", b"if_revision", "name", b"name", "policy", b"policy", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -617,7 +629,7 @@ class Quota(_message.Message):
     tenant: _builtins.str
     """Name of the tenant."""
     quota_bytes: _builtins.int
-    """Arena bytes that its eventual-tier blocks may occupy on one node; 0 for no limit."""
+    """Bytes that it may hold on one node, in both tiers together; 0 for no limit."""
     def __init__(
         self,
         *,

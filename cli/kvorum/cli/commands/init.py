@@ -17,6 +17,7 @@ import click
 
 from kvorum.cli.commands.certs import hosts_option, lifetime_option, open_authority
 from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.options import read_cluster_file
 from kvorum.cli.output import common_options, format_count, print_result
 from kvorum.core import limits
 from kvorum.core.errors import shown
@@ -73,6 +74,13 @@ _NODES_SHOWN_MAX: Final = 9
     metavar="NAME",
     help="Create a tenant with a token and a client certificate; repeatable.",
 )
+@click.option(
+    "--key-secret-from",
+    "old_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Keep the key_secret of this cluster file, so that its backups can be restored.",
+)
 @hosts_option
 @lifetime_option
 @common_options
@@ -83,6 +91,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     listed: tuple[str, ...],
     tenants: tuple[str, ...],
     hosts: tuple[str, ...],
+    old_file: Path | None,
     lifetime_s: float,
     as_json: bool,
     **grid: Any,  # noqa: ANN401  # the arguments of `_grid`
@@ -100,7 +109,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     tokens = {tenant: _new_token() for tenant in names}
     cluster = ClusterFile(
         ClusterMap(name, 1, members, SlotMap.even(1 + max(one.shard for one in members))),
-        secrets.token_bytes(SECRET_BYTES),
+        read_cluster_file(old_file).key_secret if old_file else secrets.token_bytes(SECRET_BYTES),
         _new_token(),
         _new_token(),
         tuple(Tenant(one, hashlib.sha256(tokens[one].encode()).hexdigest()) for one in tokens),

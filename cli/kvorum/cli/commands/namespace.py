@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import sys
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -13,6 +15,7 @@ from kvorum.cli.options import (
     Connection,
     common_options,
     connection_options,
+    observer_options,
     run_admin,
 )
 from kvorum.cli.output import Table, format_size, print_result
@@ -22,6 +25,19 @@ from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.limits import REPLICAS_MAX
 
 
+def tenant_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add `--tenant` and the admin token's flags. Only with `--tenant` is that token used."""
+    as_operator = observer_options(function)
+
+    @click.option("--tenant", default="", help="Act for this tenant, with the admin token.")
+    @functools.wraps(as_operator)
+    def wrapped(**flags: object) -> None:
+        unused = {} if flags["tenant"] else {"admin_token": None, "cluster": None}
+        as_operator(**(flags | unused))
+
+    return wrapped
+
+
 @click.group("namespace")
 def command() -> None:
     """List, show, change, invalidate and delete the tenant's namespaces."""
@@ -29,10 +45,11 @@ def command() -> None:
 
 @command.command("list")
 @connection_options
+@tenant_options
 @common_options
-def list_all(*, connection: Connection, as_json: bool) -> None:
+def list_all(*, tenant: str, connection: Connection, as_json: bool) -> None:
     """List the tenant's namespaces."""
-    found = run_admin(connection, lambda admin: admin.namespaces())
+    found = run_admin(connection, lambda admin: admin.namespaces(tenant=tenant))
     table = Table(
         "Namespaces",
         ("namespace", "tier", "model", "dtype", "replicas", "ttl", "quota", "codec", "revision"),
@@ -46,10 +63,11 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @command.command("show")
 @click.argument("name")
 @connection_options
+@tenant_options
 @common_options
-def show(*, name: str, connection: Connection, as_json: bool) -> None:
+def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> None:
     """Show the fingerprint and policy of the namespace NAME."""
-    value = _value(run_admin(connection, lambda admin: admin.namespace(name)))
+    value = _value(run_admin(connection, lambda admin: admin.namespace(name, tenant=tenant)))
     flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
     lines = [f"{key}: {each}" for key, each in flat.items()]
     for part in ("policy", "fingerprint"):
@@ -89,17 +107,25 @@ def show(*, name: str, connection: Connection, as_json: bool) -> None:
     help="Spread copies over zones, or keep the only copy in its writer's zone.",
 )
 @connection_options
+@tenant_options
 @common_options
-def update(*, name: str, connection: Connection, as_json: bool, **changes: Any) -> None:  # noqa: ANN401  # click's types
+def update(
+    *,
+    name: str,
+    tenant: str,
+    connection: Connection,
+    as_json: bool,
+    **changes: Any,  # noqa: ANN401  # click's types
+) -> None:
     """Change the given fields of the policy of the namespace NAME."""
     given = {key: value for key, value in changes.items() if value is not None}
     if not given:
         raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
 
     async def work(admin: AsyncAdmin) -> NamespaceInfo:
-        before = await admin.namespace(name)
+        before = await admin.namespace(name, tenant=tenant)
         policy = replace(before.policy, **given)
-        return await admin.update(name, policy, if_revision=before.revision)
+        return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     after = run_admin(connection, work)
     print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")

@@ -17,7 +17,7 @@ from kvorum.cli.parameters import SIZE
 
 @click.group("quota")
 def command() -> None:
-    """Show and set each tenant's memory quota per node."""
+    """Show and set each tenant's quota per node, which covers both tiers."""
 
 
 @command.command("list")
@@ -38,7 +38,14 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @admin_options
 @common_options
 def set_one(*, tenant: str, quota_bytes: int, connection: Connection, as_json: bool) -> None:
-    """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit."""
+    """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit.
+
+    Strong data counts first, and strong writes beyond the limit fail with QUOTA. The eventual tier
+    gets the rest, and evicts the tenant's own blocks. To limit one namespace:
+
+    \b
+      kvorum namespace update NAME --tenant TENANT --quota SIZE
+    """  # noqa: D301  # click needs a real backspace character
     behind = run_admin(connection, lambda admin: admin.set_quota(tenant, quota_bytes))
     held = f"at most {format_size(quota_bytes)}" if quota_bytes else "any number of bytes"
     text = f"{tenant} may hold {held} on each node"

@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -16,6 +17,7 @@ from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.replication.replicator import PeerReport, Replicator
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.strong.quotas import strong_usage
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -129,7 +131,11 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         lifecycle, status = self._node.lifecycle, await self._node.driver.status()
         peers, sent_bytes = self._replicator.reports(), self._replicator.sent_bytes()
         counters = dict(self._counters())
-        shown = [use for use in status.namespaces if caller.tenant in (None, use.id.tenant)]
+        shown = [
+            self._with_strong_tier(use)
+            for use in status.namespaces
+            if caller.tenant in (None, use.id.tenant)
+        ]
         return cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
             state=self._own_state(),
@@ -172,6 +178,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         group = self._node.groups.named(request.group)
         await group.readmit(request.node, request.incarnation, remaining_s())
         return cluster_pb2.ReadmitVoterResponse()
+
+    def _with_strong_tier(self, use: NamespaceUsage) -> NamespaceUsage:
+        """Add what a namespace holds in this node's shard to what it holds in the arena."""
+        entry = self._node.groups.view.namespaces.get(use.id)
+        if entry is None:
+            return use
+        blocks, size_bytes, _ = strong_usage(self._node.groups.shard.machine, entry)
+        return replace(use, blocks=use.blocks + blocks, used_bytes=use.used_bytes + size_bytes)
 
     def _own_state(self) -> cluster_pb2.MemberState.ValueType:
         draining = self._node.lifecycle.draining

@@ -55,7 +55,6 @@ from kvorum.node.strong.named_values import (
     WatchUpdate,
     WriteResult,
     decode_change,
-    size_of,
 )
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
@@ -253,7 +252,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         if found is None:
             await context.write(named_pb2.GetNamedResponse(answerer=answerer))
             return
-        size = size_of(found)
+        size = found.size_bytes
         self._reserve(size)
         try:
             value = memoryview(await tier.named_values.load(found, remaining_s()))
@@ -312,7 +311,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         return named_pb2.ListNamedResponse(
             answerer=self._answerer(staleness_ms),
             entries=[
-                named_pb2.NamedEntry(name=name, version=value.version, size_bytes=size_of(value))
+                named_pb2.NamedEntry(name=name, version=value.version, size_bytes=value.size_bytes)
                 for name, value in found
             ],
             revision=revision,
@@ -485,7 +484,7 @@ def _watch_response(
             named_pb2.NamedChange(
                 name=name,
                 version=value.version if value is not None else 0,
-                size_bytes=size_of(value) if value is not None else 0,
+                size_bytes=value.size_bytes if value is not None else 0,
                 revision=one.revision,
             )
         )

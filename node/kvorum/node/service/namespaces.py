@@ -50,8 +50,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
     ) -> namespace_pb2.CreateNamespaceResponse:
         """Create a namespace, unless an identical one exists."""
-        tenant = self._node.authorizer.tenant(request.context, context)
         wanted = request.namespace
+        named = wanted.tenant if self._is_operator(context) else ""
+        tenant = self._tenant(request.context, named, context)
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
         fingerprint = fingerprint_of(wanted.fingerprint)
         policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
@@ -60,7 +61,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         known = self._node.driver.record(identity)
         if known is not None and not known.deleted and _definition(known) == _definition(draft):
             # An identical namespace needs no consensus, so this works without a quorum.
-            return namespace_pb2.CreateNamespaceResponse(namespace=self._message(known))
+            return namespace_pb2.CreateNamespaceResponse(namespace=self._message(known, context))
         body = create_namespace(
             tenant, identity.name, fingerprint.canonical(), entry_policy(policy)
         )
@@ -78,24 +79,24 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             )
         _check_equal(held, draft)
         return namespace_pb2.CreateNamespaceResponse(
-            namespace=self._message(held), created=result.outcome is Outcome.OK
+            namespace=self._message(held, context), created=result.outcome is Outcome.OK
         )
 
     async def GetNamespace(
         self, request: namespace_pb2.GetNamespaceRequest, context: Context
     ) -> namespace_pb2.GetNamespaceResponse:
         """Return one namespace."""
-        identity = self._named(request, context)
+        identity = self._named(request, context, request.tenant)
         if self._node.driver.record(identity) is None:
             await self._node.control.wait_synced(remaining_s())
         record = self._node.driver.namespace(identity)
-        return namespace_pb2.GetNamespaceResponse(namespace=self._message(record))
+        return namespace_pb2.GetNamespaceResponse(namespace=self._message(record, context))
 
     async def ListNamespaces(
         self, request: namespace_pb2.ListNamespacesRequest, context: Context
     ) -> namespace_pb2.ListNamespacesResponse:
         """Return the namespaces of the caller's tenant, by name."""
-        tenant = self._node.authorizer.tenant(request.context, context)
+        tenant = self._tenant(request.context, request.tenant, context)
         if not await self._node.control.wait_synced(remaining_s()):
             raise UnavailableError(
                 "this node has not synced with the control group yet", field="namespaces"
@@ -103,14 +104,14 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         records = self._node.driver.records()
         owned = [r for r in records if r.id.tenant == tenant and not r.deleted]
         return namespace_pb2.ListNamespacesResponse(
-            namespaces=[self._message(r) for r in sorted(owned, key=lambda r: r.id.name)]
+            namespaces=[self._message(r, context) for r in sorted(owned, key=lambda r: r.id.name)]
         )
 
     async def UpdateNamespace(
         self, request: namespace_pb2.UpdateNamespaceRequest, context: Context
     ) -> namespace_pb2.UpdateNamespaceResponse:
         """Change a namespace's policy."""
-        identity = self._named(request, context)
+        identity = self._named(request, context, request.tenant)
         known = self._node.driver.namespace(identity)
         policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
@@ -120,7 +121,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         result = await self._submit(Kind.CHANGE_NAMESPACE, body)
         self._check_outcome(result, identity)
         return namespace_pb2.UpdateNamespaceResponse(
-            namespace=self._message(self._node.driver.namespace(identity))
+            namespace=self._message(self._node.driver.namespace(identity), context)
         )
 
     async def DeleteNamespace(
@@ -149,7 +150,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         )
         record = self._node.driver.namespace(identity)
         return namespace_pb2.InvalidateNamespaceResponse(
-            namespace=self._message(record),
+            namespace=self._message(record, context),
             generation=generation,
             behind=sorted(set(control.others) - applied),
         )
@@ -160,13 +161,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Set a tenant's per-node quota."""
         self._node.authorizer.admin(request.context, context)
         quota, control = request.quota, self._node.control
-        known = self._node.authorizer.authenticator.tenants
-        if quota.tenant not in known:
-            raise InvalidArgumentError(
-                f"unknown tenant {shown(quota.tenant)}",
-                field="quota.tenant",
-                limit=", ".join(known),
-            )
+        self._require_tenant(quota.tenant, "quota.tenant")
         check_range(quota.quota_bytes, 0, _QUOTA_MAX, "quota.quota_bytes")
         body = set_quota(quota.tenant, quota.quota_bytes)
         result, revision = await control.submit(Kind.SET_QUOTA, body, remaining_s())
@@ -194,9 +189,28 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         | namespace_pb2.DeleteNamespaceRequest
         | namespace_pb2.InvalidateNamespaceRequest,
         context: Context,
+        named_tenant: str = "",
     ) -> NamespaceId:
-        tenant = self._node.authorizer.tenant(request.context, context)
+        tenant = self._tenant(request.context, named_tenant, context)
         return NamespaceId(tenant, check_name(request.name, "name"))
+
+    def _tenant(self, request: common_pb2.RequestContext, named: str, context: Context) -> str:
+        """Return the calling tenant, or the tenant that an operator has named."""
+        if not named:
+            return self._node.authorizer.tenant(request, context)
+        self._node.authorizer.admin(request, context)
+        self._require_tenant(named, "tenant")
+        return named
+
+    def _require_tenant(self, name: str, field: str) -> None:
+        known = self._node.authorizer.authenticator.tenants
+        if name not in known:
+            raise InvalidArgumentError(
+                f"unknown tenant {shown(name)}", field=field, limit=", ".join(known)
+            )
+
+    def _is_operator(self, context: Context) -> bool:
+        return self._node.authorizer.authenticator.caller(context.invocation_metadata()).is_admin
 
     async def _submit(self, kind: Kind, body: bytes) -> Result:
         """Submit a control command, wait for the nodes to apply it and return its result."""
@@ -224,7 +238,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
                     f"the control group rejected the change: {other.name}", field="group"
                 )
 
-    def _message(self, record: NamespaceRecord) -> namespace_pb2.Namespace:
+    def _message(self, record: NamespaceRecord, context: Context) -> namespace_pb2.Namespace:
+        if self._is_operator(context):
+            return namespace_message(record)
         salt = tenant_salt(self._node.cluster.key_secret, record.id.tenant)
         return namespace_message(record, salt)
 

@@ -21,6 +21,7 @@ from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.service.backup import BackupService
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
@@ -38,6 +39,8 @@ from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.v1 import (
+    backup_pb2,
+    backup_pb2_grpc,
     bulk_pb2,
     bulk_pb2_grpc,
     cache_pb2,
@@ -83,6 +86,7 @@ _OPTIONS: Final = (
 SERVICES: Final = tuple(
     service.full_name
     for module in (
+        backup_pb2,
         bulk_pb2,
         cache_pb2,
         cluster_pb2,
@@ -196,6 +200,7 @@ def _add_services(
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
     checks = NodeHealthService(node, deps.membership, deps.health)
     node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
+    backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(node, deps.strong), server)
     moves = MoveService(node.authorizer, deps.migration.executor)
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
     shards = ShardService(node.authorizer, deps.migration.rebalancer)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from kvorum.consensus.machines import NamespaceEntry, ShardMachine
@@ -29,6 +29,7 @@ class StrongContext:
         find: returns a namespace, even a deleted one; None if it never existed.
         namespaces: returns all live namespaces.
         remote_peers: returns another shard's members, nearest first; empty for an unknown shard.
+        tenant_quotas: returns the bytes allowed per node, by tenant.
     """
 
     group: Group[ShardMachine]
@@ -39,6 +40,7 @@ class StrongContext:
     find: Callable[[NamespaceId], NamespaceEntry | None]
     namespaces: Callable[[], Iterable[NamespaceEntry]]
     remote_peers: Callable[[int], Sequence[PeerClient]] = lambda _: ()
+    tenant_quotas: Callable[[], Mapping[str, int]] = dict
 
     @property
     def own_bit(self) -> int:

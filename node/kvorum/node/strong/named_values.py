@@ -41,6 +41,7 @@ from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.manifest_ops import batch_error, submit
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.node.strong.put import STAGE_MS, new_write_id
+from kvorum.node.strong.quotas import StrongQuotas
 
 _FRAME_BYTES: Final = limits.FRAME_BYTES
 
@@ -165,8 +166,9 @@ class WatchUpdate(NamedTuple):
 class NamedValueStore:
     """Reads, writes and watches the named values of this node's shard."""
 
-    def __init__(self, context: StrongContext, reader: PayloadReader) -> None:
+    def __init__(self, context: StrongContext, reader: PayloadReader, quotas: StrongQuotas) -> None:
         self._context = context
+        self._quotas = quotas
         self._reader = reader
         self._changes = ChangeNotifier(context.group)
 
@@ -191,6 +193,23 @@ class NamedValueStore:
             OutcomeUnknownError: it may have been applied.
             KvorumError: it was not applied.
         """
+        end = time.monotonic() + left_s
+        await self._quotas.refresh(name.entry, left_s * STAGE_SHARE)
+        old = self._context.group.machine.value(name.entry.number, name.name)
+        grown = value.nbytes + (len(name.name.encode()) if old is None else -old.size_bytes)
+        if old is not None and when[0] is Condition.IF_ABSENT:
+            grown = 0  # it will fail its condition instead
+        with self._quotas.reserve(name.entry, grown):
+            return await self._put(name, value, when, ttl_ms, end - time.monotonic())
+
+    async def _put(
+        self,
+        name: ValueName,
+        value: memoryview,
+        when: tuple[Condition, int],
+        ttl_ms: int,
+        left_s: float,
+    ) -> WriteResult:
         until_ms = None
         epoch = self._context.ownership.epoch
         data: bytes | Reference = b""
@@ -279,12 +298,6 @@ class NamedValueStore:
                     yield WatchUpdate(named, revision)
                 if not more:
                     break
-
-
-def size_of(value: NamedValue) -> int:
-    """Return a value's size in bytes."""
-    reference = value.reference
-    return len(value.data) if reference is None else reference.size_bytes
 
 
 def decode_change(change: Change) -> tuple[str, NamedValue | None]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -24,12 +25,19 @@ from kvorum.consensus.machines.shard.commands import (
     encode_commit,
 )
 from kvorum.consensus.machines.shard.manifests import WRITE_ID_BYTES, Manifest
-from kvorum.core.errors import InvalidArgumentError, KvorumError, OverloadedError, UnavailableError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    QuotaError,
+    UnavailableError,
+)
 from kvorum.node.service.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.fanout import Fanout, PayloadChunk
 from kvorum.node.strong.payload import Payload, PayloadId, block_digest
+from kvorum.node.strong.quotas import StrongQuotas
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
@@ -172,10 +180,11 @@ class StrongPut:
         UnavailableError: the shard's slot ownership is not initialized.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917  # the tier's shared state, and one request
         self,
         context: StrongContext,
         groups: PartGroups,
+        quotas: StrongQuotas,
         entry: NamespaceEntry,
         opening: cache_pb2.PutOpen,
         owned: Sequence[bool],
@@ -185,6 +194,8 @@ class StrongPut:
         self._context = context
         self._machine = context.group.machine
         self._groups = groups
+        self._quotas = quotas
+        self._room_bytes = quotas.room_bytes(entry)
         self._entry = entry
         self._opening = opening
         self._end = end
@@ -213,6 +224,12 @@ class StrongPut:
         ):
             self._present.append(index)
             return
+        # Checked again at the commit; this keeps what cannot fit off the disks.
+        grown = max(self._growth(item.block.key, sum(item.frame_sizes)), 0)
+        if grown and grown > self._room_bytes:
+            self.results[index] = self._quotas.error(self._entry)
+            return
+        self._room_bytes -= grown
         key = GroupKey(
             self._entry.number, self._entry.generation, item.block.key, self._opening.writer
         )
@@ -237,6 +254,10 @@ class StrongPut:
             codec=item.codec,
         )
         self._staging[index] = _StagingItem(payload, group, key)
+
+    def _growth(self, key: bytes, size_bytes: int) -> int:
+        old = self._machine.block(self._entry.number, key)
+        return size_bytes - (0 if old is None else old.size_bytes)
 
     def _condition(self, item: cache_pb2.PutItem) -> tuple[Condition, int]:
         condition = _CONDITIONS[self._opening.condition]
@@ -278,8 +299,16 @@ class StrongPut:
             for index in self._staging
             if index not in self.results and (item := self._staged(index)) is not None
         }
-        if items:
-            await self._commit(items)
+        with ExitStack() as reservations:
+            for index, item in list(items.items()):
+                grown = self._growth(item.key, item.size_bytes)
+                try:
+                    reservations.enter_context(self._quotas.reserve(self._entry, grown))
+                except QuotaError as error:
+                    self.results[index] = error
+                    del items[index]
+            if items:
+                await self._commit(items)
         if self._present:
             await self._check_present()
 

@@ -29,6 +29,7 @@ from kvorum.node.strong.named_values import NamedValueStore
 from kvorum.node.strong.payload import PayloadId
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
+from kvorum.node.strong.quotas import StrongQuotas
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import ClusterFile, Member
@@ -52,12 +53,18 @@ SHARE: Final = 0.5
 
 
 class StrongTier:
-    """Serves strong-tier requests. A `scrub_bytes_per_s` of 0 disables scrubbing."""
+    """Serves strong-tier requests. A `scrub_bytes_per_s` of 0 disables scrubbing.
+
+    Attributes:
+        current_s: the monotonic time at which it last applied an entry while it had a leader.
+    """
 
     def __init__(self, context: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
         self.context = context
         self.reader = PayloadReader(context, self._on_lost)
-        self.named_values = NamedValueStore(context, self.reader)
+        self.quotas = StrongQuotas(context.group, context.namespaces, context.tenant_quotas)
+        self.named_values = NamedValueStore(context, self.reader, self.quotas)
+        self.current_s: float | None = None
         self._shard = shard
         self._groups = PartGroups(time.monotonic)
         self._confirmer = ZoneConfirmer(context)
@@ -96,6 +103,8 @@ class StrongTier:
     def _on_event(self, event: Event) -> None:
         if isinstance(event, AppliedThrough):
             self._applied_at = time.monotonic()
+            if self.context.group.leader() is not None:
+                self.current_s = self._applied_at
 
     def namespace(self, identity: NamespaceId) -> NamespaceEntry | None:
         """Return a live strong-tier namespace, or None."""
@@ -177,7 +186,8 @@ class StrongTier:
         Raises:
             KvorumError: nothing was stored.
         """
-        put = StrongPut(self.context, self._groups, entry, opening, owned, end)
+        await self.quotas.refresh(entry, (end - time.monotonic()) * BARRIER_SHARE)
+        put = StrongPut(self.context, self._groups, self.quotas, entry, opening, owned, end)
         in_background = False
         try:
             async for frame in frames:
@@ -285,6 +295,7 @@ class StrongHost:
             view.namespaces.get,
             view.namespaces.values,
             self._remote_peers,
+            lambda: view.quotas,
         )
         self._tier = StrongTier(context, self._member.shard, self._config.scrub_max)
 

@@ -78,7 +78,9 @@ async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
 async def test_watchers_of_values_do_not_hear_of_what_is_none_of_theirs() -> None:
     control = Control()
     told: list[WatchUpdate] = []
-    named_values = NamedValueStore(cast("Any", SimpleNamespace(group=control)), cast("Any", None))
+    named_values = NamedValueStore(
+        cast("Any", SimpleNamespace(group=control)), *[cast("Any", None)] * 2
+    )
 
     async def watch() -> None:
         async for one in named_values.watch(cast("Any", SimpleNamespace(number=1)), "", 0):

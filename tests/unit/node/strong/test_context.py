@@ -10,9 +10,11 @@ import pytest
 from kvorum.consensus.machines import Kind, ShardMachine
 from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.core.errors import UnavailableError
+from kvorum.node.engine.events import Policy
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.named_values import NamedValueStore, ValueName
+from kvorum.node.strong.quotas import StrongQuotas
 from kvorum.v1 import common_pb2
 
 
@@ -33,8 +35,9 @@ class Group:
 async def test_nothing_is_refused_for_good_before_the_group_knows_what_it_owns() -> None:
     anything = cast("Any", None)
     context = StrongContext(cast("Any", Group()), anything, (), 0, (), anything, anything)
-    entry = cast("Any", SimpleNamespace(number=1, generation=1))
-    named_values, name = NamedValueStore(context, anything), ValueName(entry, "name", 7)
+    entry = cast("Any", SimpleNamespace(number=1, generation=1, tenant="t", policy=Policy(2)))
+    quotas = StrongQuotas(context.group, tuple, dict)
+    named_values, name = NamedValueStore(context, anything, quotas), ValueName(entry, "name", 7)
     with pytest.raises(UnavailableError, match="not initialized"):
         _ = context.zones_min
     for size in (5, 1 << 20):

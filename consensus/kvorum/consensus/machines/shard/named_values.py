@@ -81,6 +81,12 @@ class NamedValue(NamedTuple):
         """The reference to its payload, or None if it is inline."""
         return Reference.decode(self.data) if self.is_reference else None
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of the value."""
+        reference = self.reference
+        return len(self.data) if reference is None else reference.size_bytes
+
 
 NAMED_RECORD_BYTES: Final = _RECORD.size
 """Size of a record without its data."""
@@ -108,6 +114,7 @@ class NamedValues:
         self._records: PartitionedMap[bytes] = PartitionedMap(NAMED_PARTS, _partition_of)
         self._order: list[bytes] = []
         self._bytes = 0
+        self._usage: dict[tuple[int, int], int] = {}  # by namespace and generation
 
     def __len__(self) -> int:
         return len(self._records)
@@ -116,6 +123,17 @@ class NamedValues:
     def stored_bytes(self) -> int:
         """Total size of all keys and records."""
         return self._bytes
+
+    def usage_bytes(self, namespace: int, generation: int) -> int:
+        """Return the size of a generation's names and values, including unswept expired ones."""
+        return self._usage.get((namespace, generation), 0)
+
+    def _count(self, key: bytes, record: bytes, sign: int) -> None:
+        value = named_of(record)
+        owner = int.from_bytes(key[:4], "big"), value.generation
+        total = self._usage.pop(owner, 0) + sign * (len(key) - 4 + value.size_bytes)
+        if total:
+            self._usage[owner] = total
 
     def find(self, key: bytes, clock_ms: int) -> NamedValue | None:
         """Return a readable value, or None."""
@@ -147,6 +165,8 @@ class NamedValues:
             self._bytes += len(key) + len(record)
         else:
             self._bytes += len(record) - len(old)
+            self._count(key, old, -1)
+        self._count(key, record, 1)
         self._records.put(key, record)
 
     def remove(self, key: bytes) -> None:
@@ -155,6 +175,7 @@ class NamedValues:
         if record is not None:
             del self._order[bisect_left(self._order, key)]
             self._bytes -= len(key) + len(record)
+            self._count(key, record, -1)
             self._records.remove(key)
 
     def page(
@@ -215,6 +236,7 @@ class NamedValues:
                 raise MalformedError("truncated named value")
             self._records.put(key, record)
             self._order.append(key)
+            self._count(key, record, 1)
             self._bytes += len(key) + len(record)
             at = middle + record_bytes
         self._order.sort()  # fast, because it is nearly sorted

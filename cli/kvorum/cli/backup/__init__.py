@@ -1,0 +1,1 @@
+"""Logical backups of the strong tier: their format and storage, export and restore."""

@@ -1,0 +1,54 @@
+"""`kvorum restore`: restores a backup into a running cluster."""
+
+from __future__ import annotations
+
+import click
+import msgspec
+
+from kvorum.cli.backup.format import read_manifest
+from kvorum.cli.backup.restore import RestoreRun
+from kvorum.cli.backup.storage import open_storage
+from kvorum.cli.options import (
+    Connection,
+    admin_options,
+    common_options,
+    connection_options,
+    run_admin,
+)
+from kvorum.cli.output import format_count, print_result
+from kvorum.client import AsyncAdmin
+
+
+@click.command("restore")
+@click.argument("location")
+@connection_options
+@admin_options
+@common_options
+def command(*, location: str, connection: Connection, as_json: bool) -> None:
+    """Restore the backup at LOCATION, a directory or a URL such as s3://bucket/prefix.
+
+    The cluster needs the key_secret of the one that was backed up; its shards may differ. The whole
+    backup is verified first. Only what the cluster lacks is added, so an interrupted restore can
+    be run again. See docs/guides/backup.md.
+    """
+    storage = open_storage(location)
+    manifest = read_manifest(storage)
+
+    async def restore(admin: AsyncAdmin) -> dict[str, int]:
+        run = RestoreRun(admin, storage, manifest, connection.timeout_s)
+        await run.run()
+        return dict(run.counts)
+
+    counts, summary = run_admin(connection, restore), manifest.summary
+    created = (
+        f"created {format_count(counts['tenants'], 'tenant')} and "
+        f"{format_count(counts['namespaces'], 'namespace')}; entries: {counts['stored']} stored, "
+        f"{counts['present']} already present, {counts['expired']} expired"
+    )
+    lines = [
+        f"restored the backup of {summary.contents()}",
+        created,
+        *summary.losses(),
+    ]
+    value = {**counts, "backup": msgspec.to_builtins(summary), "losses": summary.losses()}
+    print_result(as_json, value, "\n".join(lines))
