@@ -51,6 +51,10 @@ class Member:
         """Whether only processes on the same machine can reach its address."""
         return is_loopback_host(split_address(self.address)[0])
 
+    def is_among(self, members: Iterable[Member]) -> bool:
+        """Return whether it is one of `members`, even if its address has changed."""
+        return any(one.name == self.name for one in members)
+
     def check_exposure(self, *, tls: bool) -> None:
         """Raise `InvalidArgumentError` if it would listen beyond this machine without TLS."""
         if not tls and not self.is_loopback:

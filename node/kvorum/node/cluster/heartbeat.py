@@ -121,6 +121,7 @@ class Heartbeats:
 
     async def run(self) -> None:
         """Send heartbeats to the current members until cancelled."""
+        self._membership.restart_timeouts()
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:

@@ -150,6 +150,11 @@ class Membership:
         for name in known:
             self.hot.record_report(name, ())
 
+    def restart_timeouts(self) -> None:
+        """Count silence from now. Allocating a large arena takes longer than `down_after_ms`."""
+        for member in self._members.values():
+            member.last_response_ms = self._clock.now_ms()
+
     def record_address(self, name: str, address: str) -> None:
         """Record the address in a member's heartbeat. Release 0.1.0 sends none."""
         self._member(name).is_legacy = not address

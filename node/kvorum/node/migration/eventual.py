@@ -89,7 +89,7 @@ class EventualMigrator:
     """The `TierMigrator` of the eventual tier."""
 
     def __init__(self, context: MigrationContext, client: MoveClient) -> None:
-        self._map = context.standing.map
+        self._served_slots = context.standing
         self._groups = context.groups
         self._own = context.lifecycle.identity.member
         self._membership = context.membership
@@ -108,7 +108,9 @@ class EventualMigrator:
                 self._live_members(target)  # raises if no target member is up
                 await self._compare(order)
             case Action.REST:
-                await self._wait_applied([one for one in self._map.members if self._is_up(one)])
+                await self._wait_applied(
+                    [one for one in self._served_slots.map.members if self._is_up(one)]
+                )
                 await asyncio.sleep(GRACE_S)
             case Action.DROP:
                 await self._drop(order, target if order.step is MoveStep.CANCEL else source)
@@ -166,7 +168,7 @@ class EventualMigrator:
 
     def _live_members(self, shard: int) -> list[Member]:
         """Return the members of a shard that are not known to be down."""
-        found = [one for one in self._map.shard_members(shard) if self._is_up(one)]
+        found = [one for one in self._served_slots.map.shard_members(shard) if self._is_up(one)]
         if not found:
             raise UnavailableError(f"all members of shard {shard} are down", field="shard")
         return found

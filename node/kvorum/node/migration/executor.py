@@ -176,7 +176,7 @@ class Backfill:
 
     def __init__(self, context: MigrationContext, streams: MigrationStreams) -> None:
         self._context = context
-        self._map = context.standing.map
+        self._served_slots = context.standing
         self._driver = context.driver
         self._streams = streams
         self._comparers: dict[str, ReplicaComparer] = {}
@@ -273,7 +273,7 @@ class Backfill:
                 continue
             replicas, targets = record.policy.replicas, self._streams.targets
             zones = len(
-                self._map.shard_members(request.shard)
+                self._served_slots.map.shard_members(request.shard)
             )  # placement repeats with this period
             takes = [member in targets(request.shard, first, replicas) for first in range(zones)]
             slots = [slot for slot in request.slots if takes[slot % zones]]
@@ -290,8 +290,8 @@ class Backfill:
         block on the target.
         """
         own, suspect = self._context.lifecycle.identity.member, set[bytes]()
-        homes, replicas = self._map.homes, record.policy.replicas
-        for member in self._map.shard_members(own.shard):
+        homes, replicas = self._served_slots.map.homes, record.policy.replicas
+        for member in self._served_slots.map.shard_members(own.shard):
             if member != own and self._streams.is_up(member):
                 its = [one for one in blocks if member in homes(own.shard, one.slot, replicas)]
                 suspect |= await DeleteAuditor(self._comparer(member), self._driver).suspect(
@@ -305,7 +305,7 @@ class Backfill:
         Raises:
             UnavailableError: there is none, so nothing may be dropped here.
         """
-        members = self._map.shard_members(shard)
+        members = self._served_slots.map.shard_members(shard)
         found = tuple(one for one in members if self._streams.is_up(one))
         if not found:
             raise UnavailableError(f"all members of shard {shard} are down", field="shard")

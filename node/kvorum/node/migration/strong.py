@@ -74,7 +74,7 @@ class RemoteShards:
 
     def __init__(self, context: MigrationContext) -> None:
         self._groups = context.groups
-        self._map = context.standing.map
+        self._served_slots = context.standing
         self._identity = context.lifecycle.identity
         self._request_context = request_context(context.lifecycle.identity.map_digest)
         self._channels = context.channels
@@ -148,7 +148,9 @@ class RemoteShards:
         """Return the members of a shard, with the known leader first."""
         entry = self._groups.view.leaders.get(shard)
         leader = "" if entry is None else entry.node
-        return sorted(members_of(self._map, shard), key=lambda member: member.name != leader)
+        return sorted(
+            members_of(self._served_slots.map, shard), key=lambda member: member.name != leader
+        )
 
     def _stub(self, member: Member) -> strong_pb2_grpc.PassageServiceAsyncStub:
         stub = self._stubs.get(member.name)

@@ -181,7 +181,7 @@ class AntiEntropy:
         slots = list[int]()
         for first in range(members):  # placement repeats every `members` slots
             holders = homes(own.shard, first, replicas, absent)
-            if stream.peer not in holders:
+            if not stream.peer.is_among(holders):
                 continue
             if own in holders:
                 slots += range(first, limits.SLOTS, members)

@@ -213,7 +213,7 @@ class Handoff:
     async def _offer(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> None:
         keys, slots = {block.key for block in blocks}, {block.slot for block in blocks}
         for stream, comparer in self._peers:
-            due = [slot for slot in slots if stream.peer in self._homes(record, slot)]
+            due = [slot for slot in slots if stream.peer.is_among(self._homes(record, slot))]
             if due:
                 async for lacking in comparer.missing(record.id, due, releasing=True):
                     for block in lacking:
