@@ -26,6 +26,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "put": ("kvorum.cli.commands.put", "Store a file under a name or a token list"),
     "get": ("kvorum.cli.commands.get", "Read a file back, verified"),
     "lookup": ("kvorum.cli.commands.lookup", "Show what is stored under a name or a token list"),
+    "explain": ("kvorum.cli.commands.explain", "Say why a prompt misses, in any namespace"),
     "named": ("kvorum.cli.commands.named", "Read, write and watch named values"),
     "namespace": (
         "kvorum.cli.commands.namespace",

@@ -41,6 +41,7 @@ UNIX_PATH_BYTES_MAX: Final = 107
 _PID_MAX: Final = 2**22
 
 COMPRESSIONS: Final = ("auto", "on", "off")
+LOG_FORMATS: Final = ("text", "json")
 BACKENDS: Final = ("embedded", "etcd")
 HEARTBEAT_DEADLINE_S: Final = 1.0
 
@@ -135,6 +136,7 @@ class NodeConfig:
         http_listen: host:port of the HTTP server for probes, metrics and the status page, or "off";
             empty for the gRPC port plus 2000, or a free port if that one is taken.
         metrics_token_file: path of a file with a token that gives access to /metrics only.
+        log_format: format of the log on stderr: "text" or "json".
         memory: size of the arena, a hard limit.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
             MiB.
@@ -206,6 +208,7 @@ class NodeConfig:
     listen: str = ""
     http_listen: str = ""
     metrics_token_file: str = ""
+    log_format: str = "text"
     memory: int = 512 * _MIB
     part_max: int = 0
     index_max: int = 0
@@ -293,6 +296,12 @@ class NodeConfig:
                 f"unknown eviction policy {shown(self.eviction)}",
                 field="eviction",
                 limit="one of " + ", ".join(sorted(EVICTIONS)),
+            )
+        if self.log_format not in LOG_FORMATS:
+            raise InvalidArgumentError(
+                f"invalid log_format {shown(self.log_format)}",
+                field="log_format",
+                limit="one of " + ", ".join(LOG_FORMATS),
             )
         if self.pipe_compression not in COMPRESSIONS:
             raise InvalidArgumentError(

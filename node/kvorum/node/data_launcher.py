@@ -146,6 +146,7 @@ def data_settings(
         offload=config.offload,
         scrub_bytes_per_s=config.scrub_max,
         log_level=logging.getLogger().getEffectiveLevel(),
+        json_logs=config.log_format == "json",
     )
 
 

@@ -38,9 +38,11 @@ from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.http import AccessPolicy, HttpServer, Route
+from kvorum.node.http.status_page import StatusPage
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
@@ -173,6 +175,14 @@ class Node:
             self._probes,
         )
         self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
+        self._routes |= StatusPage(member.name, self._map_store, self._channels).routes
+        self._monitor = Monitor(
+            self._driver,
+            self._groups,
+            self._admission.stats,
+            self._heartbeats.round_trips,
+            config.state_folder,
+        )
         self._workers = self._create_workers(skew_estimator, read_peer_token)
 
     def _create_workers(
@@ -203,6 +213,7 @@ class Node:
             "migration": self._migration,
             "http": self._http,
             "health": self.health,
+            "monitor": self._monitor,
         }
         if read_peer_token is not None:
             reloader = PeerTokenReloader(read_peer_token, self._authenticator, self._channels)
@@ -327,6 +338,8 @@ class Node:
             self.drain,
             self.certificates,
             self.health,
+            self._monitor,
+            self._routes,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

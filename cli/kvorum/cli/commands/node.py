@@ -19,6 +19,7 @@ from kvorum.cli.parameters import read_file
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.node.config import ENVIRONMENT_PREFIX, SIZES, NodeConfig, load_config
 from kvorum.node.main import run
+from kvorum.node.metrics.logs import use_json_logs
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -123,6 +124,8 @@ def command(
     cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     settings_text = read_file(settings, "--settings") if settings else ""
     config = load_config(flags, os.environ, settings_text)
+    if config.log_format == "json":
+        use_json_logs(config.name, "control")
 
     def ready(name: str, address: str) -> None:
         value = {"ready": True, "name": name, "address": address}

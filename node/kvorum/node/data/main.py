@@ -27,6 +27,7 @@ from kvorum.node.data.process import DataProcess
 from kvorum.node.data.settings import DataSettings
 from kvorum.node.ipc.codec import ERROR, frame, receive_frame
 from kvorum.node.ipc.messages import NUMBERS, Boot, MessageKind, request_codec
+from kvorum.node.metrics.logs import use_json_logs
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -53,6 +54,8 @@ def main(arguments: Sequence[str]) -> int:
     except (KvorumError, OSError, EOFError):
         return 1  # the control process exited or timed out
     logging.basicConfig(format=LOG_FORMAT, level=settings.log_level)
+    if settings.json_logs:
+        use_json_logs(settings.name, "data")
     boot = (NUMBERS[Boot], identity)
     clock = Clock(time.time_ns, time.monotonic_ns)
     try:

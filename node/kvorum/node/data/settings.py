@@ -41,6 +41,7 @@ class DataSettings:
         offload: name of the compression offload engine.
         scrub_bytes_per_s: scrub rate; 0 disables scrubbing.
         log_level: minimum level that is logged.
+        json_logs: whether the log is JSON.
     """
 
     name: str
@@ -74,6 +75,7 @@ class DataSettings:
     offload: str
     scrub_bytes_per_s: int
     log_level: int
+    json_logs: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from kvorum.consensus import Status
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.engine.status import NamespaceUsage
+from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.replication.replicator import PeerReport, Replicator
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
@@ -53,7 +54,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     components.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # `monitor` is keyword-only
         self,
         node: ServiceContext,
         membership: Membership,
@@ -61,7 +62,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         drain: Drain,
         resident: Callable[[], int],
         counters: Callable[[], Mapping[str, int]] = dict,
+        *,
+        monitor: Monitor,
     ) -> None:
+        self._monitor = monitor
         self._node = node
         self._membership = membership
         self._replicator = replicator
@@ -128,15 +132,22 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.GetNodeStatusResponse:
         """Return the state of this node, with the namespaces of the caller's tenant."""
         caller = self._node.authorizer.caller(request.context, context)
+        response = await self.status(caller.tenant)
+        if request.with_activity and caller.tenant is None:
+            response.activity.CopyFrom(self._monitor.activity())
+        return response
+
+    async def status(self, tenant: str | None = None) -> cluster_pb2.GetNodeStatusResponse:
+        """Return the state of this node, with the namespaces of one tenant or of all."""
         lifecycle, status = self._node.lifecycle, await self._node.driver.status()
         peers, sent_bytes = self._replicator.reports(), self._replicator.sent_bytes()
         counters = dict(self._counters())
         shown = [
             self._with_strong_tier(use)
             for use in status.namespaces
-            if caller.tenant in (None, use.id.tenant)
+            if tenant in (None, use.id.tenant)
         ]
-        return cluster_pb2.GetNodeStatusResponse(
+        response = cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
             state=self._own_state(),
             uptime_s=(self._node.driver.clock.now_ms() - lifecycle.started_ms) / 1000,
@@ -156,11 +167,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             | self._edge_counters(peers, counters.get("refill_unsent_blocks", 0))
             | counters,
             peers=[_peer_status(peer) for peer in peers],
-            namespaces=[_namespace_status(use, caller.tenant, sent_bytes[use.id]) for use in shown],
+            namespaces=[_namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
             http_url=lifecycle.http_url,
             groups=[_group_status(group.status()) for group in self._node.groups.all()],
         )
+        self._monitor.describe(response, tenant)
+        return response
 
     async def DrainNode(
         self, request: cluster_pb2.DrainNodeRequest, context: Context

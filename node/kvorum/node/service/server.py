@@ -18,6 +18,9 @@ from kvorum.node.data_launcher import (
     DataProcessHandle,
 )
 from kvorum.node.health.monitor import HealthMonitor
+from kvorum.node.http import Route
+from kvorum.node.metrics.endpoint import MetricsEndpoint
+from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
@@ -126,6 +129,8 @@ class ServerDependencies:
     drain: Drain
     certificates: NodeCertificates | None
     health: HealthMonitor
+    monitor: Monitor
+    routes: dict[str, Route]
 
 
 def make_server(
@@ -196,7 +201,13 @@ def _add_services(
             **deps.migration.streams.counters(),
             **deps.health.counters(),
         },
+        monitor=deps.monitor,
     )
+    expiry_s = dict if deps.certificates is None else deps.certificates.expiry_s
+    metrics = MetricsEndpoint(
+        config, node, deps.membership, deps.monitor, status=cluster.status, expiry_s=expiry_s
+    )
+    deps.routes.update(metrics.routes)
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
     checks = NodeHealthService(node, deps.membership, deps.health)
     node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
