@@ -184,3 +184,11 @@ def test_tables_can_be_appended_to_a_rendered_file() -> None:
     text = ClusterFile.parse(BY_HAND).render()
     text += '[[members]]\nname = "n3"\nzone = "b"\nshard = 1\naddress = "127.0.0.1:7003"\n'
     assert len(ClusterFile.parse(text).map.members) == 4
+
+
+def test_quotas_and_ttls_may_have_units() -> None:
+    text = BY_HAND.replace("ttl_ms = 60000", 'ttl_ms = "1h"\nquota_bytes = "8Gi"')
+    spec = ClusterFile.parse(text).namespaces[0]
+    assert (spec.ttl_ms, spec.quota_bytes) == (3_600_000, 8 << 30)
+    with pytest.raises(InvalidArgumentError, match="expected an integer"):
+        ClusterFile.parse(text.replace('"1h"', '"500"'))

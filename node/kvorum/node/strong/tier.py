@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, NoReturn
@@ -48,8 +47,6 @@ Results = Sequence[Stored | KvorumError]
 _LOG: Final = logging.getLogger(__name__)
 
 PAYLOAD_DIRECTORY: Final = "payload"
-SHARE: Final = 0.5
-"""Share of the free disk space that payloads may use if `payload_max` is 0."""
 
 
 class StrongTier:
@@ -273,8 +270,7 @@ class StrongHost:
         """
         state = self._config.state_folder
         folder = state / PAYLOAD_DIRECTORY
-        capacity = self._config.payload_max or round(shutil.disk_usage(state).free * SHARE)
-        self._store = await PayloadStore.open(folder, capacity)
+        self._store = await PayloadStore.open(folder, self._config.payload_max)
         _LOG.info(
             "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
         )

@@ -64,5 +64,5 @@ def test_the_metrics_token_follows_its_file(token_file):
         token_file.write_text(content)
         headers = {"authorization": f"Bearer {token}"}
         assert status(policy, Access.METRICS, REMOTE, True, headers) == expected
-    with pytest.raises(InvalidArgumentError, match="does not contain a token"):
+    with pytest.raises(InvalidArgumentError, match="metrics_token_file"):
         AccessPolicy(require_admin, str(token_file))
