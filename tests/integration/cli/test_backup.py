@@ -119,7 +119,7 @@ def check(site: Site, old_version: int) -> None:
     for part in range(2):
         with site.client("beta", "ranks", fingerprint=RANKS, part=part, writer="r") as client:
             target = np.zeros_like(rank_kv(part))
-            client.fetch(client.lookup([1] * 32, budget_s=5.0), target, deadline_s=PATIENCE_S)
+            client.fetch(client.lookup([1] * 32, budget_s=5.0), into=target, deadline_s=PATIENCE_S)
             assert np.array_equal(target, rank_kv(part))
     with site.client("alpha", "data", create=False) as client:
         for number in range(PROMPTS):

@@ -99,6 +99,9 @@ class FakeGroup:
     def is_leader(self) -> bool:
         return self._at == 0
 
+    def leader(self) -> str | None:
+        return None if self._at in self._log.cut else "n00"
+
     def subscribe(self, callback: Callable[[Any], None]) -> Callable[[], None]:
         self.callbacks.append(callback)
         return lambda: self.callbacks.remove(callback)

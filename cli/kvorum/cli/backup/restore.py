@@ -155,6 +155,11 @@ def check_compatible(saved: backup_pb2.Catalog, current: backup_pb2.Catalog) -> 
             field="key_secret",
             hint="create the new cluster with `kvorum init --key-secret-from OLD_CLUSTER_FILE`",
         )
+    if exposed := _open(current) & {one.principal for one in saved.tenants} - _open(saved):
+        raise ConflictError(
+            f"tenant {exposed.pop()} needs a token in the backup, but none in this cluster",
+            hint="run `kvorum tenant remove default` first",
+        )
     tenants = {one.principal for one in current.tenants}
     tenants |= {one.principal for one in saved.tenants if _tokens(one)}
     existing = _by_name(current)
@@ -173,6 +178,11 @@ def check_compatible(saved: backup_pb2.Catalog, current: backup_pb2.Catalog) -> 
                 f"namespace {tenant}/{name} exists with another fingerprint or tier",
                 hint="delete it, or restore into a new cluster",
             )
+
+
+def _open(catalog: backup_pb2.Catalog) -> set[str]:
+    """Return the tenants that need no token."""
+    return {x.principal for x in catalog.tenants if any(t.sha256 == ANONYMOUS for t in x.tokens)}
 
 
 def _tokens(tenant: membership_pb2.Credential) -> tuple[Token, ...]:

@@ -130,8 +130,8 @@ class PageExport:
                 now = self._find(key, is_named=is_named)
                 if now is None or _version(now.source) != _version(source):
                     raise UnavailableError("an entry was replaced while it was read") from error
-                if not isinstance(error, ChecksumError):
-                    raise
+                if self._tier.context.peers and not isinstance(error, ChecksumError):
+                    raise  # another zone may have it later
             yield ExportEntriesResponse(missing=entry)
 
     def _find(self, key: bytes, *, is_named: bool) -> _Found | None:
