@@ -21,7 +21,7 @@ from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster, Targ
 from kvorum.cli.commands.health import passes, wait_for
 from kvorum.cli.errors import UnsupportedError
 from kvorum.client import AsyncAdmin, AsyncClient, NodeStatus
-from kvorum.core.errors import DeadlineError
+from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError
 
 SLOW_SHARE: Final = 0.1
 """The share of time that a slow node runs."""
@@ -31,6 +31,7 @@ _SKEW_S: Final = 3_600.0
 _LEADER_S: Final = 60.0
 _READY_S: Final = 120.0
 _MIGRATION_S: Final = 600.0
+_MIGRATION_POLL_S: Final = 1.0
 _NOTICE_S: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -165,13 +166,18 @@ def _serves_at(address: str, node: NodeStatus) -> bool:
 
 
 async def _migrate(admin: AsyncAdmin, add: Iterable[int] = (), remove: Iterable[int] = ()) -> None:
-    """Start a migration and wait until it has finished."""
-    await admin.shards.rebalance(add=add, remove=remove)
+    """Migrate until the slots are balanced. Requests can fail while leaders change."""
     end_s = time.monotonic() + _MIGRATION_S
-    while not (await admin.shards.moves()).is_over:
-        if time.monotonic() > end_s:
-            raise DeadlineError("the migration did not finish", limit=f"{_MIGRATION_S:g} s")
-        await asyncio.sleep(_POLL_S)
+    while time.monotonic() < end_s:
+        try:
+            is_idle = (await admin.shards.moves()).is_over
+            if is_idle and not await admin.shards.rebalance(add=add, remove=remove):
+                return
+        except KvorumError as error:
+            if not error.retryable and not isinstance(error, OutcomeUnknownError):
+                raise
+        await asyncio.sleep(_MIGRATION_POLL_S)
+    raise DeadlineError("the migration did not finish", limit=f"{_MIGRATION_S:g} s")
 
 
 async def pause(fault: FaultInjector) -> None:

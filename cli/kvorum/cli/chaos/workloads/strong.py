@@ -259,14 +259,18 @@ class StrongWorkload:
             for _ in range(LANES)
         ]
         audits: list[asyncio.Task[None]] = []
-        while not over.is_set():
-            await _wait_for(over, ROUND_S)
-            if not over.is_set():
-                # Operations of the previous round end within their deadline.
-                audits.append(asyncio.create_task(self._audit_later(self._number)))
-                self._number += 1
-        await asyncio.gather(*lanes)
-        await asyncio.gather(*audits, self._audit(self._number))
+        try:
+            while not over.is_set():
+                await _wait_for(over, ROUND_S)
+                if not over.is_set():
+                    # Operations of the previous round end within their deadline.
+                    audits.append(asyncio.create_task(self._audit_later(self._number)))
+                    self._number += 1
+            await asyncio.gather(*lanes)
+            await asyncio.gather(*audits, self._audit(self._number))
+        finally:
+            for task in (*lanes, *audits):
+                task.cancel()
 
     async def _audit_later(self, number: int) -> None:
         await asyncio.sleep(2 * CALL_S)
