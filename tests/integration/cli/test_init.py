@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import json
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvorum.cli.local.ports import free_ports
 from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.core.errors import UnavailableError
@@ -27,11 +27,6 @@ def until(holds, timeout_s=30):
     while not holds():
         assert time.monotonic() < deadline
         time.sleep(0.1)
-
-
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 class NodeProcess:
@@ -84,7 +79,10 @@ def replace_ca_under_load(clients: list[Client]) -> list:
 @pytest.mark.timeout(180)
 def test_the_ca_is_replaced_under_load(tmp_path, monkeypatch, capsys, caplog) -> None:
     monkeypatch.chdir(tmp_path)
-    members = [f"--member=n{zone},{zone},0,{free_address()}" for zone in "abc"]
+    members = [
+        f"--member=n{zone},{zone},0,127.0.0.1:{port}"
+        for zone, port in zip("abc", free_ports(3), strict=True)
+    ]
     assert run(["init", "c", *members, "--tenant=alpha,beta", "--json"]) == 0
     setup = json.loads(capsys.readouterr().out)
     alpha = setup["tenants"][0]
