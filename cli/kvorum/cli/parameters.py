@@ -17,11 +17,10 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import (
-    parse_addresses,
     parse_duration,
     parse_host,
     parse_size,
-    parse_token,
+    split_list,
 )
 
 
@@ -44,12 +43,10 @@ class _Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in clic
 
 SIZE: Final = _Parsed("size", parse_size)
 """Bytes, from text such as 512MiB."""
-ADDRESSES: Final = _Parsed("host:port,...", parse_addresses)
-"""A tuple of addresses, from a comma-separated list."""
+ADDRESSES: Final = _Parsed("host:port,...", lambda text, _: split_list(text))
+"""A tuple of endpoints, from a comma-separated list. The client validates them."""
 HOST: Final = _Parsed("host", parse_host)
 """A DNS name or an IP address."""
-TOKEN: Final = _Parsed("token", parse_token)
-"""A bearer token, without surrounding white space."""
 
 
 def duration(min_s: float = 0.0, max_s: float = math.inf) -> _Parsed:
