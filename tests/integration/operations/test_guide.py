@@ -1,0 +1,86 @@
+"""The operations guide works as written, on real processes with mutual TLS."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from kvorum.client import Client, Tls
+from tests.integration.operations.guide import Shell, sections
+from tests.integration.operations.traffic import Traffic
+from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.values import TENSORS
+
+LIVE = ("Add shards", "Add a tenant", "Rotate certificates", "Rotate tokens", "Remove shards")
+REPAIRS = ("Restart or upgrade", "Change an address", "Lose a zone", "Replace a disk")
+OTHERS = ("Cap a tenant", "Find a slow node", "Explain a miss")
+RECOVERY = ("Back up and restore", "Lose two zones")
+
+
+@pytest.fixture
+def shell(tmp_path):
+    with closing(Shell(tmp_path)) as started:
+        started.section("Deploy")
+        yield started
+
+
+def credentials(shell):
+    prod = shell.directory / "prod"
+    tls = Tls.from_files(
+        ca=prod / "ca.pem", cert=prod / "clients/alpha.pem", key=prod / "clients/alpha.key"
+    )
+    return {"tls": tls, "token": prod / "tenants/alpha.token"}
+
+
+def test_every_section_with_commands_is_run():
+    assert list(sections()) == ["Deploy", *LIVE, *REPAIRS, *OTHERS, *RECOVERY]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_live_changes_fail_no_request_and_lose_no_write(shell):
+    shell.run("cp -r prod before")
+    pids = shell.run("cat *.pid")
+    with Traffic(shell.address(7411), **credentials(shell)) as traffic:
+        output = {}
+        for title in LIVE:
+            rounds = traffic.rounds
+            output[title] = shell.section(title)
+            assert traffic.rounds > rounds, title
+            assert traffic.failures == [], title
+    assert traffic.failures == []
+    assert "10922 of 10922 slots moved" in output["Add shards"]
+    assert "gamma" in output["Add a tenant"]
+    assert shell.run("cat *-0.pid") == pids
+    shards = json.loads(shell.run("kvorum shards list --json"))["shards"]
+    assert [(one["shard"], one["slots"]) for one in shards] == [(0, 16384)]
+    for revoked in (
+        'kvorum get hello.txt --token "$(cat before/tenants/alpha.token)"',
+        'kvorum put hello.txt --token "$(cat prod/tenants/gamma.token)"',
+        "kvorum tenant list --cluster before/cluster.toml",
+    ):
+        assert "UNAUTHENTICATED" in shell.run(f"! {revoked}")
+    assert "UNAVAILABLE" in shell.run("! kvorum status --timeout 2 --tls-ca before/ca.pem")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
+    prompts = [Prompt.draw(2, number) for number in range(100)]
+    with Client(
+        shell.address(7411), namespace="kv", fingerprint=TENSORS, **credentials(shell)
+    ) as client:
+        client.connect(PATIENCE_S)
+        for prompt in prompts:
+            store(client, prompt)
+        for title in REPAIRS:
+            shell.section(title)
+            kept = sum(same_kv(load(client, one.tokens), one) for one in prompts)
+            assert kept == len(prompts), title
+        assert shell.address(7420) in {node.address for node in client.topology().nodes}
+    quotas, status, explanation = map(shell.section, OTHERS)
+    assert "beta: 2" in quotas
+    assert "latency" in status
+    assert "INVALIDATED" in explanation
+    _, rescue = map(shell.section, RECOVERY)
+    assert "may be lost" in rescue

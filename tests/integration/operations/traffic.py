@@ -1,0 +1,109 @@
+"""Client traffic on both tiers that records every failure and every acknowledged write.
+
+As a script, it runs until its stdin closes and prints the result. It uses only the API of 0.1.0.
+"""
+
+import json
+import sys
+import threading
+from contextlib import ExitStack
+from pathlib import Path
+
+import kvorum.client
+from kvorum.client import Client, NamespacePolicy, Tls
+from kvorum.core.errors import KvorumError
+from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv
+from tests.integration.support.values import TENSORS
+
+PAUSE_S = 0.2
+
+
+class Traffic:
+    """Writes new data and reads older data back, in a thread, while it is entered."""
+
+    def __init__(self, endpoints, **options):
+        self.failures = []
+        self.rounds = 0
+        self._stack = ExitStack()
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run)
+        self._written = []
+        self.clients = {
+            tier: self._stack.enter_context(
+                Client(
+                    endpoints,
+                    namespace=tier,
+                    fingerprint=TENSORS,
+                    zone="a",
+                    policy=NamespacePolicy(tier=tier),
+                    **options,
+                )
+            )
+            for tier in ("eventual", "strong")
+        }
+
+    def __enter__(self):
+        for client in self.clients.values():
+            client.connect(PATIENCE_S)
+        self._thread.start()
+        return self
+
+    def __exit__(self, kind, *_):
+        self._stop.set()
+        self._thread.join()
+        with self._stack:
+            for written in self._written if kind is None else ():
+                self._attempt(self._audit, *written)
+
+    def _run(self):
+        while not self._stop.wait(PAUSE_S):
+            for kind in ("eventual", "strong", "named"):
+                if self._attempt(self._write, kind, self.rounds):
+                    self._written.append((kind, self.rounds))
+                if self._written:
+                    self._attempt(
+                        self._read, *self._written[7919 * self.rounds % len(self._written)]
+                    )
+            self.rounds += 1
+
+    def _attempt(self, step, kind, number):
+        try:
+            problem = step(kind, number)
+        except KvorumError as error:
+            problem = repr(error)
+        if problem:
+            self.failures.append((step.__name__, kind, number, problem))
+        return not problem
+
+    def _write(self, kind, number):
+        if kind == "named":
+            self.clients["strong"].named.put(f"value-{number}", b"%d" % number)
+            return None
+        prompt = Prompt.draw(2, number)
+        result = self.clients[kind].store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
+        return result.refused and repr(result.errors)
+
+    def _audit(self, kind, number):
+        return self._read(kind, number)
+
+    def _read(self, kind, number):
+        if kind == "named":
+            found = self.clients["strong"].named.get(f"value-{number}")
+            return (found is None or found.value != b"%d" % number) and f"read {found}"
+        prompt = Prompt.draw(2, number)
+        fetched = load(self.clients[kind], prompt.tokens)
+        is_whole = fetched.tokens == len(prompt.tokens) and same_kv(fetched, prompt)
+        return not is_whole and f"read {fetched.tokens} tokens: {fetched.reason}"
+
+
+if __name__ == "__main__":
+    prod = Path(sys.argv[2])
+    tls = Tls.from_files(
+        ca=prod / "ca.pem", cert=prod / "clients/alpha.pem", key=prod / "clients/alpha.key"
+    )
+    token = (prod / "tenants/alpha.token").read_text().strip()
+    with Traffic(sys.argv[1], tls=tls, token=token) as traffic:
+        sys.stdout.write(kvorum.client.__file__ + "\n")
+        sys.stdout.flush()
+        sys.stdin.read()
+    json.dump({"rounds": traffic.rounds, "failures": traffic.failures}, sys.stdout)
