@@ -10,6 +10,7 @@ from typing import Final, Protocol
 SLOW_S_MIN: Final = 0.05
 SLOW_FACTOR: Final = 4
 """A node is slow from `SLOW_S_MIN` on, at this multiple of the other nodes' median latency."""
+ALWAYS_SLOW_S: Final = 0.5
 
 
 class Measurements(Protocol):
@@ -49,9 +50,8 @@ def node_latencies(nodes: Mapping[str, Measurements]) -> dict[str, NodeLatency]:
     }
     # The lower median is another node's for any node that is slower than it.
     usual_s = statistics.median_low(latencies.values()) if len(latencies) > 1 else 0.0
+    slow_s = min(max(SLOW_S_MIN, SLOW_FACTOR * usual_s), ALWAYS_SLOW_S)
     return {
-        name: NodeLatency(
-            latency_s, trips.get(name), latency_s >= max(SLOW_S_MIN, SLOW_FACTOR * usual_s)
-        )
+        name: NodeLatency(latency_s, trips.get(name), latency_s >= slow_s)
         for name, latency_s in latencies.items()
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 
 import pytest
@@ -68,7 +69,7 @@ def test_explain_reports_expiry_eviction_files_and_the_strong_tier(observed, kvo
     prompt = Prompt.draw(2, 3)
     with observed.client("brief", ttl_s=1) as client:
         store(client, prompt)
-    eventually(lambda: cause(kvorum, "brief", prompt.tokens), "expiry", holds="EXPIRED".__eq__)
+    eventually(lambda: cause(kvorum, "brief", prompt.tokens) == "EXPIRED", "expiry")
 
     with observed.client("small", quota_bytes=64 << 10, replicas=3) as client:
         prompts = [Prompt.draw(2, 4, seed) for seed in range(20)]
@@ -105,7 +106,7 @@ def test_status_names_a_node_that_is_paused_most_of_the_time(observed, kvorum):
         eventually(
             lambda: kvorum("status")[1],
             "the slow node is named",
-            holds=lambda text: "slow: kvorum-b-0," in text and "ms slow" in text,
+            holds=lambda text: re.search(r"slow: .*kvorum-b-0(?s:.*)\nkvorum-b-0 .* ms slow", text),
             deadline_s=60,
         )
     finally:

@@ -28,6 +28,10 @@ def test_slow_nodes(b, to_b_s, slow):
     assert [name for name, one in node_latencies(nodes).items() if one.is_slow] == slow
 
 
+def test_a_cluster_can_be_slow_as_a_whole():
+    assert all(one.is_slow for one in node_latencies({"a": node(0.9), "b": node(0.9)}).values())
+
+
 def test_distant_zones_are_not_slow_and_unmeasured_nodes_are_left_out():
     nodes = {"a": node(0.001, b=0.08), "b": node(0.001, a=0.08), "old": node(0.0)}
     assert {name: one.is_slow for name, one in node_latencies(nodes).items()} == {

@@ -68,7 +68,7 @@ def report(
     shards = sorted({node.info.shard for node in nodes})
     # Shard 0 hosts the control group, so it is needed even without slots.
     idle = {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
-    latencies = node_latencies({node.info.name: node for node in nodes if node.reachable})
+    latencies = node_latencies({node.info.name: node for node in nodes})
     return {
         "cluster": topology.cluster,
         "health": health(nodes, idle).value,
@@ -358,7 +358,7 @@ def _namespace_row(use: dict[str, Any]) -> tuple[str, ...]:
 def _node_row(node: dict[str, Any]) -> tuple[str, ...]:
     head = (node["name"], node["zone"], str(node["shard"]), node["address"], node["state"])
     if node["state"] == "down":
-        return (*head, *["-"] * 8)
+        return (*head, *["-"] * 6, _latency(node) if node["slow"] else "-", "-")
     return (
         *head,
         format_uptime(node["uptime_s"]),

@@ -26,7 +26,7 @@ _Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
 STATUS_CALLS_MAX: Final = 128
 """Members whose status the page requests at once."""
 
-_STATUS_S: Final = 2.0
+_STATUS_S: Final = 4.0
 _GATHER_S: Final = 8.0
 _CACHE_S: Final = 1.0
 _FILES: Final = {

@@ -1,0 +1,215 @@
+"""A real Prometheus and a real browser, against a live cluster with traffic."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import html
+import itertools
+import json
+import os
+import re
+import shutil
+import subprocess
+import threading
+from pathlib import Path
+from urllib.parse import urlencode
+
+import prometheus_client
+import pytest
+
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import ClientMetrics, Tier
+from kvorum.client.metrics import PROMPT_TOKENS
+from kvorum.node.config import NodeConfig
+from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
+from kvorum.node.http.status_page import STATIC_ROUTES, summary
+from kvorum.placement import ClusterFile
+from kvorum.v1 import cluster_pb2, shard_pb2
+from tests.integration.operations.observed import http_get, observed_cluster
+from tests.integration.support.clusters import new_file
+from tests.integration.support.prompts import Prompt, load
+from tests.integration.support.settling import eventually
+
+pytestmark = pytest.mark.slow
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+WAIT_S = 120
+
+
+def program(name):
+    return shutil.which(name) or pytest.skip(f"{name} is not installed")
+
+
+@pytest.fixture(scope="module")
+def observed(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("monitoring")
+    with observed_cluster(directory, **{"log-format": "json", "log-level": "debug"}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def worker(observed):
+    """Serve prompts on both tiers in a thread; yield the address of the clients' metrics."""
+    registry, done = prometheus_client.CollectorRegistry(), threading.Event()
+    metrics = ClientMetrics(registry)
+    lengths = itertools.cycle((*PROMPT_TOKENS, 1 << 20))
+
+    def serve(*clients):
+        for step in itertools.count():
+            if done.wait(0.1):
+                return
+            prompt = Prompt.draw(2, step // 3)
+            for client in clients:
+                if not load(client, prompt.tokens):
+                    client.store(prompt.tokens, prompt.kv)
+            metrics.record_request(0.2, next(lengths), 16)
+
+    with observed.client("chat") as chat, observed.client("kept", tier=Tier.STRONG) as kept:
+        metrics.track(chat)
+        metrics.track(kept)
+        server, _ = prometheus_client.start_http_server(0, "127.0.0.1", registry)
+        thread = threading.Thread(target=serve, args=(chat, kept))
+        thread.start()
+        yield f"127.0.0.1:{server.server_port}"
+        done.set()
+        thread.join()
+        server.shutdown()
+        server.server_close()
+
+
+@contextlib.contextmanager
+def prometheus(observed, worker):
+    """Run Prometheus with the guide's configuration; yield a function that evaluates a query."""
+    guide = (DEPLOY.parent / "docs/guides/monitoring.md").read_text()
+    targets = [url.removeprefix("http://") for url in observed.urls()]
+    config = re.search(r"```yaml\n(.*?)```", guide, re.DOTALL)[1]
+    config = re.sub(r"targets: .*", f"targets: {targets}", config)
+    config += f"  - job_name: workers\n    static_configs: [targets: ['{worker}']]\n"
+    config += "global: {scrape_interval: 2s, evaluation_interval: 2s}\n"
+    directory, address = observed.directory, f"127.0.0.1:{free_ports(1)[0]}"
+    (directory / "prometheus.yml").write_text(config)
+    shutil.copy(DEPLOY / "prometheus/alerts.yml", directory)
+    flags = {
+        "config.file": directory / "prometheus.yml",
+        "storage.tsdb.path": directory / "tsdb",
+        "web.listen-address": address,
+        "log.level": "warn",
+    }
+
+    def query(expression):
+        try:
+            response = http_get(f"http://{address}/api/v1/query?{urlencode({'query': expression})}")
+        except OSError:  # still starting
+            return []
+        return [one for one in json.loads(response)["data"]["result"] if one["value"][1] != "NaN"]
+
+    command = [program("prometheus"), *(f"--{name}={value}" for name, value in flags.items())]
+    with subprocess.Popen(command) as process:
+        try:
+            yield query
+        finally:
+            process.kill()
+
+
+def dashboard_queries():
+    for path in sorted(DEPLOY.glob("grafana/*.json")):
+        for panel in json.loads(path.read_text())["panels"]:
+            for target in panel.get("targets", ()):
+                if "kvorum_" in target["expr"]:
+                    yield re.sub(r"\$\w+", ".*", target["expr"].replace("$__rate_interval", "1m"))
+
+
+def browse(url, profile):
+    """Return the page's DOM after its scripts have run."""
+    off = ("gpu", "quic", "background-networking", "component-update", "sync")
+    flags = ["--headless", "--no-first-run", "--no-proxy-server", "--virtual-time-budget=2000"]
+    flags += [f"--disable-{feature}" for feature in off]
+    flags += ["--host-resolver-rules=MAP *.localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    flags += ["--no-sandbox"] if os.geteuid() == 0 else []
+    command = [program("chromium"), *flags, f"--user-data-dir={profile}", "--dump-dom", url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
+    return done.stdout
+
+
+@pytest.mark.smoke
+def test_promtool_accepts_the_metrics_and_the_rules(observed, worker):
+    tool = program("promtool")
+    for url in (observed.urls()[0], f"http://{worker}"):
+        text = eventually(
+            lambda url=url: http_get(f"{url}/metrics"),
+            "a lookup on each tier is counted",
+            holds=lambda text: len(re.findall(rb"hit_tokens_total\{.*\} [1-9]", text)) == 2,
+        )
+        subprocess.run([tool, "check", "metrics"], input=text, check=True)
+    subprocess.run([tool, "test", "rules", DEPLOY / "prometheus/alerts.test.yml"], check=True)
+
+
+def test_both_processes_log_json(observed):
+    lines = observed.cluster.process("kvorum-a-0").log.read_text().splitlines()
+    records = [json.loads(line) for line in lines if not line.startswith("ready ")]
+    assert {(one["member"], one["process"]) for one in records} == {
+        ("kvorum-a-0", "control"),
+        ("kvorum-a-0", "data"),
+    }
+
+
+@pytest.mark.smoke
+@pytest.mark.usefixtures("worker")
+def test_a_browser_shows_the_cluster_with_the_admin_token(observed, tmp_path):
+    url = observed.urls()[1]
+    eventually(
+        lambda: json.loads(http_get(f"{url}/status.json"))["samples"],
+        "a sample with traffic",
+        holds=lambda samples: any(one["lookup_hits"] for one in samples),
+    )
+    # The browser resolves this name to loopback, as after DNS rebinding.
+    named = url.replace("127.0.0.1", "rebound.localhost")
+    assert "kvorum-a-0" not in browse(named, tmp_path / "anonymous")
+    token = ClusterFile.parse(observed.cluster.cluster_file.read_text()).admin_token
+    page = browse(named.replace("//", f"//admin:{token}@"), tmp_path / "admin")
+    for text in ("kvorum-a-0", "kvorum-c-0", "zone b", "control leader", "acme/chat", "3 of 3"):
+        assert text in page
+    assert page.count("<path ") == 3  # the hit ratio, p50 and p99
+
+
+async def test_a_browser_shows_hostile_names_as_text(tmp_path):
+    hostile = '"><img src=x onerror=alert(1)><script>document.title="run"</script>'
+    cluster_map = new_file(2, free_ports(2)).map
+    status = cluster_pb2.GetNodeStatusResponse(
+        arena_bytes=1,
+        namespaces=[cluster_pb2.NamespaceStatus(name=hostile)],
+        activity=cluster_pb2.NodeActivity(moves=[shard_pb2.MoveBatch(step=hostile)]),
+    )
+    value = summary(cluster_map, {"kvorum-a-0": status})
+    value |= {"cluster": hostile, "served_by": hostile, "zones": [hostile, "b"]}
+    value["nodes"][0] |= {"name": hostile, "zone": hostile}
+    value["nodes"][1] |= {"address": hostile}
+
+    async def data(_):
+        return Response.json(value)
+
+    routes = {**STATIC_ROUTES, "/status.json": Route(data, Access.ADMIN)}
+    server = HttpServer(NodeConfig(name="kvorum-a-0"), AccessPolicy(pytest.fail, ""), routes)
+    server.open(cluster_map)
+    serving = asyncio.create_task(server.run())
+    try:
+        page = await asyncio.to_thread(browse, server.url, tmp_path)
+    finally:
+        serving.cancel()
+        await asyncio.wait([serving])
+        server.close()
+    assert page.count(html.escape(hostile, quote=False)) == 8  # the seven places, and the title
+    assert (page.count("<img "), page.count("<script")) == (1, 1)
+
+
+def test_every_dashboard_query_has_data_and_a_killed_zone_fires_its_alert(observed, worker):
+    with prometheus(observed, worker) as query:
+        eventually(lambda: query("count(up == 1) == 4"), "all are scraped", deadline_s=WAIT_S)
+        for expression in dashboard_queries():
+            eventually(lambda expression=expression: query(expression), expression)
+        assert query('ALERTS{alertname="KvorumZoneDown"}') == []
+        observed.cluster.kill_zone("c")
+        firing = 'ALERTS{alertname="KvorumZoneDown", alertstate="firing"}'
+        alerts = eventually(lambda: query(firing), "the alert fires", deadline_s=WAIT_S)
+        assert [alert["metric"]["member_zone"] for alert in alerts] == ["c"]
