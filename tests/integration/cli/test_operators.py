@@ -138,12 +138,11 @@ def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
     """Goal: two namespaces share a quota. Method: it holds two blocks, and three are stored."""
     file = ("--cluster", str(cluster.cluster_file))
     size = 64 << 10
-    told = eventually(cluster, "quota", "set", "default", str(2 * size), *file, "--json").value
-    assert told == {"tenant": "default", "quota_bytes": 2 * size, "behind": []}
+    quota = 2 * size + 1_000  # the named values of other tests count too
+    told = eventually(cluster, "quota", "set", "default", str(quota), *file, "--json").value
+    assert told == {"tenant": "default", "quota_bytes": quota, "behind": []}
     try:
-        assert run(cluster, "quota", "list", *file, "--json").value["quotas"] == {
-            "default": 2 * size
-        }
+        assert run(cluster, "quota", "list", *file, "--json").value["quotas"] == {"default": quota}
         assert "unknown tenant" in run(cluster, "quota", "set", "nobody", "1", *file, code=2).err
         for name in ("one", "two", "three"):
             with Client(

@@ -19,6 +19,7 @@ def test_json_has_every_part(cluster: LocalCluster, kvorum: Kvorum) -> None:
     assert kvorum("put", "-", "--name", "seen", stdin=b"x" * MIB).code == 0
     assert kvorum("lookup", "seen").code == 0
     assert kvorum("lookup", "unseen").code == 3
+    assert kvorum("health", "--wait", "50s").code == 0
     called = kvorum("status", "--json")
     assert called.code == 0, called
     value = called.value
@@ -59,11 +60,12 @@ def test_a_lost_and_a_hung_node_show() -> None:
         assert called.code == 1, called
         states = {node["name"]: node["state"] for node in called.value["nodes"]}
         assert states == {"kvorum-a-0": "down", "kvorum-b-0": "down", "kvorum-c-0": "up"}
-        assert called.value["health"] == "degraded"
+        assert "node kvorum-b-0 is down" in called.value["problems"]
         assert call(*flags, endpoints=cluster.endpoints).code == 0
 
 
-def test_watch_goes_on_until_ctrl_c(cluster: LocalCluster) -> None:
+def test_watch_goes_on_until_ctrl_c(cluster: LocalCluster, kvorum: Kvorum) -> None:
+    assert kvorum("health", "--wait", "50s").code == 0
     process = subprocess.Popen(
         command("status", "--watch", "--interval", "0.1", "--json"),
         stdout=subprocess.PIPE,

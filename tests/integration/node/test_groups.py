@@ -213,7 +213,7 @@ async def test_a_node_that_lost_its_disk_is_refused_until_it_is_readmitted(
             # Whom the others never met they would not refuse.
             groups = [each for node in nodes for each in node._groups.all()]
             await until(lambda: all(each.status().peers[lost].connected for each in groups))
-        new = {"state_dir": str(tmp_path / "new"), "rejoin": True}
+        new = {"state_dir": str(tmp_path / "new"), "rejoin": True, "auto_readmit": False}
         [back] = await stack.enter_async_context(running(file, [lost], incarnation=2_000, **new))
         admins = [
             await stack.enter_async_context(Caller(node.address, token=file.admin_token))

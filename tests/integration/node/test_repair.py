@@ -43,6 +43,11 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
     """Method: both pipes lose everything while each member is filled with blocks of its own."""
     file = with_namespace(local_file(2), 2)
     async with running(file, NAMES[:2], repair_s=0.1) as nodes, callers(nodes) as (one, other):
+
+        async def are_refilled() -> bool:  # a start refills even a full member
+            return not any(node.health.checks().not_ready for node in nodes)
+
+        await eventually(are_refilled)
         deleted, overwritten, contested = (part(b"first") for _ in range(3))
         later = replace(overwritten, data=b"later")
         own = [[part(DATA) for _ in range(15)] for _ in nodes]
