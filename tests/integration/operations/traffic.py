@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import kvorum.client
-from kvorum.client import Client, NamespacePolicy, Tls
+from kvorum.client import Client, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import KvorumError
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv
 from tests.integration.support.values import TENSORS
@@ -77,7 +77,7 @@ class Traffic:
 
     def _write(self, kind, number):
         if kind == "named":
-            self.clients["strong"].named.put(f"value-{number}", b"%d" % number)
+            NamedValues(self.clients["strong"]).put(f"value-{number}", b"%d" % number)
             return None
         prompt = Prompt.draw(2, number)
         result = self.clients[kind].store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
@@ -88,7 +88,7 @@ class Traffic:
 
     def _read(self, kind, number):
         if kind == "named":
-            found = self.clients["strong"].named.get(f"value-{number}")
+            found = NamedValues(self.clients["strong"]).get(f"value-{number}")
             return (found is None or found.value != b"%d" % number) and f"read {found}"
         prompt = Prompt.draw(2, number)
         fetched = load(self.clients[kind], prompt.tokens)

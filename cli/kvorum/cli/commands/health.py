@@ -20,7 +20,7 @@ from kvorum.cli.options import (
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin, NodeHealth
-from kvorum.core.errors import DeadlineError, UnavailableError
+from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
 
 _POLL_S: Final = 0.25
 _WAIT_S_MAX: Final = 86_400.0
@@ -47,6 +47,9 @@ async def wait_for(
             nodes = await admin.health(*names)
         except (UnavailableError, DeadlineError):  # the only endpoint may be restarting
             if is_last:
+                raise
+        except InvalidArgumentError as error:  # the node may not have joined yet
+            if is_last or error.field != "node":
                 raise
         else:
             if is_last or passes(nodes, checks):
