@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import Iterator
 
 import grpc
+import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
@@ -137,3 +138,13 @@ def test_an_empty_disk_is_readmitted_and_then_replaces_a_lost_zone(cluster: Loca
     assert called.value["nodes"][0]["live"]
     assert "has no leader" in called.value["nodes"][0]["reasons"]["ready"][0]
     assert call("status", "--json", endpoints=cluster.endpoints).value["health"] == "down"
+
+    (data_process,) = psutil.Process(cluster.process(a).pid).children()
+    data_process.suspend()
+    try:
+        end_s = time.monotonic() + PATIENCE_S
+        while (called := health(cluster, a, "--live")).code == 0:
+            assert time.monotonic() < end_s
+    finally:
+        data_process.kill()
+    assert "the data process has not responded" in called.out

@@ -9,7 +9,7 @@ from typing import Final
 LEADERLESS_S_MAX: Final = 5.0
 """Time without a leader after which a node is not ready. An election takes about a second."""
 
-DATA_SILENCE_S_MAX: Final = 30.0
+DATA_SILENCE_S_MAX: Final = 10.0
 """Time without a response from the data process after which a node is not live."""
 
 BACKLOG_S_MAX: Final = 2.0
@@ -60,7 +60,7 @@ class Facts:
         synced: whether it has received the control state and its shard's slots.
         is_needed: whether its shard serves slots or hosts the control group.
         disk_failure: the error that disabled the strong tier's payload store, if any.
-        data_silent_s: how long a request to the data process has been waiting.
+        data_silent_s: time since the data process last responded.
         refills: blocks received so far from each peer that is still refilling this node.
         fetching_payloads: whether it is still fetching the strong payloads that it missed.
     """

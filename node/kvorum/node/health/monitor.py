@@ -15,13 +15,13 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import Group
 from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.health.checks import Checks, Facts, GroupFacts, PeerFacts, decide
 from kvorum.node.health.peers import ShardPeers
 from kvorum.node.health.probes import GrpcProbes
+from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.refill import Backfill, Refill
@@ -32,7 +32,6 @@ _LOG: Final = logging.getLogger(__name__)
 
 _PUBLISH_S: Final = 0.25
 _POLL_S: Final = 1.0
-_PING_S: Final = 5.0
 _BARRIER_S: Final = 2.0
 
 
@@ -45,7 +44,7 @@ class HealthContext:
     membership: Membership
     served_slots: ServedSlots
     channels: PeerChannels
-    driver: AsyncDriver
+    driver: RemoteDriver
     groups: Groups
     strong: StrongHost
     replicator: Replicator
@@ -76,7 +75,6 @@ class HealthMonitor:
         self._caught_up: set[str] = set()
         self._has_payloads = False
         self._leaderless_since_ms: dict[str, int] = {}
-        self._pinged_ms: int | None = None
         self._was_ready = False
 
     def checks(self) -> Checks:
@@ -107,7 +105,6 @@ class HealthMonitor:
             group.create_task(self._catch_up(), name="catching up")
             group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
             group.create_task(_repeat(self._peers.poll, _POLL_S), name="peer readiness")
-            group.create_task(_repeat(self._ping, _PING_S), name="data process liveness")
             if self._node.config.auto_readmit:
                 group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
 
@@ -134,13 +131,6 @@ class HealthMonitor:
                 incarnation = group.embedded.replica.identity.incarnation
                 await self._peers.request_readmission(group.name, incarnation)
 
-    async def _ping(self) -> None:
-        if self._pinged_ms is None:
-            self._pinged_ms = self._node.driver.clock.now_ms()
-        with contextlib.suppress(KvorumError):  # the silence continues
-            await self._node.driver.status()
-            self._pinged_ms = None
-
     async def publish(self) -> None:
         """Update the gRPC health service, and log a change of readiness."""
         checks = self.checks()
@@ -166,7 +156,7 @@ class HealthMonitor:
             is_needed=groups.control is not None
             or node.lifecycle.identity.member.shard in node.served_slots.slots.counts(),
             disk_failure=str(node.strong.store.failure or ""),
-            data_silent_s=0.0 if self._pinged_ms is None else (now_ms - self._pinged_ms) / 1000,
+            data_silent_s=node.driver.silent_s,
             refills=self._refill.pending if synced else {},
             fetching_payloads=caught_up and not self._has_payloads,
             groups=tuple(self._group_facts(status, now_ms) for status in statuses),

@@ -267,6 +267,11 @@ class RemoteDriver(asyncio.Protocol):
         """Return the engine's current status."""
         return await self.tell(GetStatus())
 
+    @property
+    def silent_s(self) -> float:
+        """Time since the data process last responded, in whole ticks of `watch`."""
+        return (self._tick - self._last_message_tick) * TICK_S
+
     async def watch(self) -> None:
         """Ping the data process and time out requests until cancelled.
 
