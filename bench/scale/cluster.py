@@ -5,21 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any, Final, cast
-from unittest import mock
 
-import numpy as np
-
-from bench.load_planner import Floats
 from bench.scale.clock import EPOCH_S
 from bench.scale.costs import Costs
 from bench.scale.machine import Machine
 from bench.scale.network import Network
 from bench.scale.nodes import PAYLOAD, SPACE, Node
-from bench.scale.popularity import INTERVAL_READS, Population, ReadPlan
+from bench.scale.popularity import Population
 from bench.scale.wires import Channels, Pool, SimulatedTransport
 from bench.scale.work import FINGERPRINT, NAMESPACE, NEW
 from kvorum.client import AsyncClient, ClientSettings
@@ -29,7 +22,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt
 from kvorum.node.clock import Clock
 from kvorum.node.engine.events import BeginReplica, CommitReplica, ReplicaBlock, ReplicaGrant
-from kvorum.placement import ClusterFile, Member, SlotMap
+from kvorum.placement import ClusterFile
 
 ZONES: Final = 3
 REPLICAS: Final = 2
@@ -52,7 +45,6 @@ class Cluster:
         rng: the source of randomness.
         population: the preloaded prompts.
         rates: each slot's share of the reads.
-        read_plan: the extra readers of hot slots.
 
     Args:
         shards: nodes per zone.
@@ -79,31 +71,18 @@ class Cluster:
         ports = range(_PORT, _PORT + shards * ZONES)
         file = ClusterFile.local(ZONES, shards, ports, _SECRET, "p" * 16, "a" * 16)
         self.map, self._file = file.map, file
-        self.read_plan = ReadPlan.plan(file.map.slots, self._seen(np.random.default_rng(seed)))
-        self.map = replace(file.map, slots=self.read_plan.slots)
-        self._file = replace(file, map=self.map)
         self.network = network
         self.wires = SimulatedTransport(costs, self.network, self.rng)
         self.nodes = self.wires.nodes
         clock = Clock(time.time_ns)  # virtual time
         for shard in self.map.shards:
-            slots = self.read_plan.seen_by(shard)
             for member in self.map.shard_members(shard):
                 channels = Channels(self.wires, member.address, file.peer_token)
                 self.nodes[member.address] = Node(
-                    self._file, member, slots, clock, machine or Machine(CORES), channels
+                    self._file, member, clock, machine or Machine(CORES), channels
                 )
         for keys in self.population.chains:
             self._place(keys)
-
-    def _seen(self, rng: np.random.Generator) -> Floats:
-        """Sample the reads per slot that nodes would count before planning, one row per zone."""
-        seen = np.zeros((ZONES, limits.SLOTS))
-        for zone in self.map.zones:
-            view = self.view(zone)
-            for slot, reads in enumerate(rng.poisson(self.rates * INTERVAL_READS / ZONES)):
-                seen[self.map.zones.index(view.replicas_of(slot)[0].zone), slot] += reads
-        return seen
 
     def _place(self, keys: Chain) -> None:
         """Insert a prompt on every node that should hold it, as replication would."""
@@ -128,7 +107,7 @@ class Cluster:
             )
             for index, key in enumerate(keys.keys)
         ]
-        for member in self.read_plan.holders(self.map, slot, REPLICAS):
+        for member in self.map.replicas(slot, REPLICAS):
             driver = self.nodes[member.address].driver
             for block in blocks:
                 grant = driver.tell(BeginReplica(block))
@@ -159,11 +138,10 @@ class Cluster:
         client.operations.rpc.pool = cast("Any", Pool(self.wires, zone))
         return client
 
-    def view(self, zone: str, slots: SlotMap | None = None) -> ClusterMetadata:
-        """Return the cluster metadata of a client in `zone`, optionally with another slot map."""
-        known = self.map if slots is None else replace(self.map, slots=slots)
+    def view(self, zone: str) -> ClusterMetadata:
+        """Return the cluster metadata of a client in `zone`."""
         return ClusterMetadata(
-            map=known,
+            map=self.map,
             map_digest=self._file.digest(),
             zone=zone,
             namespace=NAMESPACE,
@@ -172,22 +150,3 @@ class Cluster:
             salt=tenant_salt(_SECRET, SPACE.tenant),
             replicas=REPLICAS,
         )
-
-    @contextmanager
-    def use_read_plan(self) -> Iterator[None]:
-        """Patch clients to spread reads of hot slots randomly over their owner and readers."""
-        plain, readers, turns = (
-            ClusterMetadata.replicas_of,
-            self.read_plan.readers,
-            random.Random(1),
-        )
-
-        def replicas_of(view: ClusterMetadata, slot: int) -> tuple[Member, ...]:
-            further = readers.get(slot)
-            if further is None:
-                return plain(view, slot)
-            shard = turns.choice((view.map.shard_of(slot), *further))
-            return view.map.nearest(view.map.shard_members(shard), view.zone)
-
-        with mock.patch.object(ClusterMetadata, "replicas_of", replicas_of):
-            yield

@@ -125,17 +125,16 @@ class Workers:
 @asynccontextmanager
 async def connected(cluster: Cluster, workers: Workers) -> AsyncIterator[None]:
     """Run replication and keep the clients connected."""
-    with cluster.use_read_plan():
-        replicating = asyncio.create_task(cluster.replicate())
+    replicating = asyncio.create_task(cluster.replicate())
+    for client in workers.clients:
+        await client.connect()
+    try:
+        yield
+    finally:
         for client in workers.clients:
-            await client.connect()
-        try:
-            yield
-        finally:
-            for client in workers.clients:
-                await client.close()
-            replicating.cancel()
-            await asyncio.wait((replicating,))
+            await client.close()
+        replicating.cancel()
+        await asyncio.wait((replicating,))
 
 
 async def wait_replicated(cluster: Cluster) -> None:

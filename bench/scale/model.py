@@ -48,7 +48,6 @@ class Row:
         p99_ms: 99th percentile of prompt latency.
         jitter_ms: p99 minus p50.
         imbalance: reads of the busiest node as a multiple of the mean.
-        unplanned: the imbalance without the load-based plan.
         found: share of known prompts fetched in time.
         moved_fraction: share of slots that move when two shards are added.
         moved_over_least: slots moved relative to the minimum.
@@ -61,7 +60,6 @@ class Row:
     p99_ms: float
     jitter_ms: float
     imbalance: float
-    unplanned: float
     found: float
     moved_fraction: float
     moved_over_least: float
@@ -73,27 +71,18 @@ def moved(shards: int) -> tuple[float, float]:
     return moves / limits.SLOTS, moves / (limits.SLOTS * ADDED / (shards + ADDED))
 
 
-def imbalance(cluster: Cluster, seed: int, *, planned: bool = True) -> float:
-    """Return the busiest node's reads as a multiple of the mean, in a newly sampled interval.
+def imbalance(cluster: Cluster, seed: int) -> float:
+    """Return the busiest node's reads as a multiple of the mean.
 
     All zones have the same prompt popularity, and each read goes to the client's preferred replica.
     """
     rng = np.random.default_rng(seed)
     borne = dict.fromkeys((member.name for member in cluster.map.members), 0.0)
     rates = cluster.rates / ZONES * INTERVAL_READS
-    slots = None if planned else SlotMap.even(len(cluster.map.shards))
     for zone in cluster.map.zones:
-        view = cluster.view(zone, slots)
+        view = cluster.view(zone)
         for slot, reads in enumerate(rng.poisson(rates)):
-            further = cluster.read_plan.readers.get(slot) if planned else None
-            if further is not None:
-                shards = (view.map.shard_of(slot), *further)
-                parts = rng.multinomial(reads, [1 / len(shards)] * len(shards))
-                for shard, part in zip(shards, parts, strict=True):
-                    first = view.map.nearest(view.map.shard_members(shard), zone)[0]
-                    borne[first.name] += part
-            else:
-                borne[view.replicas_of(slot)[0].name] += reads
+            borne[view.replicas_of(slot)[0].name] += reads
     return float(max(borne.values()) / (sum(borne.values()) / len(borne)))
 
 
@@ -135,7 +124,6 @@ def row(
         p99_ms,
         p99_ms - p50_ms,
         imbalance(cluster, seed + 1),
-        imbalance(cluster, seed + 1, planned=False),
         stats.found / stats.known,
         *moved(shards),
     )

@@ -7,7 +7,6 @@ time is charged from measured costs, and all blocks share one small payload.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, cast
 
@@ -122,7 +121,6 @@ class Node:
     Args:
         file: the cluster file.
         member: its entry in the cluster map.
-        slots: its view of slot ownership.
         clock: the virtual clock.
         machine: the machine it runs on.
         channels: connections to the other members of its shard.
@@ -132,7 +130,6 @@ class Node:
         self,
         file: ClusterFile,
         member: Member,
-        slots: SlotMap,
         clock: Clock,
         machine: Machine,
         channels: Any,
@@ -157,7 +154,7 @@ class Node:
         context = ServiceContext(
             file,
             cast("Any", SimpleNamespace(map=file.map)),
-            ServedSlots(member.shard, replace(file.map, slots=slots), _ignore_slot_map),
+            ServedSlots(member.shard, file.map, _ignore_slot_map),
             near,
             Authorizer(lifecycle.identity, Authenticator(file)),
             lifecycle,
@@ -168,7 +165,12 @@ class Node:
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
         self.cache = CacheService(context, CAPACITY_BYTES, strong)
         self.cluster = ClusterService(
-            context, self.membership, self.replicator, _never_drained, lambda: 0
+            context,
+            self.membership,
+            self.replicator,
+            _never_drained,
+            lambda: 0,
+            monitor=cast("Any", None),
         )
         self.namespaces = NamespaceService(context)
         self.replication = ReplicationService(context, self.membership, self.replicator.resend)

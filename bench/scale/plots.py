@@ -22,9 +22,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     times.plot(nodes, [row.p99_ms for row in rows], "o-", label="p99")
     times.plot(nodes, [row.p50_ms for row in rows], "o-", label="p50")
     times.set(title="Prompt latency", ylabel="ms", ylim=0)
-    balance.plot(nodes, [row.unplanned for row in rows], "o-", label="without a plan")
-    balance.plot(nodes, [row.imbalance for row in rows], "o-", label="with a load-based plan")
-    balance.axhline(1.15, linestyle="--", color="grey", label="1.15")
+    balance.plot(nodes, [row.imbalance for row in rows], "o-", label="simulated")
     balance.set(title="Reads of the busiest node", ylabel="multiple of the mean", yscale="log")
     for axes in figure.axes:
         axes.yaxis.set_major_formatter("{x:g}")

@@ -139,7 +139,12 @@ class AsyncNamedValues:
     async def _begin(self) -> tuple[NamedValueOps, ClusterMetadata, float, NamedValueRecorder]:
         operations = self._client.use()
         meta, deadline = await operations.begin()
-        return NamedValueOps(operations.rpc), meta, deadline, operations.recording.values(meta)
+        return (
+            NamedValueOps(operations.rpc, operations.hangs),
+            meta,
+            deadline,
+            operations.recording.values(meta),
+        )
 
 
 class NamedValues:

@@ -77,7 +77,7 @@ class ClientSettings:
         hedge_fetch_s: hedge delay of a fetch in seconds, until the node's latency is known.
         hedge_min_s: minimum hedge delay in seconds.
         hedge_max_s: maximum hedge delay in seconds. After this long, a lookup fails over even if
-            the hedge budget is empty.
+            the hedge budget is empty, and a node that has not answered a ping counts as hung.
         hedge_budget: long-run limit on hedges, as a fraction of first requests.
         hedge_burst: hedges allowed in a burst, beyond `hedge_budget`.
         retry_budget: long-run limit on retries after overload errors, as a fraction of first

@@ -80,6 +80,8 @@ class NodeHealth:
         incarnation: 0 until it has responded.
         draining_until: stores prefer other nodes until this time.
         round_trip_s: decaying maximum of recent response times.
+        responses: gRPC responses so far.
+        silent: whether it ignored a ping and has sent no gRPC response since.
     """
 
     name: str
@@ -89,6 +91,13 @@ class NodeHealth:
     incarnation: int = 0
     draining_until: float = field(default=0.0)
     round_trip_s: float = 0.0
+    responses: int = 0
+    silent: bool = False
+
+    @property
+    def hung(self) -> bool:
+        """Whether requests that can use another replica should not wait for this node."""
+        return not self.breaker.allows or (self.silent and self.breaker.suspect)
 
     @property
     def breaker_state(self) -> str:
@@ -157,7 +166,8 @@ class HealthTracker:
             )
         if node.incarnation and incarnation > node.incarnation:
             _LOG.info("node restarted: node=%s incarnation=%d", name, incarnation)
-        node.incarnation = incarnation
+        node.incarnation, node.silent = incarnation, False
+        node.responses += 1
         node.breaker.record_success()
 
     def record_failure(self, name: str, error: KvorumError, now: float) -> None:
@@ -185,6 +195,11 @@ class HealthTracker:
         """Record a transfer that stopped making progress."""
         self.of(name).breaker.record_timeout(stalled=True)
         self.on_suspect()
+
+    def record_silence(self, name: str) -> None:
+        """Record a ping that got no response."""
+        self.of(name).silent = True
+        self.record_stall(name)
 
     def is_suspect(self, name: str) -> bool:
         """Return whether other replicas should be preferred until a probe decides."""

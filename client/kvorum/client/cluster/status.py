@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
+from kvorum.client.cluster.hangs import hung_error, ignores_ping
 from kvorum.client.cluster.metadata import STATES
 from kvorum.client.topology import (
     GroupReplica,
@@ -17,6 +19,11 @@ from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
+
+_SLOW_S: Final = 0.25
+"""A node that has not sent its status after this long is pinged."""
+_PING_S: Final = 1.0
+"""A node that ignores the ping for this long is reported as down."""
 
 
 async def node_statuses(
@@ -36,8 +43,7 @@ async def _status(
     node = rpc.health.of(member.name)
     breaker = node.breaker_state
     try:
-        method = rpc.link(member).cluster.GetNodeStatus
-        response = await rpc.unary(member, method, request, timeout_s)
+        response = await _request_unless_hung(rpc, member, request, timeout_s)
     except KvorumError as error:
         info = _info(member, NodeState.DOWN, node.incarnation)
         return NodeStatus(info=info, error=error, breaker=breaker)
@@ -65,6 +71,26 @@ async def _status(
         loop_delay_s=response.loop_delay_s,
         round_trip_s=dict(response.round_trip_s),
     )
+
+
+async def _request_unless_hung(
+    rpc: RpcClient, member: Member, request: cluster_pb2.GetNodeStatusRequest, timeout_s: float
+) -> cluster_pb2.GetNodeStatusResponse:
+    async def until_hung() -> None:
+        await asyncio.sleep(_SLOW_S)
+        while not await ignores_ping(rpc, member, _PING_S):  # noqa: ASYNC110  # polls the node
+            await asyncio.sleep(_SLOW_S)
+        scope.reschedule(0)
+
+    scope, watcher = asyncio.timeout(None), asyncio.create_task(until_hung())
+    try:
+        async with scope:
+            method = rpc.link(member).cluster.GetNodeStatus
+            return await rpc.unary(member, method, request, timeout_s)
+    except TimeoutError:
+        raise rpc.record_failure(member.name, hung_error(member)) from None
+    finally:
+        watcher.cancel()
 
 
 def _info(member: Member, state: NodeState, incarnation: int) -> NodeInfo:

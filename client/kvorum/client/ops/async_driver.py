@@ -19,6 +19,7 @@ from kvorum.client.buffers.destinations import part_layout
 from kvorum.client.buffers.sources import Source
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.cluster.discovery import ClientTarget
+from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.metadata import ClusterMetadata, to_topology
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
@@ -82,16 +83,17 @@ class AsyncDriver:
         self.rpc = RpcClient(pool, self.health, metadata, self._on_error)
         self.bulk = BulkTransport(self.rpc, settings, pool.tls, loopback_only=target.loopback_only)
         self.transports = Transports(self.rpc, self.bulk)
+        self.hangs = HangDetector(self.rpc, settings.hedge_max_s, self.bulk.call_soon)
         self._refresher = MetadataRefresher(target, self.transports, settings, self.stats)
         self.filters = self._refresher.filters
         self.with_redirects = self._refresher.with_redirects
         self._refresh_for_retry = self._refresher.refresh_for_retry
         self.planner = RequestPlanner(settings, self.health, self.stats, random.uniform)
         self._lookups = LookupRunner(self.transports, self.planner)
-        self._store = StoreRunner(self.transports, self.planner)
+        self._store = StoreRunner(self.transports, self.planner, self.hangs)
         self._timeout_warning = TimeoutWarning()
         self._warn_at = 0.0
-        self._block_ops = BlockOps(self.rpc)
+        self._block_ops = BlockOps(self.rpc, self.hangs)
         self.codec = BlockCodec(
             target.fingerprint,
             settings.calibration,
@@ -413,6 +415,8 @@ class AsyncDriver:
         await self._refresher.close()
         self.bulk.close()
         await self.rpc.pool.close()
+        await self._block_ops.close()
+        await self.hangs.close()
         self.codec.close()
         self.recording.close()
 

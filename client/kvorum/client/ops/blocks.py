@@ -1,21 +1,29 @@
-"""Block operations without payload: delete, touch, pin, unpin and stat."""
+"""Block operations without payload: delete, touch, pin, unpin and stat.
+
+On the eventual tier they go to every replica, and return without a hung one once the others have
+responded. Its pins and touches stay in flight, in case it resumes. Its deletes are cancelled: one
+that it applied late would remove blocks stored since. It gets the other replicas' tombstones, which
+have the right timestamp.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.buffers.tensors import Array
+from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency
 from kvorum.client.results import BlockStat
+from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
@@ -66,6 +74,11 @@ class _Stat(NamedTuple):
     staleness_s: float
 
 
+class _Request(NamedTuple):
+    member: Member
+    positions: Sequence[int]
+
+
 class _NotSentError(UnavailableError):
     """The request was not sent because the node's breaker is open."""
 
@@ -73,8 +86,14 @@ class _NotSentError(UnavailableError):
 class BlockOps:
     """Sends block operations to the replicas and combines their responses."""
 
-    def __init__(self, rpc: RpcClient) -> None:
+    def __init__(self, rpc: RpcClient, hangs: HangDetector) -> None:
         self._rpc = rpc
+        self._hangs = hangs
+        self._unawaited: set[asyncio.Task[None]] = set()  # each ends by its call's deadline
+
+    async def close(self) -> None:
+        """Cancel the requests that are still in flight to hung nodes."""
+        await cancel_all(self._unawaited)
 
     async def delete(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
@@ -171,17 +190,54 @@ class BlockOps:
             for member in members:
                 by_node[member].append(position)
         results: dict[tuple[int, Member], T | KvorumError] = {}
-        async with asyncio.TaskGroup() as group:
-            for member, positions in by_node.items():
-                for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
-                    batch = positions[start : start + limits.BATCH_ITEMS_MAX]
-                    names = [blocks[position] for position in batch]
-                    call = partial(self._call_node, meta, member, names, build, items_of, deadline)
-                    group.create_task(_collect(call, member, batch, results))
+        pending: dict[asyncio.Task[None], _Request] = {}
+        for member, positions in by_node.items():
+            for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
+                batch = positions[start : start + limits.BATCH_ITEMS_MAX]
+                names = [blocks[position] for position in batch]
+                call = partial(self._call_node, meta, member, names, build, items_of, deadline)
+                task = asyncio.create_task(_collect(call, member, batch, results))
+                pending[task] = _Request(member, batch)
+        try:
+            await self._wait_unless_hung(pending, results)
+        except BaseException:
+            await cancel_all(pending)
+            raise
+        if writes:
+            await cancel_all(pending)
+        for task, (member, unanswered) in pending.items():
+            self._unawaited.add(task)
+            task.add_done_callback(self._unawaited.discard)
+            for position in unanswered:
+                results.setdefault((position, member), hung_error(member))
         return [
             _replica_responses(members, [results[position, member] for member in members])
             for position, members in enumerate(replicas)
         ]
+
+    async def _wait_unless_hung(
+        self,
+        pending: dict[asyncio.Task[None], _Request],
+        results: Mapping[tuple[int, Member], object],
+    ) -> None:
+        """Remove requests as they end, until the rest are redundant and their nodes are hung."""
+        while pending:
+            done, _ = await asyncio.wait(
+                pending, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            for task in done:
+                del pending[task]
+                task.result()
+            members = {request.member for request in pending.values()}
+            are_hung = all(self._rpc.health.of(member.name).hung for member in members)
+            if not pending or (done and not are_hung):
+                continue
+            answered = {at for (at, _), one in results.items() if not isinstance(one, KvorumError)}
+            if all(answered.issuperset(request.positions) for request in pending.values()):
+                if are_hung:
+                    return
+                for member in members:
+                    self._hangs.ping(member)
 
     async def _call_first_replica(
         self,
@@ -203,7 +259,9 @@ class BlockOps:
                 batch = positions[start : start + limits.BATCH_ITEMS_MAX]
                 names = [blocks[position] for position in batch]
                 call = partial(self._call_node, meta, blocks=names, build=build, items_of=items_of)
-                member, items = await _first_response(replicas, call, deadline, writes=writes)
+                member, items = await _first_response(
+                    self._hangs, replicas, call, deadline, writes=writes
+                )
                 for at, position in enumerate(batch):
                     item = items if isinstance(items, KvorumError) else items[at]
                     found[position] = _replica_responses([member], [item])
@@ -236,6 +294,7 @@ class BlockOps:
 
 
 async def _first_response(
+    hangs: HangDetector,
     replicas: Sequence[Member],
     call: Callable[..., Any],
     deadline: float,
@@ -248,12 +307,13 @@ async def _first_response(
         OutcomeUnknownError: a write may have taken effect, or may still do so.
     """
     last: tuple[Member, KvorumError] | None = None
-    for count, member in enumerate(replicas, 1):
+    for count, member in enumerate(hangs.hung_last(replicas), 1):
         share = 1 if writes else len(replicas) - count + 1
         try:
-            return member, await call(
-                member, deadline=share_deadline(deadline, share, time.monotonic())
-            )
+            async with hangs.watch(member, replicas, abandon=not writes):
+                return member, await call(
+                    member, deadline=share_deadline(deadline, share, time.monotonic())
+                )
         except KvorumError as error:
             if writes and not isinstance(error, _NotSentError):
                 classified = grpc_write_error(error, error.__cause__, member.name)

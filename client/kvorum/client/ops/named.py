@@ -13,6 +13,7 @@ from typing import Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
+from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import had_no_effect
 from kvorum.client.policy import Consistency
@@ -125,8 +126,9 @@ def check_value_name(name: str, field: str = "name", size_min: int = 1) -> str:
 class NamedValueOps:
     """Sends named-value requests, with failover between replicas."""
 
-    def __init__(self, rpc: RpcClient) -> None:
+    def __init__(self, rpc: RpcClient, hangs: HangDetector) -> None:
         self._rpc = rpc
+        self._hangs = hangs
 
     async def put(self, meta: ClusterMetadata, call: NamedPut, deadline: float) -> NamedWrite:
         """Write a value.
@@ -222,10 +224,11 @@ class NamedValueOps:
     ) -> NamedValue | None:
         """Return the value from the nearest replica that has one; replication may lag."""
         is_absent = False
-        for member in replicas:
+        for member in self._hangs.hung_last(replicas):
             share_s = (deadline - time.monotonic()) / len(replicas)
             try:
-                found = await attempt(member, max(share_s, 0.001))
+                async with self._hangs.watch(member, replicas):
+                    found = await attempt(member, max(share_s, 0.001))
             except (grpc.aio.AioRpcError, KvorumError):
                 continue  # if all fail, the retry below raises the error
             except asyncio.CancelledError:
@@ -322,7 +325,7 @@ class NamedValueOps:
         gap: bool,
     ) -> None:
         """Watch one shard. With `gap`, report missed changes once the stream is established."""
-        revision, at = 0, 0
+        revision, at, replicas = 0, 0, self._hangs.hung_last(replicas)
         while True:
             request = named_pb2.WatchNamedRequest(
                 context=request_context(meta.map_digest),
@@ -374,13 +377,14 @@ class NamedValueOps:
         last: KvorumError = UnavailableError("no replica of the name's slot is reachable")
         backoff = Backoff(_RETRY_S, _RETRY_S_MAX, random.uniform)
         while True:
-            for position, member in enumerate(replicas):
+            for position, member in enumerate(self._hangs.hung_last(replicas)):
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
                     raise DeadlineError(f"deadline exceeded; last error: {last}") from last
                 share_s = left_s / (len(replicas) - position)
                 try:
-                    return await attempt(member, max(share_s, 0.001))
+                    async with self._hangs.watch(member, replicas, abandon=not writes):
+                        return await attempt(member, max(share_s, 0.001))
                 except grpc.aio.AioRpcError as error:
                     last = from_rpc_error(error, member.name)
                     if writes and not had_no_effect(last, error):
@@ -390,7 +394,7 @@ class NamedValueOps:
                     last = UnavailableError(f"the channel to {member.name} was closed")
                     if writes:
                         raise OutcomeUnknownError(str(last)) from error
-                except KvorumError as error:  # the value failed verification
+                except KvorumError as error:  # the value failed verification, or the node hangs
                     last = error
                 if last.code not in _FAILOVER_CODES and (
                     writes or not isinstance(last, _READ_FAILOVER_ERRORS)

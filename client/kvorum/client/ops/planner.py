@@ -830,6 +830,7 @@ class StorePlan:
         return isinstance(error, DeadlineError | UnavailableError) and (
             member.name in self._silent
             or elapsed_s >= self.planner.settings.stall_s
+            or (isinstance(error, DeadlineError) and self.planner.health.of(member.name).hung)
             or isinstance(error.__cause__, CancelledError)  # a failed probe closed its channels
         )
 

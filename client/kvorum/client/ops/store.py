@@ -1,7 +1,8 @@
 """Stores blocks on the event loop, with failover between replicas.
 
 The blocks of a segment go to one replica, in order and in batches. What it rejects goes to the
-replica that `StorePlan` picks next, until the deadline.
+replica that `StorePlan` picks next, until the deadline. So do the blocks of a replica that hangs:
+its transfer is aborted first, so that it is never applied beside the new one.
 A large prompt is sent in windows, in prompt order, so a store that runs out of time or capacity
 leaves a usable prefix.
 """
@@ -10,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, groupby
 from typing import Final
 
 from kvorum.client.buffers.sources import Source
+from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
@@ -95,14 +97,18 @@ class _Job:
     chain: Chain
     source: Source
     deadline: float
+    candidates: Sequence[Member] = ()  # of the current attempt, including its node
 
 
 class StoreRunner:
     """Runs stores on the event loop."""
 
-    def __init__(self, transports: Transports, planner: RequestPlanner) -> None:
+    def __init__(
+        self, transports: Transports, planner: RequestPlanner, hangs: HangDetector
+    ) -> None:
         self._rpc, self._bulk = transports
         self._planner = planner
+        self._hangs = hangs
 
     async def run(
         self,
@@ -165,7 +171,8 @@ class StoreRunner:
                 deadline = self._planner.store_deadline(
                     job.context.meta, job.deadline, len(nodes), now
                 )
-                elapsed_s = await self._send_group(nodes[0], group, replace(job, deadline=deadline))
+                attempt = replace(job, deadline=deadline, candidates=nodes)
+                elapsed_s = await self._send_group(nodes[0], group, attempt)
             if not plan.ended(nodes[0], group.error(), elapsed_s, closed=bulk.closed):
                 return
 
@@ -209,7 +216,8 @@ class StoreRunner:
     ) -> Sequence[PutResult] | None:
         """Store over the bulk protocol; None to fall back to gRPC."""
         bulk, health = self._bulk, self._planner.health
-        put = open_put(bulk, member, job.context, job.deadline)
+        is_hung = self._hangs.checker(member, job.candidates, strong=job.context.meta.strong)
+        put = open_put(bulk, member, job.context, job.deadline, is_hung)
         if not put.available:
             return None
         try:
@@ -231,18 +239,23 @@ class StoreRunner:
         self, member: Member, indices: Sequence[int], job: _Job
     ) -> Sequence[PutResult]:
         opening = await job.context.open_message(job.chain, job.source, indices)
-        payload = self._counted(member.zone, job.context.payload(job.source, indices))
         strong = job.context.meta.strong
         stall_s = self._planner.settings.stall_of(strong=strong)
-        return await put_grpc(
-            self._rpc, member, opening, payload, job.deadline, stall_s, strong=strong
-        )
+        async with self._hangs.watch(member, job.candidates, abandon=not strong) as progress:
+            payload = self._counted(member.zone, job.context.payload(job.source, indices), progress)
+            return await put_grpc(
+                self._rpc, member, opening, payload, job.deadline, stall_s, strong=strong
+            )
 
     def _counted(
-        self, zone: str, payload: Iterable[Frame[cache_pb2.PutRequest]]
+        self,
+        zone: str,
+        payload: Iterable[Frame[cache_pb2.PutRequest]],
+        progress: Callable[[], None],
     ) -> Iterator[Frame[cache_pb2.PutRequest]]:
         for frame in payload:
             yield frame
+            progress()
             sent = sum(piece.nbytes for piece in frame.pieces)
             self._planner.stats.count_stored_bytes(zone, {Transport.GRPC.value: sent})
 

@@ -255,7 +255,8 @@ class SyncDriver:
             exchange.lookup_all(self._bulk, requests, call.deadline, QUIET_S)
         member, start = replicas[0], time.monotonic()
         deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
-        put = open_put(self._bulk, member, self._driver.put_context(meta, call), deadline)
+        is_hung = self._driver.hangs.checker(member, replicas, strong=meta.strong)
+        put = open_put(self._bulk, member, self._driver.put_context(meta, call), deadline, is_hung)
         try:
             results = put.run(chain, source, indices)
         except KvorumError as error:

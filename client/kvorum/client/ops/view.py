@@ -37,7 +37,9 @@ def view_shared(driver: AsyncDriver, call: ViewCall) -> KvView | None:
     leases: list[SharedLeases] = []
     for member, positions in holders:
         request = _view_request(meta, driver.part, call, positions)
-        response = _request_view(driver, meta, member, request, call.deadline, leases)
+        is_hung = driver.hangs.checker(member, meta.readers_of(blocks[positions[0]].slot))
+        timeouts = Timeouts(call.deadline, driver.bulk.stall_s, is_hung)
+        response = _request_view(driver, meta, member, request, timeouts, leases)
         if response is None or not response.whole:
             for lease in leases:
                 lease.release()
@@ -109,17 +111,17 @@ def _request_view(
     meta: ClusterMetadata,
     member: Member,
     request: ViewRequest,
-    deadline: float,
+    timeouts: Timeouts,
     leases: list[SharedLeases],
 ) -> ViewResponse | None:
     """Request a view from one node and append its leases to `leases`."""
     bulk = driver.bulk
     pool = bulk.pool(member)
+    deadline = bulk.connect_deadline(timeouts.deadline) if timeouts.is_hung else timeouts.deadline
     conn = None if pool is None else pool.acquire(deadline, bulk.stall_s)
     if pool is None or conn is None:
         return None
     try:
-        timeouts = Timeouts(deadline, bulk.stall_s)
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
         response = view_blocks(conn, handle, request, timeouts)
     except KvorumError as error:

@@ -10,6 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.ops.blocks import BlockId, BlockOps
 from kvorum.client.transport.rpc import RpcClient
@@ -37,6 +38,9 @@ class HealthTracker:
     def allows(self, name: str) -> bool:
         return name not in self._refused
 
+    def of(self, _name: str) -> SimpleNamespace:
+        return SimpleNamespace(hung=False)
+
     def record_response(self, name: str, _answerer: object) -> None:
         if name in self._strange:
             raise IncarnationError("an earlier life")
@@ -59,7 +63,7 @@ class Nodes:
         pool = cast("Any", SimpleNamespace(link=lambda _: None))
         rpc = RpcClient(pool, health, (), lambda _: None)
         rpc.link = self._link  # type: ignore[method-assign]
-        return BlockOps(rpc)
+        return BlockOps(rpc, HangDetector(rpc, 0.25, lambda _: None))
 
     def _link(self, member: Member) -> Any:
         async def delete(_request: object, **_: object) -> cache_pb2.DeleteResponse:

@@ -12,9 +12,13 @@ import grpc
 import grpc.aio
 import pytest
 
+from kvorum.client.cluster.hangs import HangDetector
+from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
+from kvorum.client.settings import ClientSettings
+from kvorum.client.stats import ClientStats
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import DeadlineError, InternalError, OutcomeUnknownError
 from kvorum.placement import ClusterMap, Member, SlotMap
@@ -25,6 +29,11 @@ from tests.unit.client import virtual
 MEMBERS = tuple(
     Member(f"n-{zone}-0", zone, 0, f"127.0.0.1:{port}") for port, zone in enumerate("abc", 1)
 )
+
+
+def named_ops(rpc: Any) -> NamedValueOps:
+    rpc.health = HealthTracker(ClientSettings(), ClientStats())
+    return NamedValueOps(rpc, HangDetector(rpc, 0.25, lambda _: None))
 
 
 def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
@@ -46,7 +55,7 @@ def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
     )
 
     async def delete() -> None:
-        naming = NamedValueOps(cast("Any", rpc))
+        naming = named_ops(rpc)
         await naming.delete(cast("ClusterMetadata", meta), "name", 0, time.monotonic() + 10.0)
 
     with pytest.raises(DeadlineError, match="Connection refused"):
@@ -95,7 +104,7 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
     )
 
     async def read() -> bytes:
-        naming, end = NamedValueOps(cast("Any", rpc)), time.monotonic() + 10.0
+        naming, end = named_ops(rpc), time.monotonic() + 10.0
         found = await naming.get(
             cast("ClusterMetadata", meta), "name", Consistency.LINEARIZABLE, end
         )
@@ -132,7 +141,7 @@ def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> Non
 
     async def first_change() -> str:
         async with asyncio.timeout(10.0):
-            async for change in NamedValueOps(cast("Any", rpc)).watch(
+            async for change in named_ops(rpc).watch(
                 cast("ClusterMetadata", meta), "", lambda: None
             ):
                 return change.name
@@ -154,7 +163,7 @@ def test_a_write_that_ends_in_an_internal_error_has_an_unknown_outcome():
         await abort(context, InternalError("handler failed"))
 
     link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=fail))
-    ops = NamedValueOps(SimpleNamespace(link=lambda _: link, metadata=()))
+    ops = named_ops(SimpleNamespace(link=lambda _: link, metadata=()))
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(
         map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True

@@ -36,7 +36,7 @@ class Offers(StoreRunner):
         transports = cast("Any", (None, SimpleNamespace(closed=False)))
         settings = ClientSettings(attempts_max=len(answers) + 1, retry_budget=0.0)
         self.planner = RequestPlanner(settings, cast("Any", health), ClientStats(), random.uniform)
-        super().__init__(transports, self.planner)
+        super().__init__(transports, self.planner, cast("Any", None))
         self.answers = answers
         self.steps: list[str] = []
 

@@ -236,10 +236,18 @@ def _collect_error(
 
 
 class BulkPut:
-    """One store at one node. `sent` counts payload bytes by transport."""
+    """One store at one node. `sent` counts payload bytes by transport.
+
+    `is_hung` is as in `Timeouts`, and None if there is no other replica.
+    """
 
     def __init__(
-        self, bulk: BulkTransport, member: Member, context: PutContext, deadline: float
+        self,
+        bulk: BulkTransport,
+        member: Member,
+        context: PutContext,
+        deadline: float,
+        is_hung: Callable[[], bool] | None = None,
     ) -> None:
         self.sent: dict[str, int] = {}
         self.cancel_handle = CancelHandle()
@@ -247,6 +255,7 @@ class BulkPut:
         self._member = member
         self._context = context
         self._deadline = deadline
+        self._is_hung = is_hung
         self._conn: Connection | None = None
 
     @property
@@ -256,13 +265,15 @@ class BulkPut:
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
         """Store blocks and return one result each; None to fall back to gRPC."""
-        conn = self._conn = self._bulk.acquire(self._member, self._deadline)
+        conn = self._conn = self._bulk.acquire(self._member, self._connect_deadline())
         if conn is None:
             return None
 
         def store(conn: Connection) -> list[PutResult]:
             meta, context = self._context.meta, self._context
-            timeouts = Timeouts(self._deadline, self._bulk.stall_s * _RESPONSE_STALLS)
+            timeouts = Timeouts(
+                self._deadline, self._bulk.stall_s * _RESPONSE_STALLS, self._is_hung
+            )
             handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
 
             def batches(bytes_max: int) -> Iterator[PutBatch]:
@@ -275,6 +286,10 @@ class BulkPut:
             return put_single(conn, batch, timeouts)
 
         return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
+
+    def _connect_deadline(self) -> float:
+        deadline = self._deadline
+        return deadline if self._is_hung is None else self._bulk.connect_deadline(deadline)
 
     def _count_sent(self, size: int) -> None:
         if self._conn is not None:
@@ -309,9 +324,15 @@ def _split_requests(
     yield indices[begin:]
 
 
-def open_put(bulk: BulkTransport, member: Member, context: PutContext, deadline: float) -> BulkPut:
+def open_put(
+    bulk: BulkTransport,
+    member: Member,
+    context: PutContext,
+    deadline: float,
+    is_hung: Callable[[], bool] | None = None,
+) -> BulkPut:
     """Return the kind of put that the namespace's tier requires."""
-    return (StagedPut if context.meta.strong else BulkPut)(bulk, member, context, deadline)
+    return (StagedPut if context.meta.strong else BulkPut)(bulk, member, context, deadline, is_hung)
 
 
 class StagedPut(BulkPut):
@@ -330,13 +351,13 @@ class StagedPut(BulkPut):
         """Store blocks and return one result each; None if nothing was sent."""
         if not fits_one_frame(source, indices, self._context.first_block):
             return None
-        conn = self._conn = self._bulk.acquire_stage(self._member, self._deadline)
+        conn = self._conn = self._bulk.acquire_stage(self._member, self._connect_deadline())
         if conn is None:
             return None
 
         def store(conn: Connection) -> list[PutResult] | None:
             meta, left_s = self._context.meta, self._deadline - time.monotonic()
-            timeouts = Timeouts(self._deadline, max(left_s, self._bulk.stall_s))
+            timeouts = Timeouts(self._deadline, max(left_s, self._bulk.stall_s), self._is_hung)
             handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
             batch = self._context.batch(chain, source, indices, handle, self._count_sent)
             return put_staged(conn, batch, timeouts)

@@ -28,7 +28,7 @@ from kvorum.client.transport.bulk.checksums import (
 )
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.shm import SharedMemory
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stream import CHECK_S, Timeouts
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums, crc32c
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
@@ -600,8 +600,8 @@ def _send_request(
     items = [(key, part, group, slot, begin, end) for _, key, slot, group, _, _, _ in blocks]
     body = pack_read(items, 0, lease_ms)
     frames = 1 if sizes is None else len(sizes)
-    wait_s = timeouts.wait_s()
-    same = conn.request_parts(_VIEW, handle, len(items), frames, body, timeouts.deadline, wait_s)
+    wait_s, deadline = min(timeouts.wait_s(), CHECK_S), timeouts.deadline
+    same = conn.request_parts(_VIEW, handle, len(items), frames, body, deadline, wait_s, timeouts)
     if same is None:
         return None
     groups, arrays = tuple([block.group for block in blocks]), None

@@ -456,8 +456,17 @@ class BulkTransport:
 
     def _on_stale(self, pool: ConnectionPool) -> None:
         pool.hello_at = min(pool.hello_at, time.monotonic() + _RETRY_S)
-        if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._wakeup.set)
+        self.call_soon(self._wakeup.set)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Run a callback on the event loop, unless the client is closed by then."""
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(lambda: None if self.closed else callback())
+
+    def connect_deadline(self, deadline: float) -> float:
+        """Return when a request with an alternative replica stops waiting for a new connection."""
+        return min(deadline, time.monotonic() + self._settings.hedge_max_s)
 
     def _schedule_flush(self, pool: ConnectionPool) -> bool:
         """Schedule a flush. Usually the next request carries the releases first."""

@@ -211,7 +211,8 @@ def _commit(
     """Copy a batch to the staging area, send COMMIT and return the request id."""
     items, count = batch.copy_to_stage(stage, at), len(batch.items)
     body = pack_put(items, batch.writer, batch.condition)
-    conn.stream.send_short(conn.frame(_COMMIT, 0, batch.handle, count, body, timeouts.deadline))
+    frame = conn.frame(_COMMIT, 0, batch.handle, count, body, timeouts.deadline)
+    conn.stream.send((frame,), timeouts)
     batch.sent(batch.size)
     return conn.request_id
 

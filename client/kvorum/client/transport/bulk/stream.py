@@ -39,6 +39,8 @@ _SLACK: Final = 0.2
 _FRESH_S: Final = 0.001
 
 _FIRST_S: Final = 1.0
+CHECK_S: Final = 0.05
+"""Seconds without progress after which a waiting request checks whether its node is hung."""
 
 
 def busy_poll(polling: PollBudget, receive: Callable[[int], int], deadline: float) -> int | None:
@@ -65,10 +67,14 @@ def busy_poll(polling: PollBudget, receive: Callable[[int], int], deadline: floa
 
 @dataclass(slots=True)
 class Timeouts:
-    """Limits of a transfer: a monotonic `deadline`, and `stall_s` without progress."""
+    """Limits of a transfer: a monotonic `deadline`, and `stall_s` without progress.
+
+    `is_hung` is called after every `CHECK_S` without progress, and ends the transfer if it is true.
+    """
 
     deadline: float
     stall_s: float
+    is_hung: Callable[[], bool] | None = None
 
     def wait_s(self) -> float:
         """Return the limit for the next wait; 0 or less after the deadline."""
@@ -333,8 +339,9 @@ class SocketStream:
         wait_s = min(timeouts.deadline - now, timeouts.stall_s)
         if wait_s <= 0:
             self._fail_timeout(timeouts)
-        if not wait_s * (1 - _SLACK) <= self._socket_timeouts[option] <= wait_s:
-            self._set_timeout(option, wait_s * (1 - _SLACK / 2))
+        slice_s = wait_s if timeouts.is_hung is None else min(wait_s, CHECK_S)
+        if not slice_s * (1 - _SLACK) <= self._socket_timeouts[option] <= slice_s:
+            self._set_timeout(option, slice_s * (1 - _SLACK / 2))
         return now + wait_s
 
     def _extend_wait(self, option: int, until: float, timeouts: Timeouts) -> None:
@@ -342,6 +349,11 @@ class SocketStream:
         left_s = until - time.monotonic()
         if left_s <= 0:
             self._fail_timeout(timeouts)
+        if timeouts.is_hung is not None:
+            if timeouts.is_hung():
+                self.open = False
+                raise DeadlineError(f"{self.peer} is not responding")
+            left_s = min(left_s, CHECK_S)
         self._set_timeout(option, left_s)
 
     def _set_timeout(self, option: int, wait_s: float) -> None:

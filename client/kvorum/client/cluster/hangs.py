@@ -1,0 +1,144 @@
+"""Distinguishes a hung node from a slow one while a request waits for it.
+
+A request that has made no progress for `CHECK_S`, and has another replica to use, makes the client
+ping the node. A node that responds is slow, and the request keeps waiting. One that sends nothing
+within `hedge_max_s` is hung: it becomes suspect, and waiting requests are abandoned. Its circuit
+breaker then opens or closes as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from kvorum.client.transport.bulk.stream import CHECK_S
+from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core.errors import DeadlineError, KvorumError
+from kvorum.placement import Member
+from kvorum.v1 import cluster_pb2
+
+_CLIENT_STALL_S: Final = 0.1
+"""A timeout that is delivered this many seconds late shows that the client was not running."""
+
+
+async def ignores_ping(rpc: RpcClient, member: Member, timeout_s: float) -> bool:
+    """Return whether a ping timed out although this process was running."""
+    request, start = cluster_pb2.GetTopologyRequest(context=request_context(b"")), time.monotonic()
+    try:
+        method = rpc.link(member).cluster.GetTopology
+        await rpc.unary_untracked(member.name, method, request, timeout_s)
+    except KvorumError as error:
+        is_late = time.monotonic() - start >= timeout_s + _CLIENT_STALL_S
+        return isinstance(error, DeadlineError) and not is_late
+    return False
+
+
+class HangDetector:
+    """Pings the nodes that requests wait for, each at most once per `timeout_s`.
+
+    `call_soon` runs a callback on the event loop and is callable from any thread.
+    """
+
+    def __init__(
+        self, rpc: RpcClient, timeout_s: float, call_soon: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self._rpc = rpc
+        self._health = rpc.health
+        self._timeout_s = timeout_s
+        self._call_soon = call_soon
+        self._pings: dict[str, asyncio.Task[None]] = {}
+
+    def hung_last(self, replicas: Iterable[Member]) -> list[Member]:
+        """Return the replicas in the given order, but hung ones last."""
+        return sorted(replicas, key=lambda member: self._health.of(member.name).hung)
+
+    def checker(
+        self, member: Member, replicas: Sequence[Member], *, strong: bool = False
+    ) -> Callable[[], bool] | None:
+        """Return `Timeouts.is_hung` for a transfer with one of `replicas`; None if it is alone.
+
+        A `strong` write cannot be repeated elsewhere, so it waits until the breaker opens.
+        """
+        return partial(self._check, member, replicas, strong=strong) if len(replicas) > 1 else None
+
+    def _check(self, member: Member, replicas: Sequence[Member], *, strong: bool) -> bool:
+        if not self._has_alternative(member, replicas):
+            return False
+        self._call_soon(lambda: self.ping(member))
+        node = self._health.of(member.name)
+        return not node.breaker.allows if strong else node.hung
+
+    @contextlib.asynccontextmanager
+    async def watch(
+        self, member: Member, replicas: Sequence[Member], *, abandon: bool = True
+    ) -> AsyncIterator[Callable[[], None]]:
+        """Cancel the body if `member` hangs; yields a function that reports progress.
+
+        Without `abandon`, the node is only pinged. If its breaker then opens, its channels are
+        closed, which ends the request.
+
+        Raises:
+            DeadlineError: the node is hung and another of `replicas` is not.
+        """
+        loop, progressed = asyncio.get_running_loop(), False
+        timer: asyncio.TimerHandle
+
+        def progress() -> None:
+            nonlocal progressed
+            progressed = True
+
+        def tick() -> None:
+            nonlocal progressed, timer
+            if not progressed and self._has_alternative(member, replicas):
+                if abandon and self._health.of(member.name).hung:
+                    scope.reschedule(loop.time())
+                    return
+                self.ping(member)
+            progressed, timer = False, loop.call_later(CHECK_S, tick)
+
+        scope, timer = asyncio.timeout(None), loop.call_later(CHECK_S, tick)
+        try:
+            async with scope:
+                yield progress
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            raise hung_error(member) from None
+        finally:
+            timer.cancel()
+
+    def ping(self, member: Member) -> None:
+        """Ping a node in the background, unless it is known to be hung or was just pinged."""
+        if member.name not in self._pings and not self._health.of(member.name).hung:
+            task = self._pings[member.name] = asyncio.create_task(self._ping(member))
+            task.add_done_callback(lambda _: self._pings.pop(member.name))
+
+    async def close(self) -> None:
+        """Cancel the pings in flight."""
+        await cancel_all(self._pings.values())
+
+    async def _ping(self, member: Member) -> None:
+        node = self._health.of(member.name)
+        responses = node.responses, node.lookups.count
+        if not await ignores_ping(self._rpc, member, self._timeout_s + 2 * node.round_trip_s):
+            await asyncio.sleep(self._timeout_s)
+        elif responses == (node.responses, node.lookups.count):  # otherwise it is only overloaded
+            self._health.record_silence(member.name)
+
+    def _has_alternative(self, member: Member, replicas: Sequence[Member]) -> bool:
+        return any(one != member and not self._health.of(one.name).hung for one in replicas)
+
+
+def hung_error(member: Member) -> DeadlineError:
+    """Return the error of a request that was abandoned because its node is hung."""
+    return DeadlineError(f"{member.name} is not responding")
+
+
+async def cancel_all(tasks: Iterable[asyncio.Task[None]]) -> None:
+    """Cancel tasks and wait until they have ended."""
+    if running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running)
