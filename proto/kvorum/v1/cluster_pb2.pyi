@@ -88,11 +88,9 @@ class GetTopologyResponse(_message.Message):
     cluster: _builtins.str
     """Name of the cluster."""
     epoch: _builtins.int
-    """Version of the slot map."""
+    """Version of the members and slots."""
     map_digest: _builtins.bytes
-    """SHA3-256 over all that members must agree on (map, key secret, tenants, first namespaces),
-    32 bytes.
-    """
+    """Identity of the cluster: the SHA3-256 of the file that bootstrapped it, 32 bytes."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""

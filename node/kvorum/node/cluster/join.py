@@ -56,7 +56,7 @@ async def prepare(
         if not token or not (file or config.join):
             raise InvalidArgumentError(
                 f"{config.state_folder} holds no cluster state",
-                field="cluster",
+                field="--cluster",
                 hint="pass --cluster FILE, or --join ADDRESS with --peer-token-file FILE",
             )
         channels = PeerChannels(config, token, _tls_files(config))
