@@ -47,7 +47,7 @@ def test_live_changes_fail_no_request_and_lose_no_write(shell):
             rounds = traffic.rounds
             output[title] = shell.section(title)
             assert traffic.rounds > rounds, title
-            assert traffic.failures == [], title
+            assert not traffic.failures, f"{title}: {traffic.failures}"
     assert traffic.failures == []
     assert "10922 of 10922 slots moved" in output["Add shards"]
     assert "gamma" in output["Add a tenant"]
@@ -55,7 +55,7 @@ def test_live_changes_fail_no_request_and_lose_no_write(shell):
     shards = json.loads(shell.run("kvorum shards list --json"))["shards"]
     assert [(one["shard"], one["slots"]) for one in shards] == [(0, 16384)]
     for revoked in (
-        'kvorum get hello.txt --token "$(cat before/tenants/alpha.token)"',
+        'kvorum get hello.txt -o - --token "$(cat before/tenants/alpha.token)"',
         'kvorum put hello.txt --token "$(cat prod/tenants/gamma.token)"',
         "kvorum tenant list --cluster before/cluster.toml",
     ):

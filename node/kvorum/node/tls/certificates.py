@@ -104,7 +104,7 @@ class NodeCertificates:
     async def run(self) -> None:
         """Follow the files and warn before expiry, until cancelled."""
         while True:
-            self._poll()
+            await asyncio.to_thread(self._poll)  # checking new files would stall Raft
             await asyncio.sleep(POLL_S)
 
     def _poll(self) -> None:

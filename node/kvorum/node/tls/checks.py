@@ -9,7 +9,7 @@ import contextlib
 import functools
 import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from kvorum.v1.tls_files import TlsFiles, TlsMaterial
@@ -48,19 +48,26 @@ def node_files(cert: str, key: str, ca: str, names: Sequence[str]) -> TlsFiles:
 
 def problems(material: TlsMaterial, names: Sequence[str]) -> dict[str, str]:
     """Return why peers would reject well-formed material, by missing name or `CHAIN`."""
+    return dict(_problems(material, tuple(names)))
+
+
+@functools.lru_cache(maxsize=2)
+def _problems(material: TlsMaterial, names: tuple[str, ...]) -> dict[str, str]:
+    # Loading a key can take tens of milliseconds, so the contexts are reused.
+    server, trusting = material.context(server_side=True, any_strength=True), _trusting(material)
     found = {}
     try:
-        _handshake(material, material.context(any_strength=True), None)
+        _handshake(server, material.context(any_strength=True), None)
     except ssl.SSLError as error:
         found[CHAIN] = (
             "the certificate does not verify against the CA bundle as both a server and a client: "
             f"{getattr(error, 'verify_message', None) or error.reason}"
         )
-    described = _describe(material)
+    described = _describe(server, trusting)
     listed = ", ".join(value for _, value in described.get("subjectAltName", ())) or "none"
     for name in names if described else ():
         try:
-            _handshake(material, _trusting(material), name, mutual=False)
+            _handshake(server, trusting, name, mutual=False)
         except ssl.SSLError:
             found[name] = f"the certificate lacks the name {name} (its alternative names: {listed})"
         except ValueError:
@@ -70,8 +77,9 @@ def problems(material: TlsMaterial, names: Sequence[str]) -> dict[str, str]:
 
 def validities(material: TlsMaterial) -> dict[str, Validity]:
     """Return the validity of the "certificate" and of its "ca", where they can be determined."""
-    leaf = _describe(material)
-    bundle: list[dict[str, Any]] = [*material.context(any_strength=True).get_ca_certs()]
+    server = material.context(server_side=True, any_strength=True)
+    leaf = _describe(server, _trusting(material))
+    bundle: list[dict[str, Any]] = [*server.get_ca_certs()]
     issuers = [one for one in bundle if one["subject"] == leaf.get("issuer")] or bundle
     found = {"certificate": _validity(leaf)} if leaf else {}
     if issuers:
@@ -83,27 +91,25 @@ def _validity(described: dict[str, Any]) -> Validity:
     return Validity(*(ssl.cert_time_to_seconds(described[at]) for at in ("notBefore", "notAfter")))
 
 
-@functools.lru_cache(maxsize=2)
-def _describe(material: TlsMaterial) -> dict[str, Any]:
+def _describe(server: ssl.SSLContext, trusting: ssl.SSLContext) -> dict[str, Any]:
     """Return the fields of the certificate; none if it cannot serve at all."""
     try:
-        return _handshake(material, _trusting(material), None, mutual=False)
+        return _handshake(server, trusting, None, mutual=False)
     except ssl.SSLError:
         return {}
 
 
 def _trusting(material: TlsMaterial) -> ssl.SSLContext:
     """Return a client context that accepts the certificate, whatever its issuer and dates."""
-    context = replace(material, ca=material.cert).context(any_strength=True)
+    context = TlsMaterial(ca=material.cert).context(any_strength=True)
     context.verify_flags |= _NO_CHECK_TIME
     return context
 
 
 def _handshake(
-    material: TlsMaterial, caller: ssl.SSLContext, name: str | None, *, mutual: bool = True
+    server: ssl.SSLContext, caller: ssl.SSLContext, name: str | None, *, mutual: bool = True
 ) -> dict[str, Any]:
-    """Connect `caller` to a server with `material`, and return the server's certificate."""
-    server = material.context(server_side=True, any_strength=True)
+    """Connect `caller` to `server` in memory, and return the server's certificate."""
     server.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
     caller.check_hostname = name is not None
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
