@@ -7,20 +7,27 @@ test's time limit, so a call that waits for one fails the test however fast the 
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import AsyncClient, Client, ClientSettings, NamedValues, NamespacePolicy
+from kvorum.cli.local.ports import free_ports
+from kvorum.cli.main import run
+from kvorum.client import AsyncClient, Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import OutcomeUnknownError
+from tests.integration.cli.test_init import NodeProcess
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
-from tests.integration.support.values import TENSORS
+from tests.integration.support.values import OPAQUE, TENSORS
 
 pytestmark = pytest.mark.slow
 
@@ -184,3 +191,41 @@ def test_strong_reads_fail_over(nodes: LocalCluster, space: dict[str, Any]) -> N
         with hung(nodes):
             eventually(lambda: first.stat(prompt.tokens)[0].reason is None, "there is a leader")
             assert NamedValues(second).get("absent") is None
+
+
+def test_stores_over_tls_fail_over(
+    space: dict[str, Any],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The store is larger than the socket buffers, so it hangs while sending."""
+    monkeypatch.chdir(tmp_path)
+    ports = zip("ab", free_ports(2), strict=True)
+    members = [f"--member=n{zone},{zone},0,127.0.0.1:{port}" for zone, port in ports]
+    assert run(["init", "c", *members, "--tenant=alpha", "--json"]) == 0
+    setup = json.loads(capsys.readouterr().out)
+    tenant = setup["tenants"][0]
+    space |= {
+        "fingerprint": OPAQUE,
+        "policy": NamespacePolicy(replicas=2),
+        "token": Path(tenant["token_file"]).read_text(),
+        "tls": Tls.from_files(ca=tenant["tls_ca"], cert=tenant["tls_cert"], key=tenant["tls_key"]),
+    }
+    first, second = ([blocks] * blocks * OPAQUE.block_tokens for blocks in (1, 2))
+    payload = os.urandom(3 * MIB)
+    with ExitStack() as stack:
+        started = [NodeProcess(member, stack) for member in setup["members"]]
+        for node in started:
+            node.wait_for("ready n")
+        settings = replace(SETTINGS, transport="tcp")
+        client = stack.enter_context(Client(setup["endpoints"], settings=settings, **space))
+        client.connect(PATIENCE_S)
+        assert client.store(first, [b"kv"]).stored == 1
+        control = started[0].process.pid
+        children = Path(f"/proc/{control}/task/{control}/children").read_text().split()
+        for pid in (control, *map(int, children)):
+            os.kill(pid, signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
+        assert client.store(second, [payload] * 2).zones == ("b",)
+        assert list(map(bytes, client.fetch(client.lookup(second)).blocks)) == [payload] * 2
