@@ -125,7 +125,7 @@ def test_command_kinds_outcomes_and_migration_steps_match_the_code():
 
 
 def test_the_example_cluster_file_parses():
-    text = (ROOT / "docs/guides/operations.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/cluster-file.md").read_text(encoding="utf-8")
     cluster = ClusterFile.parse(re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])
     assert [member.zone for member in cluster.map.members] == ["a", "b", "c"]
 

@@ -35,7 +35,7 @@ class Shell:
         self._offset = first - FIRST_PORT
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KVORUM_")} | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "KVORUM_NODE_MEMORY": "64Mi",  # nine nodes share this machine
+            "KVORUM_NODE_MEMORY": "64MiB",  # nine nodes share this machine
         }
         self._bash = subprocess.Popen(
             ["/bin/bash", "-e", "-o", "pipefail"],
@@ -47,6 +47,7 @@ class Shell:
             text=True,
             process_group=0,
         )
+        self.run("trap 'kill -KILL 0' EXIT")  # no node outlives the test process
 
     def address(self, port):
         return f"127.0.0.1:{port + self._offset}"

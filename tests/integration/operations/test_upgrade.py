@@ -38,7 +38,7 @@ def test_a_rolling_upgrade_loses_nothing_and_the_old_client_follows_new_shards(r
             for zone in a b c; do PYTHONPATH={released} start kvorum-$zone-0; done
             echo hello >hello.txt
             until kvorum put hello.txt && kvorum named put greeting hello.txt --namespace config
-            do sleep 1; done
+            do sleep 1; test $SECONDS -lt 120; done
         """)
         command = [sys.executable, "-m", "tests.integration.operations.traffic"]
         with subprocess.Popen(
