@@ -130,7 +130,9 @@ def from_rpc_error(error: grpc.aio.AioRpcError, node: str) -> KvorumError:
                 return from_detail(detail)
     cls, text = _BARE.get(error.code(), InternalError), error.details() or ""
     why = text.rpartition(_NOT_REACHED)[2] if _NOT_REACHED in text else None
-    return cls(f"{node}: {why or f'{error.code().name.lower()}: {text}'}")
+    is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
+    hint = "the node must be upgraded first" if is_old else ""
+    return cls(f"{node}: {why or f'{error.code().name.lower()}: {text}'}", hint=hint)
 
 
 def _unpack(data: bytes) -> common_pb2.ErrorDetail | None:

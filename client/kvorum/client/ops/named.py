@@ -54,6 +54,8 @@ _FAILOVER_CODES: Final = frozenset(
 _READ_FAILOVER_ERRORS: Final = (ChecksumError, DeadlineError)
 """Additional errors after which a read tries another replica."""
 _RETRY_S: Final = 0.1
+_SILENCE_S_MAX: Final = 5.0
+"""A watch moves to another replica after this long; a live one sends an update every second."""
 _RETRY_S_MAX: Final = 0.8
 
 T = TypeVar("T")
@@ -337,7 +339,8 @@ class NamedValueOps:
             metadata = self._rpc.metadata
             call = self._stub(member).WatchNamed(request, metadata=metadata)
             try:
-                async for step in call:
+                steps = aiter(call)
+                while step := await asyncio.wait_for(anext(steps, None), _SILENCE_S_MAX):
                     revision = step.revision
                     if step.missed or gap:
                         gap = False
@@ -349,8 +352,8 @@ class NamedValueOps:
                 if not error.retryable and metadata == self._rpc.metadata:  # same token
                     await queue.put(error)
                     return
-            except asyncio.CancelledError:
-                raise_if_cancelled()  # otherwise the channel was closed: resume elsewhere
+            except (asyncio.CancelledError, TimeoutError):
+                raise_if_cancelled()  # otherwise the channel closed or hung: resume elsewhere
             finally:
                 call.cancel()
             at += 1

@@ -113,13 +113,15 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
     assert virtual.run(read()) == b"right"
 
 
-def test_a_watch_goes_on_at_another_replica_when_its_channel_was_closed() -> None:
+@pytest.mark.parametrize("hangs", [False, True], ids=["closed", "hung"])
+def test_a_watch_resumes_at_another_replica(hangs: bool) -> None:
     asked = 0
 
     async def watch(*_: object, **__: object) -> AsyncIterator[named_pb2.WatchNamedResponse]:
         nonlocal asked
         asked += 1
         if asked == 1:
+            await asyncio.sleep(3_600 if hangs else 0)
             raise asyncio.CancelledError
         change = named_pb2.NamedChange(name="name", version=7, size_bytes=1, revision=1)
         yield named_pb2.WatchNamedResponse(changes=[change], revision=1)
