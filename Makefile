@@ -27,7 +27,9 @@ test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite; inst
 	@$(PYTEST) -m smoke $(ARGS)
 
 test-all: $(VENV)/engines.stamp ## Run every test; installs torch
-	@$(PYTEST) $(ARGS)
+	@# Exit code 5 means that ARGS selected no test in that pass.
+	@$(PYTEST) -m "not alone" $(ARGS); shared=$$?; $(BIN)/pytest -m alone $(ARGS); \
+	    case $$shared$$? in 00|05|50) ;; *) exit 1;; esac
 
 bench: $(VENV)/dev.stamp ## Measure put, get and lookup next to other systems; ARGS="--json"
 	@$(BIN)/kvorum bench $(ARGS)

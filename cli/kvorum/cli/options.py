@@ -230,7 +230,12 @@ def observer_options(function: FunctionT) -> FunctionT:
     return _token_options(function, required=False)
 
 
-def _token_options(function: FunctionT, *, required: bool) -> FunctionT:
+def fallback_admin_options(function: FunctionT) -> FunctionT:
+    """Like `observer_options`, but use the admin token only if the tenant's is not accepted."""
+    return _token_options(function, required=False, tenant_first=True)
+
+
+def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = False) -> FunctionT:
     @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The admin token.")
     @click.option(
         "--cluster",
@@ -243,6 +248,12 @@ def _token_options(function: FunctionT, *, required: bool) -> FunctionT:
     def wrapped(
         admin_token: str | None, cluster: Path | None, connection: Connection, **flags: object
     ) -> object:
+        if tenant_first:
+            try:
+                return function(connection=connection, **flags)
+            except UnauthenticatedError:
+                if not (admin_token or cluster):
+                    raise
         token = admin_token or (_token_of(cluster) if required or cluster else connection.token)
         result: object = function(connection=replace(connection, token=token), **flags)
         return result

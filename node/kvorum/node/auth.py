@@ -35,9 +35,12 @@ class Caller:
     tenant: str | None = None
     is_peer: bool = False
     is_admin: bool = False
+    is_revoked: bool = False
+    """A member whose token counts only because this node still uses it too."""
 
 
 _PEER: Final = Caller(is_peer=True)
+_REVOKED_PEER: Final = Caller(is_peer=True, is_revoked=True)
 _ROLES: Final = {PEER: _PEER, ADMIN: Caller(is_admin=True)}
 
 
@@ -80,13 +83,18 @@ class Authenticator:
 
     def is_peer_token(self, token: str) -> bool:
         """Return whether a token belongs to the members."""
-        return self._find(token_digest(token)) == _PEER
+        return self._find(token_digest(token)) in (_PEER, _REVOKED_PEER)
+
+    @property
+    def is_own_token_revoked(self) -> bool:
+        """Whether this node's file still has a peer token that has expired."""
+        return self._find(token_digest(self.own_peer_token)) == _REVOKED_PEER
 
     def _find(self, digest: str) -> Caller | None:
         caller, token = self._callers.get(digest, (None, None))
         if token is not None and token.is_valid(self._now_ms()):
             return caller
-        return _PEER if digest == token_digest(self.own_peer_token) else None
+        return _REVOKED_PEER if digest == token_digest(self.own_peer_token) else None
 
     def caller(self, metadata: Metadata) -> Caller:
         """Authenticate a request."""
@@ -99,6 +107,13 @@ class Authenticator:
                 hint="send 'Bearer <token>' with a tenant, peer or admin token",
             )
         return found
+
+    def current_caller(self, metadata: Metadata) -> Caller:
+        """Like `caller`, but without the exception for this node's own peer token."""
+        caller = self.caller(metadata)
+        if caller.is_revoked:
+            raise UnauthenticatedError("the peer token has expired", field=_HEADER)
+        return caller
 
     def tenant(self, metadata: Metadata) -> str:
         """Return the calling tenant's name."""

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli import LocalCluster
+from kvorum.cli.chaos.runner import RunPlan, run_on_local_cluster
+from kvorum.cli.chaos.scenarios import SCENARIOS
 from tests.integration.cli.commands import Kvorum, nodes_of
 
 CHECKED = {"faults", "prompts_read", "operations_checked", "keys_audited"}
@@ -51,3 +53,13 @@ def test_a_given_cluster_is_hurt_with_permission_only(
     assert measured["faults"] == 1, done
     assert (measured["wrong_bytes"], measured["acked_lost"]) == (0, 0), done
     assert kvorum("namespace", "list", "--json").value == {"namespaces": []}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("scenario", ["resize", "address-change"])
+def test_membership_changes_lose_nothing(scenario: str, tmp_path: Path) -> None:
+    measured = run_on_local_cluster(SCENARIOS[scenario], RunPlan(6.0, 1, tmp_path), 1).measured
+    assert all(measured[name] for name in CHECKED), measured
+    lost = ("acked_lost", "blocks_lost", "wrong_bytes", "impossible_keys")
+    assert [measured[name] for name in lost] == [0, 0, 0, 0], measured

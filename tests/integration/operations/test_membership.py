@@ -144,6 +144,39 @@ def test_the_peer_token_replaces_a_lost_admin_token(single):
         administer(single, lambda admin: admin.credentials.add_tenant("red"), peer_token)
 
 
+def test_an_expired_peer_token_cannot_join_through_a_node_that_still_has_it(single, tmp_path):
+    administer(single, lambda admin: admin.credentials.rotate("@peer", overlap_s=0))
+    flags = (f"--cluster={single.cluster_file}", f"--state-dir={tmp_path / 'new'}", "--name=new")
+    seat = ("--zone=a", "--shard=1", f"--address=127.0.0.1:{free_ports(1)[0]}")
+    assert "the peer token has expired" in refusal(*flags, *seat)
+
+
+def test_a_node_that_waits_for_its_shard_exits_when_it_is_retired(tmp_path):
+    with started(tmp_path, zones=2) as cluster:
+        flags = (f"--cluster={cluster.cluster_file}", f"--state-dir={tmp_path}/new", "--name=new")
+        seat = ("--zone=a", "--shard=1", f"--address=127.0.0.1:{free_ports(1)[0]}")
+        node = NodeProcess("new", [*NODE, *flags, *seat], tmp_path / "new.log")
+        try:
+            node.start()
+            eventually(lambda: "no member in zone b" in node.tail(), "the node to wait")
+            assert administer(cluster, lambda admin: admin.shards.retire(1)) == ("new",)
+            assert node.wait(time.monotonic() + 60)
+            assert "was retired" in node.tail()
+        finally:
+            node.kill()
+
+
+def test_status_falls_back_to_the_admin_token(tmp_path):
+    with started(tmp_path, zones=1, tenants={"red": "r" * 16}) as cluster:
+        status = (*NODE[:3], "status", f"--endpoint={cluster.endpoints[0]}")
+        codes = [
+            subprocess.run([*status, *flags], capture_output=True, check=False).returncode
+            for flags in ((), (f"--cluster={cluster.cluster_file}",))
+        ]
+    assert codes[0] != 0
+    assert codes[1] == 0
+
+
 async def test_a_watch_follows_values_to_a_new_shard(single):
     policy = NamespacePolicy(tier="strong")
     async with (

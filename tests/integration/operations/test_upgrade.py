@@ -29,6 +29,7 @@ def released(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(1200)
 def test_a_rolling_upgrade_loses_nothing_and_the_old_client_follows_new_shards(released, tmp_path):
     setup, _, _ = sections()["Deploy"].partition("for zone in")

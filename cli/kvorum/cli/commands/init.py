@@ -197,6 +197,7 @@ def _write(
     texts = {
         "cluster.toml": cluster.render(),
         "admin.token": f"{cluster.admin_token}\n",
+        "peer.token": f"{cluster.peer_token}\n",
         **{f"tenants/{tenant}.token": f"{token}\n" for tenant, token in tokens.items()},
     }
     write_files({directory / name: text.encode() for name, text in texts.items()}, replace=False)

@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import click
 
 from kvorum.cli.errors import ExitCode
-from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.options import (
+    Connection,
+    common_options,
+    connection_options,
+    fallback_admin_options,
+)
 from kvorum.cli.output import (
     Table,
     format_count,
@@ -433,6 +438,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     help="Price of one GiB of cross-zone traffic, to show the cost of replication.",
 )
 @connection_options
+@fallback_admin_options
 @common_options
 def command(
     *,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -65,7 +66,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @connection_options
 @admin_options
 @common_options
-def add(*, name: str, output: Path | None, connection: Connection, as_json: bool) -> None:
+def add(*, name: str, outputs: Sequence[Path], connection: Connection, as_json: bool) -> None:
     """Add the tenant NAME and print its token, which the cluster does not keep."""
 
     async def work(admin: AsyncAdmin, token: str) -> TokenChange:
@@ -74,7 +75,7 @@ def add(*, name: str, output: Path | None, connection: Connection, as_json: bool
             click.echo(f"warning: {warning}", err=True)
         return change
 
-    issue(name, work, output, connection, as_json=as_json)
+    issue(name, work, outputs, connection, as_json=as_json)
 
 
 @command.command("remove")

@@ -30,9 +30,11 @@ from kvorum.placement.credentials import ADMIN, PEER
 
 output_option = click.option(
     "--output",
+    "outputs",
+    multiple=True,
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Write the token to this token file or cluster file instead of printing it.",
+    help="Write the token to this token file or cluster file instead of printing it; repeatable.",
 )
 
 
@@ -74,6 +76,12 @@ def rotate(*, role: str, **options: Any) -> None:  # noqa: ANN401  # see `rotati
     token as --admin-token.
     """
     rotate_principal(f"@{role}", **options)
+    if role == "peer":
+        click.echo(
+            "note: update every node's cluster file or token file; until then, a node also accepts "
+            "the token in its own file",
+            err=True,
+        )
 
 
 def rotate_principal(
@@ -81,7 +89,7 @@ def rotate_principal(
     *,
     overlap_s: float,
     finish: bool,
-    output: Path | None,
+    outputs: Sequence[Path],
     connection: Connection,
     as_json: bool,
 ) -> None:
@@ -90,12 +98,12 @@ def rotate_principal(
         issue(
             principal,
             lambda admin, token: admin.credentials.rotate(principal, token, overlap_s=overlap_s),
-            output,
+            outputs,
             connection,
             as_json=as_json,
         )
         return
-    if output is not None:
+    if outputs:
         raise UsageError("--finish creates no token to write", field="--output")
     behind = run_admin(connection, lambda admin: admin.credentials.finish_rotation(principal))
     text = f"only the newest token of {principal.lstrip('@')} is valid{behind_text(behind)}"
@@ -105,27 +113,29 @@ def rotate_principal(
 def issue(
     principal: str,
     register: Callable[[AsyncAdmin, str], Coroutine[Any, Any, TokenChange]],
-    output: Path | None,
+    outputs: Sequence[Path],
     connection: Connection,
     *,
     as_json: bool,
 ) -> None:
-    """Register a random token, then write it to `output` or alone to stdout."""
+    """Register a random token, then write it to `outputs` or alone to stdout."""
     token = new_token()
-    text = "" if output is None else _with_token(output, principal, token)
+    texts = {path: _with_token(path, principal, token) for path in outputs}
     behind = run_admin(connection, lambda admin: register(admin, token)).behind
     value = {"principal": principal, "behind": list(behind)}
     if behind:
         click.echo(f"warning: token registered{behind_text(behind)}", err=True)
-    if output is None:
+    if not outputs:
         print_result(as_json, value | {"token": token}, token)
         return
     try:
-        write_private(output, text)
+        for path, text in texts.items():
+            write_private(path, text)
     except FileError:
         print_result(as_json, value | {"token": token}, token)  # it is already in effect
         raise
-    print_result(as_json, value | {"file": str(output)}, f"token written to {output}")
+    files = [str(path) for path in texts]
+    print_result(as_json, value | {"files": files}, f"token written to {', '.join(files)}")
 
 
 def _with_token(path: Path, principal: str, token: str) -> str:

@@ -111,6 +111,7 @@ class _Joiner:
         others = [one.address for one in members if one.name != config.name]
         self._seeds = config.seeds or tuple(others[:SEEDS_MAX])
         self._logged = ""
+        self._joined_epoch = 0
 
     async def run(self) -> ClusterState | None:
         """Return the state of the running cluster, or None to bootstrap from the file."""
@@ -135,7 +136,8 @@ class _Joiner:
                 if not is_transient or asyncio.get_running_loop().time() > ends_s:
                     raise
                 if str(error) != self._logged:
-                    _LOG.info("waiting to join: %s", error)
+                    tls = "" if is_found or self._config.tls else "; the cluster may require TLS"
+                    _LOG.info("waiting to join: %s%s", error, tls)
                 self._logged = str(error)
             await asyncio.sleep(backoff.next_s())
 
@@ -165,9 +167,12 @@ class _Joiner:
             state.with_file(self._file)
         known = next((one for one in state.map.members if one.name == self._config.name), None)
         member = self._member(self._listed or known)
+        if known is None and 0 < self._joined_epoch < state.map.epoch:
+            raise InvalidArgumentError(f"{member.name} was retired while it waited", field="shard")
         if member != known:
             _check_certificate(self._config, member)
             state = await self._call(seed, member, _CALL_S)
+            self._joined_epoch = state.map.epoch
             _LOG.info("joined: cluster=%s shard=%d", state.map.cluster, member.shard)
         present = state.map.shard_members(member.shard)
         missing = set(state.map.zones) - {one.zone for one in present}

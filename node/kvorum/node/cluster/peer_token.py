@@ -72,4 +72,6 @@ class PeerTokenReloader:
             self._authenticator.own_peer_token = token
             self._channels.metadata[:] = credentials(token)
             _LOG.info("peer token reloaded")
+        if self._authenticator.is_own_token_revoked:
+            return "it has expired; put the current one in this node's file"
         return ""

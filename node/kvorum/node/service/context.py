@@ -74,12 +74,13 @@ class Authorizer:
 
     def joining_peer(self, request: common_pb2.RequestContext, context: Context) -> None:
         """Authorize a node that has the peer token but may not know the cluster yet."""
+        self.authenticator.current_caller(context.invocation_metadata())
         self.authenticator.require_peer(context.invocation_metadata())
         self.check_context(request)
 
     def caller(self, request: common_pb2.RequestContext, context: Context) -> Caller:
         """Authorize any tenant, member or operator and return it."""
-        caller = self.authenticator.caller(context.invocation_metadata())
+        caller = self.authenticator.current_caller(context.invocation_metadata())
         self.check_context(request)
         return caller
 

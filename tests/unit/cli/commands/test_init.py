@@ -43,7 +43,7 @@ def test_the_files_fit_together_and_secrets_stay_private(capsys) -> None:
         assert checks.problems(own, names) == {}
         strict = own.context()
         strict.verify_flags |= ssl.VERIFY_X509_STRICT
-        assert checks._handshake(own, strict, member.name)
+        assert checks._handshake(own.context(server_side=True), strict, member.name)
     for path in contents():
         assert path.stat().st_mode & 0o777 == (0o644 if path.suffix == ".pem" else 0o600)
     output = capsys.readouterr().out
