@@ -98,6 +98,7 @@ def test_a_store_fails_over_and_undoes_no_later_delete(
         with hung(nodes):
             result = client.store(prompt.tokens, prompt.kv)
             assert (result.stored, "a" in result.zones) == (3, False)
+            wait_for_zones(client, prompt, 2)  # or a replicated delete could overtake the count
             assert client.delete(prompt.tokens) == 3
         replicated(client, 3)  # behind everything that waited for the node
         wait_for_zones(client, prompt, 0)

@@ -27,6 +27,11 @@ async def carried(**settings: Any) -> tuple[int, int, int]:
         Caller(nodes[0].address) as caller,
         Caller(nodes[1].address) as other,
     ):
+
+        async def are_ready() -> bool:  # the refill at startup could send the blocks again
+            return not any(node.health.checks().not_ready for node in nodes)
+
+        await eventually(are_ready)
         for one in (caller, other):
             one.use()
         results = await caller.put(PARTS)

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -24,8 +25,12 @@ pytestmark = pytest.mark.slow
 NODE = (sys.executable, "-m", "kvorum.cli.main", "node", "--memory=16Mi")
 
 
+@contextmanager
 def started(directory, **settings):
-    return LocalCluster(LocalSettings(memory_bytes=16 << 20, directory=directory, **settings))
+    """Run a cluster that has finished its bootstrap."""
+    with LocalCluster(LocalSettings(memory_bytes=16 << 20, directory=directory, **settings)) as it:
+        assert passes(administer(it, lambda admin: wait_for(admin, (), ["ready"], 60)), ["ready"])
+        yield it
 
 
 @pytest.fixture
@@ -100,8 +105,6 @@ def test_a_grown_cluster_file_cannot_override_the_control_group(single, tmp_path
 
 def test_a_majority_of_the_control_group_moves_at_once(tmp_path):
     with started(tmp_path) as cluster:
-        nodes = administer(cluster, lambda admin: wait_for(admin, (), ["ready"], 60))
-        assert passes(nodes, ["ready"])
         for name in ("kvorum-b-0", "kvorum-c-0"):
             cluster.kill(name)
         for name in ("kvorum-b-0", "kvorum-c-0"):
