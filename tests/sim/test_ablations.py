@@ -43,7 +43,7 @@ FAILING = {
     "no-checksum": 138,
     "any-incarnation": 128,
     "joining-votes": 8,
-    "readmitted-unheard": 368,
+    "readmitted-unheard": 488,
 }
 """By cure, a seed that fails without it."""
 VOTERS = {"readmitted-unheard": 5}
