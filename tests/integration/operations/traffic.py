@@ -10,12 +10,14 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import kvorum.client
-from kvorum.client import Client, NamedValues, NamespacePolicy, Tls
+from kvorum.client import Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import KvorumError
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv
 from tests.integration.support.values import TENSORS
 
 PAUSE_S = 0.2
+SETTINGS = ClientSettings(call_deadline_s=PATIENCE_S, probe_timeout_s=PATIENCE_S)
+"""Long timeouts, because all nodes share one machine, which can stall for seconds."""
 
 
 class Traffic:
@@ -36,6 +38,7 @@ class Traffic:
                     fingerprint=TENSORS,
                     zone="a",
                     policy=NamespacePolicy(tier=tier),
+                    settings=SETTINGS,
                     **options,
                 )
             )
