@@ -62,6 +62,13 @@ def test_a_failed_zone_goes_first_and_holds_back_the_others():
     assert restart == ("the rollout is waiting for kvorum-b-0", (), ())
 
 
+def test_nothing_restarts_while_two_zones_are_disrupted():
+    sets = dict.fromkeys("abc", StatefulSet(2, "v2"))
+    pods = [pod(z, n, is_ready=n == 1 or z == "c") for z in "abc" for n in (0, 1)]
+    restart = next_restart(Fleet("kvorum", sets, tuple(pods)), {0, 1}, 8)
+    assert restart == ("the rollout is waiting for kvorum-a-0, kvorum-b-0", (), ())
+
+
 def test_nothing_restarts_before_the_new_revision_is_known():
     fleet = Fleet("kvorum", {"a": StatefulSet(1, "")}, (pod("a", 0, is_started=False),))
     assert (next_restart(fleet, {0}, 8), not_running(fleet)) == (None, [])
