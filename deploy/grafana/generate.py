@@ -342,6 +342,8 @@ def service() -> dashboard.Dashboard:
     ]
     spread = query(0, "{{le}}", rate(f"{duration}_bucket", "le", chosen))
     sla, slowest = at_most(P99_S_MAX), quantile(0.99, duration, "operation", chosen)
+    served, ttft = "client_served_tokens_total", "client_time_to_first_token_seconds"
+    prompts = rate(served, extra='kind="prompt"')
     rows: dict[str, Sequence[Panel]] = {
         "Summary": [
             number("p99 of the slowest operation", "s", f"max({slowest})", sla),
@@ -358,12 +360,11 @@ def service() -> dashboard.Dashboard:
                 "The SLA is 2 s. generate is an inference request; the others are cache calls.",
             ),
             graph(
-                "Tokens per second",
+                "Lookups, in tokens per second",
                 "short",
                 {
                     "looked up": rate("client_lookup_tokens_total"),
-                    "cached": rate("client_hit_tokens_total"),
-                    "served {{kind}}": rate("client_served_tokens_total", "kind"),
+                    "found": rate("client_hit_tokens_total"),
                 },
             ),
             graph(
@@ -372,6 +373,31 @@ def service() -> dashboard.Dashboard:
                 {"{{operation}}": success("operation", chosen)},
                 at_least(SUCCESS_MIN),
             ),
+        ],
+        "Inference": [
+            graph(
+                "Cached-token share",
+                "percentunit",
+                {"restored": f"{rate('client_cached_tokens_total')} / {prompts}"},
+                at_least(CACHED_SHARE_MIN),
+                "Prompt tokens that were restored instead of computed. The target is 70 %.",
+            ).span(6),
+            graph(
+                "Time to first token",
+                "s",
+                {
+                    "p50 {{cache}}": quantile(0.5, ttft, "cache"),
+                    "p99 {{cache}}": quantile(0.99, ttft, "cache"),
+                },
+                note="A hit is a request with at least one restored token.",
+            ).span(6),
+            graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(6),
+            graph(
+                "Skipped fetches, in tokens per second",
+                "short",
+                {"{{instance}}": rate("client_skipped_fetch_tokens_total", "instance")},
+                note="Stored tokens that a worker recomputed, because fetching is slower.",
+            ).span(6),
         ],
         "Latency by prompt length": [
             heat("p99 by prompt length, in tokens", by_length, "none", "s").rows_frame(

@@ -52,6 +52,7 @@ class _Counts:
     durations: defaultdict[tuple[str, str], Histogram] = field(
         default_factory=lambda: defaultdict(Histogram)
     )
+    ttfts: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     failures: Counter[str] = field(default_factory=Counter)
     tokens: Counter[str] = field(default_factory=Counter)
 
@@ -92,16 +93,40 @@ class ClientMetrics:
         driver.metrics = self
 
     def record_request(
-        self, duration_s: float, prompt_tokens: int, output_tokens: int = 0, *, ok: bool = True
+        self,
+        duration_s: float,
+        prompt_tokens: int,
+        output_tokens: int = 0,
+        *,
+        ok: bool = True,
+        cached_tokens: int = 0,
+        ttft_s: float | None = None,
     ) -> None:
         """Count one inference request as the operation "generate".
 
-        `CachedGenerator` calls this if its client is tracked. Other engines call it themselves.
+        Kvorum's connectors call this. With another engine, call it after each request.
+
+        Args:
+            duration_s: seconds from the request's arrival until its last token.
+            prompt_tokens: length of the prompt.
+            output_tokens: number of generated tokens.
+            ok: whether the request succeeded; only then are its tokens and TTFT counted.
+            cached_tokens: prompt tokens that were restored instead of computed.
+            ttft_s: seconds until the first token; None if unknown.
         """
         self._record("generate", duration_s, prompt_tokens, ok=ok)
-        if ok:
-            with self._lock:
-                self._counts.tokens.update(prompt=prompt_tokens, output=output_tokens)
+        if not ok:
+            return
+        with self._lock:
+            counts = self._counts
+            counts.tokens.update(prompt=prompt_tokens, output=output_tokens, cached=cached_tokens)
+            if ttft_s is not None:
+                counts.ttfts["hit" if cached_tokens else "miss"].observe(ttft_s)
+
+    def record_skipped_fetch(self, tokens: int) -> None:
+        """Count stored tokens that were not fetched, because recomputing them was faster."""
+        with self._lock:
+            self._counts.tokens["skipped"] += tokens
 
     def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
         """Internal: count a call that started at `time.perf_counter()` value `started_s`."""
@@ -123,6 +148,8 @@ class ClientMetrics:
                 _add(now.stats, namespace, stats.snapshot())
             for labels, histogram in self._counts.durations.items():
                 now.durations[labels] = Histogram.merged([histogram])
+            for result, histogram in self._counts.ttfts.items():
+                now.ttfts[result] = Histogram.merged([histogram])
             now.failures, now.tokens = self._counts.failures.copy(), self._counts.tokens.copy()
         return families(METRICS, now, {})
 
@@ -195,6 +222,27 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
         "Prompt and output tokens of successful generate calls.",
         ("kind",),
         lambda now: {(kind,): now.tokens[kind] for kind in ("prompt", "output")},
+    ),
+    Metric(
+        "kvorum_client_cached_tokens_total",
+        "counter",
+        "Prompt tokens of those calls that were restored instead of computed.",
+        (),
+        lambda now: {(): now.tokens["cached"]},
+    ),
+    Metric(
+        "kvorum_client_skipped_fetch_tokens_total",
+        "counter",
+        "Tokens that were found but not fetched, because recomputing them was faster.",
+        (),
+        lambda now: {(): now.tokens["skipped"]},
+    ),
+    Metric(
+        "kvorum_client_time_to_first_token_seconds",
+        "histogram",
+        "TTFT of successful generate calls. cache is hit if any token was restored, or else miss.",
+        ("cache",),
+        lambda now: {(result,): histogram for result, histogram in now.ttfts.items()},
     ),
     _stat("lookup_tokens_total", "Tokens of the prompts that were looked up.", "lookup_tokens"),
     _stat("hit_tokens_total", "Tokens of the prefixes that were found.", "hit_tokens"),

@@ -63,7 +63,8 @@ def worker(observed):
             for client in clients:
                 if not load(client, prompt.tokens):
                     client.store(prompt.tokens, prompt.kv)
-            metrics.record_request(0.2, next(lengths), 16)
+            metrics.record_request(0.2, next(lengths), 16, cached_tokens=128, ttft_s=0.1)
+            metrics.record_skipped_fetch(128)
 
     with observed.client("chat") as chat, observed.client("kept", tier=Tier.STRONG) as kept:
         metrics.track(chat)

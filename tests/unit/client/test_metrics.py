@@ -37,3 +37,22 @@ async def test_failures_and_tokens_are_summed_and_outlive_their_clients(caplog):
     buckets = [value("call_duration_seconds_bucket", le=le, **longest) for le in ("2.0", "3.0")]
     assert buckets == [0, 1]
     assert value("served_tokens_total", kind="output") == 7
+
+
+def test_cached_tokens_and_ttft_count_only_for_successful_requests():
+    registry = CollectorRegistry()
+    metrics = ClientMetrics(registry)
+    metrics.record_request(1.0, 300, 5, cached_tokens=256, ttft_s=0.25)
+    metrics.record_request(3.0, 300, 5, ttft_s=2.0)
+    metrics.record_request(3.0, 300, 5)
+    metrics.record_request(1.0, 300, ok=False, cached_tokens=128, ttft_s=0.5)
+    metrics.record_skipped_fetch(384)
+
+    def value(name, **labels):
+        return registry.get_sample_value(f"kvorum_client_{name}", labels)
+
+    assert value("served_tokens_total", kind="prompt") == 900
+    assert (value("cached_tokens_total"), value("skipped_fetch_tokens_total")) == (256, 384)
+    for cache, ttft_s in {"hit": 0.25, "miss": 2.0}.items():
+        assert value("time_to_first_token_seconds_count", cache=cache) == 1
+        assert value("time_to_first_token_seconds_sum", cache=cache) == ttft_s
