@@ -82,7 +82,7 @@ def open_client(cluster: LocalCluster) -> Iterator[OpenClient]:
 def serve(open_client):
     """Return a factory of generators; those with equal fingerprints share a client."""
     from kvorum.client.engines.transformers import fingerprint_of  # noqa: PLC0415  # needs torch
-    from tests.engines.tiny import BLOCK_TOKENS, generator_of  # noqa: PLC0415
+    from tests.engines.transformers.tiny import BLOCK_TOKENS, generator_of  # noqa: PLC0415
 
     clients = {}
     with contextlib.ExitStack() as stack:

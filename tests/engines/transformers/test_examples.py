@@ -17,7 +17,7 @@ from kvorum.cli.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 def run(example: str, cluster: LocalCluster, *flags: str) -> str:

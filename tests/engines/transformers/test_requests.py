@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.client import Client, StoredBlock, StoreOutcome, StoreResult
 from kvorum.core.errors import OverloadedError
-from tests.engines.tiny import make_model, make_prompt, reused, torch, transformers
+from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch, transformers
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

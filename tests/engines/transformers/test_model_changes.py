@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.engines.tiny import make_model, make_prompt, reused, torch, transformers
+from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch, transformers
 
 # isort: split
 from kvorum.client.engines.snapshot import fold

@@ -16,8 +16,8 @@ from kvorum.cli.demo import model as demo_model  # noqa: E402
 from kvorum.cli.demo import prompts  # noqa: E402
 from kvorum.client.engines import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
-from tests.engines.conftest import OpenClient  # noqa: E402
-from tests.engines.tiny import Capture, generator_of, go_on, prefill  # noqa: E402
+from tests.engines.transformers.conftest import OpenClient  # noqa: E402
+from tests.engines.transformers.tiny import Capture, generator_of, go_on, prefill  # noqa: E402
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
 

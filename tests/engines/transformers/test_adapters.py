@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from kvorum.client.engines.transformers import fingerprint_of
-from tests.engines.tiny import make_model, reused
+from tests.engines.transformers.tiny import make_model, reused
 
 peft = pytest.importorskip("peft")
 hotswap = pytest.importorskip("peft.utils.hotswap")
@@ -127,7 +127,7 @@ def test_activated_lora_bypasses(serve):
 def test_identity_does_not_depend_on_the_process():
     program = """
 from kvorum.client.engines.transformers import ModelGuard, fingerprint_of
-from tests.engines.test_adapters import adapted
+from tests.engines.transformers.test_adapters import adapted
 model = adapted()
 model.config.rms_norm_eps = 0.1
 fingerprint = fingerprint_of(model)
@@ -137,7 +137,7 @@ print(fingerprint, ModelGuard(model, fingerprint, verify_weights=True).variant(1
         subprocess.check_output(
             [sys.executable, "-c", program],
             env=os.environ | {"PYTHONHASHSEED": seed},
-            cwd=Path(__file__).parents[2],
+            cwd=Path(__file__).parents[3],
         )
         for seed in "12"
     )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.engines.tiny import (
+from tests.engines.transformers.tiny import (
     generator_of,
     make_model,
     make_prompt,

@@ -23,8 +23,8 @@ from kvorum.client.engines.transformers import (  # noqa: E402
     fingerprint_of,
 )
 from kvorum.core.errors import FingerprintError, InvalidArgumentError  # noqa: E402
-from tests.engines.conftest import OpenClient  # noqa: E402
-from tests.engines.tiny import BLOCK_TOKENS, generator_of, make_model, make_prompt  # noqa: E402
+from tests.engines.transformers.conftest import OpenClient  # noqa: E402
+from tests.engines.transformers.tiny import BLOCK_TOKENS, generator_of, make_model, make_prompt  # noqa: E402
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.smoke]
 

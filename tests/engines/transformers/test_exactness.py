@@ -17,8 +17,8 @@ pytest.importorskip("transformers")
 
 from kvorum.client.engines import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
-from tests.engines.conftest import OpenClient  # noqa: E402
-from tests.engines.tiny import (  # noqa: E402
+from tests.engines.transformers.conftest import OpenClient  # noqa: E402
+from tests.engines.transformers.tiny import (  # noqa: E402
     BLOCK_TOKENS,
     Capture,
     generator_of,
