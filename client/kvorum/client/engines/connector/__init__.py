@@ -1,0 +1,1 @@
+"""What the engine connectors share. Nothing here imports an engine."""
