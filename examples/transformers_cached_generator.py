@@ -40,7 +40,7 @@ def main() -> None:
     )
     parser.add_argument("--endpoints", default="127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413")
     parser.add_argument("--zone", default="a", help="this worker's zone")
-    parser.add_argument("--patience", type=float, help="fixed lookup and fetch budget, in seconds")
+    parser.add_argument("--patience", type=float, help="always fetch, and wait this many seconds")
     arguments = parser.parse_args()
 
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
@@ -48,7 +48,11 @@ def main() -> None:
     fingerprint = fingerprint_of(model, tokenizer, block_tokens=64)
     # A namespace holds one fingerprint, so derive its name from the fingerprint.
     namespace = f"example-{fingerprint.digest().hex()[:16]}"
-    settings = GeneratorSettings(lookup_budget_s=arguments.patience, fetch_min_s=arguments.patience)
+    settings = GeneratorSettings()
+    if patience := arguments.patience:
+        settings = GeneratorSettings(
+            lookup_budget_s=patience, fetch_min_s=patience, break_even=False
+        )
 
     with (
         Client(

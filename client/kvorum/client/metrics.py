@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from kvorum.client.stats import ClientStats
 from kvorum.core.histogram import Histogram
@@ -57,6 +57,13 @@ class _Counts:
     tokens: Counter[str] = field(default_factory=Counter)
 
 
+class _Request(NamedTuple):
+    duration_s: float
+    tokens: dict[str, int]
+    ttft_s: float | None
+    ok: bool
+
+
 class ClientMetrics:
     """A Prometheus collector for any number of clients. Create one per process.
 
@@ -76,6 +83,7 @@ class ClientMetrics:
         self._counts = _Counts()
         self._live: dict[int, tuple[str, ClientStats]] = {}
         self._collected: deque[int] = deque()  # no lock: finalizers run in any thread, at any time
+        self._requests: deque[_Request] = deque()  # likewise
         (REGISTRY if registry is None else registry).register(self)
 
     def track(self, client: _Client | _AsyncClient) -> None:
@@ -105,6 +113,7 @@ class ClientMetrics:
         """Count one inference request as the operation "generate".
 
         Kvorum's connectors call this. With another engine, call it after each request.
+        It never waits for a lock, so a finalizer may call it.
 
         Args:
             duration_s: seconds from the request's arrival until its last token.
@@ -114,14 +123,22 @@ class ClientMetrics:
             cached_tokens: prompt tokens that were restored instead of computed.
             ttft_s: seconds until the first token; None if unknown.
         """
-        self._record("generate", duration_s, prompt_tokens, ok=ok)
-        if not ok:
-            return
-        with self._lock:
-            counts = self._counts
-            counts.tokens.update(prompt=prompt_tokens, output=output_tokens, cached=cached_tokens)
-            if ttft_s is not None:
-                counts.ttfts["hit" if cached_tokens else "miss"].observe(ttft_s)
+        tokens = {"prompt": prompt_tokens, "output": output_tokens, "cached": cached_tokens}
+        self._requests.append(_Request(duration_s, tokens, ttft_s, ok))
+        if self._lock.acquire(blocking=False):
+            try:
+                self._count_requests()
+            finally:
+                self._lock.release()
+
+    def _count_requests(self) -> None:
+        while self._requests:
+            duration_s, tokens, ttft_s, ok = self._requests.popleft()
+            self._count("generate", duration_s, tokens["prompt"], ok=ok)
+            if ok:
+                self._counts.tokens.update(tokens)
+            if ok and ttft_s is not None:
+                self._counts.ttfts["hit" if tokens["cached"] else "miss"].observe(ttft_s)
 
     def record_skipped_fetch(self, tokens: int) -> None:
         """Count stored tokens that were not fetched, because recomputing them was faster."""
@@ -130,20 +147,22 @@ class ClientMetrics:
 
     def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
         """Internal: count a call that started at `time.perf_counter()` value `started_s`."""
-        self._record(operation, time.perf_counter() - started_s, tokens, ok=ok)
-
-    def _record(self, operation: str, duration_s: float, tokens: int, *, ok: bool) -> None:
-        length = _PROMPT_LABELS[bisect_left(PROMPT_TOKENS, tokens)]
+        duration_s = time.perf_counter() - started_s
         with self._lock:
-            self._counts.durations[operation, length].observe(duration_s)
-            if not ok:
-                self._counts.failures[operation] += 1
+            self._count(operation, duration_s, tokens, ok=ok)
+
+    def _count(self, operation: str, duration_s: float, tokens: int, *, ok: bool) -> None:
+        length = _PROMPT_LABELS[bisect_left(PROMPT_TOKENS, tokens)]
+        self._counts.durations[operation, length].observe(duration_s)
+        if not ok:
+            self._counts.failures[operation] += 1
 
     def collect(self) -> Iterator[Family]:
         """Return the current values; Prometheus's registry calls this at each scrape."""
         now = _Counts()
         with self._lock:
             self._retire()
+            self._count_requests()
             for namespace, stats in (*self._counts.stats.items(), *self._live.values()):
                 _add(now.stats, namespace, stats.snapshot())
             for labels, histogram in self._counts.durations.items():

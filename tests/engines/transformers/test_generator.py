@@ -54,7 +54,7 @@ def test_the_models_speed_bounds_the_first_fetch_already(open_client: OpenClient
     model = make_model()
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     with generator_of(model, client) as generator:
-        assert generator._reader.prefill_rate.seconds(1) is not None
+        assert generator._connector.reader.break_even.prefill_s(1) is not None
         assert generator.store_stats.queued == 0
         assert client.stats.lookups == 0
 

@@ -40,7 +40,7 @@ def test_cache_salt(serve):
     generator = serve(make_model())
     assert [reused(generator, cache_salt=salt) for salt in ("a", "b", None, "a")] == [0, 0, 0, 32]
     extras = generator.key_extras(cache_salt="a")
-    assert generator._client.delete(make_prompt(40), extras=extras) == 2
+    assert generator._connector.client.delete(make_prompt(40), extras=extras) == 2
 
 
 @pytest.mark.smoke
@@ -107,7 +107,7 @@ def test_windows_are_stored_in_order_until_one_is_refused(
 
     generator, sent, real_store = serve(make_model()), [], Client.store
     reused(generator)
-    monkeypatch.setattr("kvorum.client.engines.transformers._WINDOW_BYTES", 3 * BLOCK_BYTES)
+    monkeypatch.setattr("kvorum.client.engines.model_connector._WINDOW_BYTES", 3 * BLOCK_BYTES)
     monkeypatch.setattr(Client, "store", store)
     reused(generator, make_prompt(165))
     assert sent == windows

@@ -52,7 +52,7 @@ def generator_of(
 
     So small a model recomputes in less time than a busy machine may need to answer.
     """
-    patient = {"fetch_min_s": 5.0, **settings}
+    patient = {"fetch_min_s": 5.0, "break_even": False, **settings}
     return CachedGenerator(
         model, client, tokenizer=tokenizer, settings=GeneratorSettings(**patient)
     )

@@ -56,3 +56,11 @@ def test_cached_tokens_and_ttft_count_only_for_successful_requests():
     for cache, ttft_s in {"hit": 0.25, "miss": 2.0}.items():
         assert value("time_to_first_token_seconds_count", cache=cache) == 1
         assert value("time_to_first_token_seconds_sum", cache=cache) == ttft_s
+
+
+def test_a_finalizer_may_record_a_request_while_the_lock_is_held():
+    registry = CollectorRegistry()
+    metrics = ClientMetrics(registry)
+    with metrics._lock:
+        metrics.record_request(1.0, 300, cached_tokens=256)
+    assert registry.get_sample_value("kvorum_client_cached_tokens_total") == 256

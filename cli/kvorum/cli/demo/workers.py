@@ -148,7 +148,8 @@ def _serve(pipe: Connection, spec: WorkerSpec) -> None:
         getattr(text_config(language_model), "max_position_embeddings", None) or math.inf,
     )
     prompts = script.prompts(tokenizer, context_tokens - spec.max_new_tokens)
-    settings = GeneratorSettings(lookup_budget_s=spec.lookup_budget_s)
+    # The demo shows hits, also with a model so small that recomputing would be faster.
+    settings = GeneratorSettings(lookup_budget_s=spec.lookup_budget_s, break_even=False)
     with (
         Client(
             spec.endpoints, namespace=NAMESPACE, fingerprint=fingerprint, zone=spec.zone

@@ -52,6 +52,8 @@ _HARMLESS_PEFT_FIELDS: Final = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
 )
 _ADAPTER_DIGESTS_MAX: Final = 1024
+_OBSERVERS: Final = ("transformers.", "kvorum.client.engines.")
+"""Packages whose forward hooks only read outputs."""
 
 
 def canonical(value: object) -> Any:  # noqa: ANN401  # JSON
@@ -186,12 +188,15 @@ class ModelGuard:
         if self._active and self._adapter_matches(snapshot, fingerprint.adapter):
             self._fingerprinted_adapter = self._adapter_digest(snapshot, None)
 
-    def variant(self, prompt_tokens: int, adapter: str | None = None) -> str | None:
+    def variant(
+        self, prompt_tokens: int, adapter: str | None = None, *, quick: bool = False
+    ) -> str | None:
         """Return a digest of what affects the KV beyond the fingerprint; None if nothing does.
 
         Args:
             prompt_tokens: length of the prompt.
             adapter: the adapter that the request names; None for the active ones.
+            quick: rely on version counters even with `verify_weights`, shortly after a full check.
 
         Raises:
             UncacheableError: the KV cannot be identified.
@@ -202,11 +207,11 @@ class ModelGuard:
         if any(rope.stays_stretched(one, prompt_tokens) for one in snapshot.modules.values()):
             raise UncacheableError("an earlier request stretched the rotary embedding")
         if snapshot.attributes != self._attributes or config_fields(self._model) != self._config:
-            raise UncacheableError("the configuration changed; create a new CachedGenerator")
-        current = {} if self._verify_weights else versions(snapshot.tensors)
-        if self._verify_weights or current != self._versions:
+            raise UncacheableError("the configuration changed since the model was connected")
+        current = versions(snapshot.tensors)
+        if (self._verify_weights and not quick) or current != self._versions:
             if checksums(snapshot.tensors) != self._checksums:
-                raise UncacheableError("the weights changed; create a new CachedGenerator")
+                raise UncacheableError("the weights changed since the model was connected")
             self._versions = current
         parts = dict(self._deviations)
         if (digest := self._adapter_digest(snapshot, adapter)) != self._fingerprinted_adapter:
@@ -236,10 +241,7 @@ class ModelGuard:
             ):
                 raise UncacheableError("the model is in training mode")
             hooks += (*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values())
-        # The hooks of transformers itself only record outputs.
-        if not all(
-            str(getattr(one, "__module__", "")).startswith("transformers.") for one in hooks
-        ):
+        if not all(str(getattr(one, "__module__", "")).startswith(_OBSERVERS) for one in hooks):
             raise UncacheableError("the model has forward hooks")
 
     def _check_adapters(self, snapshot: Snapshot, requested: str | None) -> None:

@@ -1,7 +1,7 @@
 """Reads the longest stored prefix of a prompt into host memory, within a time limit.
 
 The fetch deadline grows with the size of the prefix and with the time that recomputing it would
-take, as measured on earlier prompts.
+take, as measured on earlier prompts. A fetch that would be slower than recomputing is skipped.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.kv_cache import CacheShape
 from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.errors import KvorumError
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger(__name__)
 
-_RATE_TOKENS_MIN: Final = 32
-_RATE_WEIGHT: Final = 0.25
 _FETCH_BASE_S: Final = 0.5
 _FETCH_BYTES_PER_S_MIN: Final = 100 << 20
 
@@ -43,6 +42,8 @@ class Prefix:
         lookup_s: duration of the lookup in seconds.
         fetch_s: duration of the fetch in seconds.
         bytes_by_zone: bytes received, by the sending node's zone.
+        skipped_tokens: length of a stored prefix that was not fetched, because recomputing it is
+            faster.
     """
 
     kv: torch.Tensor | None = None
@@ -51,32 +52,14 @@ class Prefix:
     lookup_s: float = 0.0
     fetch_s: float = 0.0
     bytes_by_zone: Mapping[str, int] = field(default_factory=dict)
-
-
-class PrefillRate:
-    """Moving average of the model's prefill time per token."""
-
-    def __init__(self) -> None:
-        self._s_per_token: float | None = None
-
-    def observe(self, tokens: int, seconds: float) -> None:
-        """Record a prefill; short ones are ignored as too noisy."""
-        if tokens < _RATE_TOKENS_MIN:
-            return
-        sample = seconds / tokens
-        before = sample if self._s_per_token is None else self._s_per_token
-        self._s_per_token = before + _RATE_WEIGHT * (sample - before)
-
-    def seconds(self, tokens: int) -> float | None:
-        """Return the estimated prefill time; None before the first observation."""
-        return None if self._s_per_token is None else self._s_per_token * tokens
+    skipped_tokens: int = 0
 
 
 class PrefixReader:
     """Reads prefixes through a client whose fingerprint fits `shape`. Failures become misses."""
 
     def __init__(self, client: Client, shape: CacheShape, settings: GeneratorSettings) -> None:
-        self.prefill_rate = PrefillRate()
+        self.break_even = BreakEven()
         self.failures: Counter[str] = Counter()
         self._client = client
         self._shape = shape
@@ -97,24 +80,30 @@ class PrefixReader:
         looked_up = time.perf_counter()
         if not hit:
             return Prefix(reason=hit.reason, lookup_s=looked_up - started)
+        if self._settings.break_even and not self.break_even.should_fetch(hit.tokens):
+            lookup_s = looked_up - started
+            return Prefix(skipped_tokens=hit.tokens, reason=hit.reason, lookup_s=lookup_s)
         kv = self._shape.buffer(hit.tokens)
         deadline_s = self.deadline_s(hit.tokens)
         try:
             fetched = self._client.fetch(hit, into=kv, deadline_s=deadline_s)
         except KvorumError as error:
             return self._miss("fetch", error, lookup_s=looked_up - started)
+        fetch_s = time.perf_counter() - looked_up
+        if fetched.tokens:
+            self.break_even.observe_fetch(fetched.tokens, fetch_s)
         return Prefix(
             kv=kv[:, :, :, : fetched.tokens] if fetched.tokens else None,
             tokens=fetched.tokens,
             reason=hit.reason if fetched.reason is None else fetched.reason,
             lookup_s=looked_up - started,
-            fetch_s=time.perf_counter() - looked_up,
+            fetch_s=fetch_s,
             bytes_by_zone=dict(fetched.bytes_by_zone),
         )
 
     def deadline_s(self, tokens: int) -> float:
         """Return how long a fetch of `tokens` tokens may take, in seconds."""
-        settings, recompute_s = self._settings, self.prefill_rate.seconds(tokens)
+        settings, recompute_s = self._settings, self.break_even.prefill_s(tokens)
         if recompute_s is None:
             return settings.fetch_deadline_s
         transfer_s = _FETCH_BASE_S + tokens * self._shape.token_bytes / _FETCH_BYTES_PER_S_MIN

@@ -1,4 +1,4 @@
-"""Time and memory limits of `CachedGenerator`."""
+"""Time and memory limits of `CachedGenerator` and `KvorumCache`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ class GeneratorSettings:
         fetch_share: fetch deadline as a fraction of the prefix's recompute time, above 0 and at
             most 1; applies when that exceeds `fetch_min_s`.
         store_generated: whether to also store full blocks of generated tokens, for multi-turn
-            conversations.
+            conversations. Only `CachedGenerator` does.
         store_deadline_s: time limit in seconds for storing one window of up to 128 MiB.
         store_jobs_max: maximum prompts in the store queue.
         store_bytes_max: maximum KV bytes in the store queue; a prompt that does not fit is
             truncated. None for 1 GiB, not counting the largest prompt.
         verify_weights: whether each request checksums the base weights, which reads them once.
             False relies on torch's version counters, which miss writes through `.data`.
+        break_even: whether to skip a fetch that, by the measured speeds, would be slower than
+            recomputing the prefix.
 
     Raises:
         InvalidArgumentError: a value is out of range.
@@ -42,6 +44,7 @@ class GeneratorSettings:
     store_jobs_max: int = 8
     store_bytes_max: int | None = None
     verify_weights: bool = True
+    break_even: bool = True
 
     def __post_init__(self) -> None:
         bounds = {

@@ -1,23 +1,21 @@
 """Connector to Hugging Face transformers.
 
-`CachedGenerator` looks up a prompt, fetches the longest stored prefix into the model's cache,
-computes the rest, and stores new full blocks in the background. Cluster failures never fail a
-generation.
+`KvorumCache` is passed to a model's own `generate`, and `CachedGenerator` wraps the model. Both
+look up a prompt, fetch the longest stored prefix into the model's cache, compute the rest, and
+store new full blocks in the background. Cluster failures never fail a generation.
 """
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 
-from kvorum.client import KeyExtras, StoreResult
+from kvorum.client import KeyExtras
 from kvorum.client.engines import rope
 from kvorum.client.engines.generation import (
     FirstLogits,
@@ -28,26 +26,13 @@ from kvorum.client.engines.generation import (
     split_prompt,
     uncacheable_option,
 )
-from kvorum.client.engines.guard import ModelGuard, UncacheableError
-from kvorum.client.engines.identity import (
-    Tokenizer,
-    fingerprint_of,
-)
-from kvorum.client.engines.kv_cache import (
-    CacheShape,
-    LayerKv,
-    Model,
-    cache_argument,
-    copy_out,
-    fill,
-    layers_of,
-    nbytes,
-    new_cache,
-    text_config,
-)
-from kvorum.client.engines.prefix import Prefix, PrefixReader
+from kvorum.client.engines.guard import UncacheableError
+from kvorum.client.engines.identity import Tokenizer, fingerprint_of
+from kvorum.client.engines.kv_cache import Model, cache_argument, new_cache
+from kvorum.client.engines.model_connector import ModelConnector
+from kvorum.client.engines.prefix import Prefix
 from kvorum.client.engines.settings import GeneratorSettings
-from kvorum.client.engines.store_queue import StoreJob, StoreQueue, StoreStats
+from kvorum.client.engines.transformers_cache import KvorumCache
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tokens import token_array
 
@@ -56,14 +41,17 @@ if TYPE_CHECKING:
     import numpy.typing as npt
     from transformers.cache_utils import DynamicCache
 
-    from kvorum.client import Client, StoredBlock
+    from kvorum.client import Client
+    from kvorum.client.engines.store_queue import StoreStats
 
-__all__ = ["CachedGenerator", "Generation", "GeneratorSettings", "Prefix", "fingerprint_of"]
-
-_LOG: Final = logging.getLogger(__name__)
-
-_WARMUP_TOKENS: Final = 64
-_WINDOW_BYTES: Final = 128 << 20
+__all__ = [
+    "CachedGenerator",
+    "Generation",
+    "GeneratorSettings",
+    "KvorumCache",
+    "Prefix",
+    "fingerprint_of",
+]
 
 
 class CachedGenerator:
@@ -96,28 +84,11 @@ class CachedGenerator:
         settings: GeneratorSettings | None = None,
     ) -> None:
         self._settings = settings or GeneratorSettings()
-        if model.training:
-            raise InvalidArgumentError(
-                "the model is in training mode", field="model", hint="call model.eval() first"
-            )
-        self._shape = CacheShape.probe(model)
-        self._fingerprint = client.fingerprint
-        self._shape.check(self._fingerprint)
+        self._connector = ModelConnector(model, client, self._settings)
+        self._queue = self._connector.queue
         self._model = model
-        self._client = client
         self._tokenizer = tokenizer
         self._cache_argument = cache_argument(model)
-        self._reader = PrefixReader(client, self._shape, self._settings)
-        self._bypassed: Counter[str] = Counter()
-        self._queue = StoreQueue(self._settings.store_jobs_max, self._settings.store_bytes_max)
-        # Measure the prefill speed, which sets the deadline of even the first fetch.
-        positions = getattr(text_config(model), "max_position_embeddings", None) or _WARMUP_TOKENS
-        sample = [0] * min(_WARMUP_TOKENS, positions - 1)
-        self.generate(sample, max_new_tokens=1, cached=False)
-        # After the first generation, so that lazily created state does not count as a change.
-        self._guard = ModelGuard(
-            model, self._fingerprint, verify_weights=self._settings.verify_weights
-        )
 
     def __enter__(self) -> Self:
         return self
@@ -138,7 +109,7 @@ class CachedGenerator:
     @property
     def bypassed(self) -> Counter[str]:
         """Prompts that were generated without the cache, by reason, and errors of the client."""
-        return self._bypassed + self._reader.failures
+        return self._connector.bypassed
 
     def generate(
         self,
@@ -175,25 +146,36 @@ class CachedGenerator:
         )
         arguments = {"tokenizer": self._tokenizer, **inputs, **arguments}
         extras = self._extras(tokens.size, arguments, cache_salt) if cached else None
-        prefix = None if extras is None else self._read(tokens, extras)
+        connector = self._connector
+        prefix = None if extras is None else connector.read(tokens, extras)
         read_at = time.perf_counter()
         cache = new_cache(self._model)
-        known = 0 if prefix is None else self._restore(cache, prefix, tokens.size)
+        known = 0 if prefix is None else connector.restore(cache, prefix, tokens.size)
+        if known:
+            rope.clear_position_offsets(self._model)
         try:
             sequence = self._run(tokens, cache, arguments)
         except Exception:
-            self._record_request(started, tokens.size, 0, ok=False)
+            if connector.metrics is not None:
+                duration_s = time.perf_counter() - started
+                connector.metrics.record_request(duration_s, tokens.size, ok=False)
             raise
-        total_s = time.perf_counter() - started
-        self._record_request(started, tokens.size, len(sequence) - tokens.size, ok=True)
-        self._reader.prefill_rate.observe(tokens.size - known, first.at - read_at)
+        total_s, ttft_s = time.perf_counter() - started, first.at - started
+        connector.reader.break_even.observe_prefill(tokens.size - known, first.at - read_at)
         queued = 0
         if prefix is not None and extras is not None:
-            end = self._storable_tokens(cache, tokens.size, len(sequence))
+            # The last generated token was never fed to the model, so it has no KV.
+            wanted = len(sequence) if self._settings.store_generated else tokens.size
+            end = connector.storable_tokens(min(cache.get_seq_length(), wanted))
+            start = prefix.tokens + prefix.skipped_tokens
             # A callback or another thread may have changed the model during the generation.
-            if end > prefix.tokens and self._extras(0, arguments, cache_salt) == extras:
-                queued = self._store(sequence[:end], prefix.tokens, layers_of(cache), extras)
+            if end > start and self._extras(0, arguments, cache_salt) == extras:
+                queued = connector.store(token_array(sequence[:end]), start, cache, extras)
         new = tuple(sequence[tokens.size :])
+        if connector.metrics is not None:
+            connector.metrics.record_request(
+                total_s, tokens.size, len(new), cached_tokens=known, ttft_s=ttft_s
+            )
         text = None
         if self._tokenizer is not None:
             text = self._tokenizer.decode(new, skip_special_tokens=True)
@@ -202,15 +184,11 @@ class CachedGenerator:
             text=text,
             prompt_tokens=tokens.size,
             cached_tokens=known,
-            ttft_s=first.at - started,
+            ttft_s=ttft_s,
             total_s=total_s,
             store_queued=queued,
             prefix=prefix,
         )
-
-    def _record_request(self, started_s: float, prompt: int, output: int, *, ok: bool) -> None:
-        if (metrics := self._client.core.operations.metrics) is not None:
-            metrics.record_request(time.perf_counter() - started_s, prompt, output, ok=ok)
 
     def generate_batch(
         self,
@@ -262,9 +240,10 @@ class CachedGenerator:
             InvalidArgumentError: the model bypasses the cache in its current state.
         """
         try:
-            return KeyExtras(cache_salt=cache_salt, adapter=self._guard.variant(0, adapter))
+            variant = self._connector.guard.variant(0, adapter)
         except UncacheableError as error:
             raise InvalidArgumentError(str(error), field="model") from error
+        return KeyExtras(cache_salt=cache_salt, adapter=variant)
 
     def _inputs(self, prompt: Prompt) -> tuple[npt.NDArray[np.uint32], dict[str, Any]]:
         if not isinstance(prompt, str):
@@ -280,36 +259,9 @@ class CachedGenerator:
     ) -> KeyExtras | None:
         """Return the key extras of a request, or None if it must bypass the cache."""
         if option := uncacheable_option(self._model, arguments):
-            reason = f"{option} may change the KV"
-        elif self._shape.window and prompt_tokens > self._shape.window:
-            reason = "the prompt is longer than the sliding window"
-        elif self._shape.tokens_max and prompt_tokens > self._shape.tokens_max:
-            reason = "the rotary embedding changes at this length"
-        else:
-            try:
-                variant = self._guard.variant(prompt_tokens, requested_adapter(arguments))
-                return KeyExtras(cache_salt=cache_salt, adapter=variant)
-            except UncacheableError as error:
-                reason = str(error)
-        if not self._bypassed[reason]:
-            _LOG.warning("generating without the cache: %s", reason)
-        self._bypassed[reason] += 1
-        return None
-
-    def _read(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras) -> Prefix:
-        if tokens.size < self._fingerprint.block_tokens:
-            return Prefix()
-        return self._reader.read(tokens, extras)
-
-    def _restore(self, cache: DynamicCache, prefix: Prefix, prompt_tokens: int) -> int:
-        """Load the prefix into `cache`; return the number of tokens restored."""
-        if prefix.kv is None:
-            return 0
-        # The model needs at least one input token to produce logits.
-        known = min(prefix.tokens, prompt_tokens - 1)
-        fill(cache, prefix.kv[:, :, :, :known], self._shape.devices)
-        rope.clear_position_offsets(self._model)
-        return known
+            self._connector.bypass(f"{option} may change the KV")
+            return None
+        return self._connector.extras(prompt_tokens, cache_salt, requested_adapter(arguments))
 
     def _run(
         self, tokens: npt.NDArray[np.uint32], cache: DynamicCache, arguments: dict[str, Any]
@@ -321,59 +273,3 @@ class CachedGenerator:
             sequences = self._model.generate(input_ids=ids, **inputs | arguments)
         sequence: list[int] = sequences[0].tolist()
         return sequence
-
-    def _storable_tokens(self, cache: DynamicCache, prompt_tokens: int, all_tokens: int) -> int:
-        """Return how many leading tokens may be stored, in whole blocks."""
-        # The last generated token was never fed to the model, so it has no KV.
-        held: int = min(cache.get_seq_length(), all_tokens)
-        if not self._settings.store_generated:
-            held = min(held, prompt_tokens)
-        if self._shape.tokens_max is not None:
-            held = min(held, self._shape.tokens_max)
-        return held - held % self._fingerprint.block_tokens
-
-    def _store(
-        self, tokens: list[int], start: int, layers: Sequence[LayerKv], extras: KeyExtras
-    ) -> int:
-        """Queue the blocks from token `start` on; return how many the queue took."""
-        size, ids = self._fingerprint.block_tokens, token_array(tokens)
-        blocks = (len(tokens) - start) // size
-        unsent = [(keys[:, :, start:], values[:, :, start:]) for keys, values in layers]
-
-        def truncate(room_bytes: int) -> StoreJob | None:
-            kept = min(blocks, room_bytes // (size * self._shape.token_bytes))
-            if kept < 1:
-                return None
-            # A copy, because a view would keep the whole cache in memory.
-            kv = copy_out(unsent, self._shape, 0, kept * size)
-            head = [(keys[None], values[None]) for keys, values in kv]
-            run = partial(self._send, ids[: start + kept * size], start, head, extras)
-            return StoreJob(run, nbytes(head), kept)
-
-        run = partial(self._send, ids, start, unsent, extras)
-        return self._queue.submit(StoreJob(run, nbytes(layers), blocks, truncate))
-
-    def _send(
-        self,
-        tokens: npt.NDArray[np.uint32],
-        start: int,
-        layers: Sequence[LayerKv],
-        extras: KeyExtras,
-    ) -> StoreResult:
-        """Store `layers`, the KV from token `start` on, one window at a time; runs in the queue."""
-        size = self._fingerprint.block_tokens
-        step = size * max(1, _WINDOW_BYTES // (size * self._shape.token_bytes))
-        blocks: list[StoredBlock] = []
-        for begin in range(start, tokens.size, step):
-            end = min(begin + step, tokens.size)
-            result = self._client.store(
-                tokens[:end],
-                copy_out(layers, self._shape, begin - start, end - start),
-                first_block=begin // size,
-                deadline_s=self._settings.store_deadline_s,
-                extras=extras,
-            )
-            blocks += result.blocks
-            if result.refused:  # no lookup reaches blocks after a gap
-                break
-        return StoreResult(tuple(blocks))

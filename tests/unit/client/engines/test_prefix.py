@@ -16,7 +16,7 @@ pytest.importorskip("transformers")
 
 from kvorum.client import Client, Hit, MissReason  # noqa: E402
 from kvorum.client.engines.kv_cache import CacheShape  # noqa: E402
-from kvorum.client.engines.prefix import PrefillRate, PrefixReader  # noqa: E402
+from kvorum.client.engines.prefix import PrefixReader  # noqa: E402
 from kvorum.client.engines.settings import GeneratorSettings  # noqa: E402
 from kvorum.core.errors import InternalError, KvorumError, UnavailableError  # noqa: E402
 
@@ -133,26 +133,25 @@ def test_a_fetch_may_take_a_share_of_the_time_to_recompute() -> None:
     settings = GeneratorSettings(fetch_min_s=0.01, fetch_deadline_s=2.0, fetch_share=0.25)
     under_test = reader(Recorder(Hit(0)), settings)
     assert under_test.deadline_s(1000) == 2.0  # nothing is known yet
-    under_test.prefill_rate.observe(1000, 1.0)
+    under_test.break_even.observe_prefill(1000, 1.0)
     assert under_test.deadline_s(1000) == pytest.approx(0.25)
     assert under_test.deadline_s(16) == 0.01
     assert under_test.deadline_s(100_000) == 2.0
 
 
-def test_the_pace_follows_long_prefills_only() -> None:
-    pace = PrefillRate()
-    assert pace.seconds(10) is None
-    pace.observe(1, 5.0)
-    assert pace.seconds(10) is None
-    pace.observe(100, 1.0)
-    assert pace.seconds(200) == pytest.approx(2.0)
-    for _ in range(50):
-        pace.observe(100, 2.0)
-    assert pace.seconds(100) == pytest.approx(2.0, rel=0.01)
+@pytest.mark.parametrize(
+    ("prefill_s", "enabled", "skipped"), [(1e-9, True, 48), (1e-9, False, 0), (1e9, True, 0)]
+)
+def test_a_fetch_that_is_slower_than_recomputing_is_skipped(prefill_s, enabled, skipped):
+    under_test = reader(Recorder(Hit(48), Arrived(48)), GeneratorSettings(break_even=enabled))
+    under_test.break_even.observe_prefill(1000, prefill_s)
+    assert under_test.read(TOKENS).tokens == 48  # measures the fetch speed
+    last = [under_test.read(TOKENS) for _ in range(4)][-1]
+    assert (last.skipped_tokens, last.tokens) == (skipped, 48 - skipped)
 
 
 def test_default_deadline_grows_with_size_however_fast_the_model_is():
     under_test = reader(Recorder(Hit(0)))
-    under_test.prefill_rate.observe(1000, 1e-9)
+    under_test.break_even.observe_prefill(1000, 1e-9)
     assert under_test.deadline_s(16) == pytest.approx(0.5, abs=0.01)
     assert under_test.deadline_s((4 << 30) // SHAPE.token_bytes) == pytest.approx(41.46)
