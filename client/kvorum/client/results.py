@@ -141,7 +141,7 @@ class FetchOutcome:
     """Internal result of a fetch, from which `Fetched` is built.
 
     Attributes:
-        blocks: length of the intact prefix.
+        blocks: length of the intact prefix, or the number of intact independent blocks.
         received: all intact positions, including those after a gap.
         tried: nodes to try last when the fetch continues.
         nodes: the node that sent each block, if several were used.
@@ -183,6 +183,12 @@ class Fetched:
         self.bytes_by_transport = dict(outcome.bytes_by_transport)
         self._destination = destination
         self._blocks = outcome.blocks
+        self._received = outcome.received
+
+    @property
+    def positions(self) -> frozenset[int]:
+        """Internal: the intact blocks of a fetch of independent blocks."""
+        return self._received
 
     def __bool__(self) -> bool:
         return self.tokens > 0

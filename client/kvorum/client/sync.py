@@ -20,6 +20,7 @@ from typing import Any, Final, Self, TypeVar
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.client import AsyncClient
 from kvorum.client.forks import ForkState
+from kvorum.client.ops.calls import LookupCall, StoreCall
 from kvorum.client.ops.sync_driver import SyncDriver
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
@@ -196,8 +197,13 @@ class Client:
         consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> Hit:
         """Find the longest prefix of `tokens` that the cluster holds."""
+        return self.run_lookup(
+            self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
+        )
+
+    def run_lookup(self, call: LookupCall) -> Hit:
+        """Internal: run a validated lookup."""
         self._check_usable()
-        call = self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
         hit = self._sync_driver.lookup(call) if call.blocks else None
         if hit is None:
             return self.run(self.core.finish_lookup(call))
@@ -249,11 +255,14 @@ class Client:
         deadline_s: float | None = None,
     ) -> StoreResult:
         """Store the KV of the full blocks of `tokens`."""
-        self._check_usable()
-        preparation = self.core.preparation
-        call = preparation.store(
+        call = self.core.preparation.store(
             tokens, kv, first_block, deadline_s, overwrite=overwrite, extras=extras
         )
+        return self.run_store(call)
+
+    def run_store(self, call: StoreCall) -> StoreResult:
+        """Internal: run a validated store."""
+        self._check_usable()
         blocks = self._sync_driver.store(call)
         if blocks is None:
             return self.run(self.core.finish_store(call))

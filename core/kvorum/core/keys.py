@@ -11,6 +11,7 @@ Python's hash seed nor the tokens' integer type. See docs/reference/keys.md and
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -62,12 +63,14 @@ class Chain:
         keys: H1 to Hn; a final partial block has no key.
         block_tokens: tokens per block.
         tokens: the prompt's length, including a partial block.
+        independent: the keys are `OpaqueKeys`, so each block is the first of its own chain.
     """
 
     root: bytes
     keys: tuple[bytes, ...]
     block_tokens: int
     tokens: int
+    independent: bool = False
 
     @property
     def blocks_per_segment(self) -> int:
@@ -85,7 +88,7 @@ class Chain:
 
     def parent(self, index: int) -> bytes:
         """Return the key before block `index`; H0 for the first."""
-        return self.keys[index - 1] if index else self.root
+        return self.keys[index - 1] if index and not self.independent else self.root
 
     def slot(self, index: int) -> int:
         """Return the slot of block `index`: that of its segment's first block."""
@@ -97,6 +100,27 @@ class Chain:
         for key in self.keys[::size]:
             slots += [slot_of(key)] * size
         return slots[: len(self.keys)]
+
+
+@dataclass(frozen=True, slots=True)
+class OpaqueKeys:
+    """Independent blocks that the caller names by bytes instead of tokens.
+
+    The fingerprint's `block_tokens` must be `limits.SEGMENT_TOKENS`, which gives each its own slot.
+
+    Attributes:
+        names: one name per block.
+        size: the tokens that the blocks stand for; used for budgets and statistics.
+    """
+
+    names: Sequence[bytes]
+    size: int
+
+    def chain(self, root: bytes) -> Chain:
+        """Return the block keys, SHA3-512(H0 || name)."""
+        sha3 = hashlib.sha3_512
+        keys = tuple([sha3(root + name).digest() for name in self.names])
+        return Chain(root, keys, limits.SEGMENT_TOKENS, self.size, independent=True)
 
 
 def blocks_per_segment(block_tokens: int) -> int:

@@ -21,8 +21,9 @@ from kvorum.client.buffers.tensors import (
     byte_view,
     host_array,
     is_array,
+    slice_runs,
 )
-from kvorum.core.errors import ChecksumError, InvalidArgumentError
+from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 
@@ -264,6 +265,59 @@ class PerBlockDestination:
     def views(self, blocks: int) -> list[memoryview]:
         """Return the blocks' memory."""
         return [self._blocks[position].data for position in range(blocks)]
+
+
+class ScatterDestination:
+    """Independent opaque blocks, each with its own runs of the caller's memory.
+
+    The runs of a block that did not arrive have undefined contents.
+    """
+
+    def __init__(self, blocks: Sequence[Sequence[memoryview]], sizes: Sequence[int]) -> None:
+        self._blocks = blocks
+        self._sizes = sizes
+
+    def begin(
+        self,
+        position: int,
+        size: int,
+        codec: int = 0,
+        frame_sizes: Sequence[int] = (),  # noqa: ARG002  # opaque blocks are never encoded
+    ) -> None:
+        """Prepare for a block; raises `FingerprintError` if it was stored with another size."""
+        _check_raw(codec)
+        if size != self._sizes[position]:
+            raise FingerprintError(
+                f"a block has {size} bytes", field="into", limit=f"{self._sizes[position]} bytes"
+            )
+
+    def write(self, position: int, offset: int, data: memoryview) -> None:
+        """Copy bytes to their runs; see `Destination`."""
+        at = 0
+        for run in slice_runs(self._blocks[position], offset, offset + data.nbytes):
+            run[:] = data[at : at + len(run)]
+            at += len(run)
+
+    def runs(self, begin: int, end: int) -> list[memoryview]:
+        """Return the runs of the blocks; see `Destination`."""
+        return [run for runs in self._blocks[begin:end] for run in runs]
+
+    def place(self, begin: int, end: int, size: int) -> list[memoryview]:
+        """Begin raw blocks; see `Destination`."""
+        for position in range(begin, end):
+            self.begin(position, size)
+        return self.runs(begin, end)
+
+    def finish(self, blocks: int) -> None:
+        """Do nothing: the caller learns which blocks are valid from the result."""
+
+    def kv(self, blocks: int) -> None:  # noqa: ARG002  # required by the protocol
+        """Return nothing: opaque blocks have no shape."""
+        return
+
+    def views(self, blocks: int) -> list[memoryview]:
+        """Return the runs of the first blocks."""
+        return self.runs(0, blocks)
 
 
 def _check_raw(codec: int) -> None:

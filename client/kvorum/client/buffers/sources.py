@@ -68,6 +68,23 @@ class BufferSource:
         return [self.buffers[position]]
 
 
+@dataclass(frozen=True, slots=True)
+class GatherSource:
+    """Opaque blocks of `sizes` bytes, each in its own runs of the caller's memory."""
+
+    blocks: Sequence[list[memoryview]]
+    sizes: Sequence[int]
+    codec: ClassVar[int] = 0
+
+    def frame_sizes(self, position: int) -> tuple[int, ...]:
+        """Return the size of the block's single frame."""
+        return (self.sizes[position],)
+
+    def runs(self, position: int) -> list[memoryview]:
+        """Return the block's runs."""
+        return self.blocks[position]
+
+
 @dataclass(frozen=True)
 class TensorSource:
     """A tensor [layers, 2, kv_heads, tokens, head_size] with any strides, covering all blocks."""

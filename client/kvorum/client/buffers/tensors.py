@@ -149,6 +149,16 @@ def as_byte_view(value: object) -> memoryview | None:
     return None
 
 
+def slice_runs(runs: Sequence[memoryview], begin: int, end: int) -> list[memoryview]:
+    """Return the non-empty views that cover bytes `begin` to `end` of consecutive runs."""
+    views, at = [], 0
+    for run in runs:
+        if view := run[max(begin - at, 0) : max(end - at, 0)]:
+            views.append(view)
+        at += len(run)
+    return views
+
+
 def _flat(value: object, field: str) -> memoryview:
     try:
         view = memoryview(value)  # type: ignore[arg-type]  # TypeError is handled below

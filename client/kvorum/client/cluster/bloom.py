@@ -16,8 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
-from kvorum.client.buffers.tensors import Array
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.cluster.metadata import ClusterMetadata, Prompt
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
@@ -25,7 +24,7 @@ from kvorum.core import limits
 from kvorum.core.bloom import Bloom
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.keys import chain_from, slot_of
+from kvorum.core.keys import OpaqueKeys, chain_from, slot_of
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 
@@ -70,10 +69,12 @@ class BloomFilterCache:
         self._sleeping = False
 
     def is_absent(
-        self, meta: ClusterMetadata, tokens: Array, extras: KeyExtras | None = None
+        self, meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
     ) -> bool:
         """Return whether the filters rule out the prompt's first block, which must be full."""
         if not self.enabled or meta.strong:  # filters are stale by design
+            return False
+        if isinstance(tokens, OpaqueKeys):  # the first block says nothing about the others
             return False
         size = meta.fingerprint.block_tokens
         key = chain_from(meta.root, size, tokens[:size], extras).keys[0]
@@ -98,10 +99,10 @@ class BloomFilterCache:
         return True
 
     def record_store(
-        self, meta: ClusterMetadata, tokens: Array, extras: KeyExtras | None = None
+        self, meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
     ) -> None:
         """Record that this client just stored the first block of a prompt."""
-        if not self.enabled:
+        if not self.enabled or isinstance(tokens, OpaqueKeys):
             return
         size = meta.fingerprint.block_tokens
         key = chain_from(meta.root, size, tokens[:size], extras).keys[0]

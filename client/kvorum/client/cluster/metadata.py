@@ -7,7 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -18,11 +18,14 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.keys import SALT_BYTES, Chain, blocks_per_segment, chain_of, root_key
+from kvorum.core.keys import SALT_BYTES, Chain, OpaqueKeys, blocks_per_segment, chain_of, root_key
 from kvorum.core.layout import BlockLayout
 from kvorum.placement import ClusterMap, Member, SlotMap, SlotRun
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
+
+Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys
+"""What names the blocks of a call: the result of `token_array`, or opaque keys."""
 
 KEY_CACHE_ENTRY_BYTES_MAX: Final = 32 << 10
 """Token-id bytes of the longest prompt that is cached."""
@@ -139,8 +142,10 @@ class ClusterMetadata:
         """The members and the edge nodes."""
         return (*self.map.members, *self.edges.values())
 
-    def chain(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras | None = None) -> Chain:
-        """Return the block keys of a prompt from `token_array`, using the key cache."""
+    def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
+        """Return the block keys of a prompt, using the key cache."""
+        if isinstance(tokens, OpaqueKeys):
+            return tokens.chain(self.root)
         ids = tokens.tobytes()
         key = cache_key(ids, extras, self.fingerprint.block_tokens)
         chain = self.key_cache.get(key)

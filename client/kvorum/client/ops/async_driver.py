@@ -21,7 +21,7 @@ from kvorum.client.buffers.tensors import Array
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.health import HealthTracker
-from kvorum.client.cluster.metadata import ClusterMetadata, to_topology
+from kvorum.client.cluster.metadata import ClusterMetadata, Prompt, to_topology
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.errors import miss_reason_of
@@ -368,7 +368,7 @@ class AsyncDriver:
                 raise error
         return {*failures.late, *failures.stalled, *(node for node, _ in failures.failed)}
 
-    async def delete(self, tokens: Array, extras: KeyExtras | None) -> int:
+    async def delete(self, tokens: Prompt, extras: KeyExtras | None) -> int:
         """Delete the blocks of a prompt and return their number."""
         meta, deadline = await self.begin()
         with self.recording.record_delete(meta, meta.chain(tokens, extras).keys):

@@ -16,9 +16,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
-from kvorum.client.buffers.tensors import Array
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.cluster.metadata import ClusterMetadata, Prompt
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency
@@ -48,7 +47,7 @@ class BlockId:
 
 
 def block_ids(
-    meta: ClusterMetadata, tokens: Array, extras: KeyExtras | None = None
+    meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
 ) -> list[BlockId]:
     """Return the full blocks of a prompt."""
     chain = meta.chain(tokens, extras)

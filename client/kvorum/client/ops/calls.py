@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.codec import decoding_destination
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import Source, open_source
-from kvorum.client.buffers.tensors import Array, Into, Kv
+from kvorum.client.buffers.tensors import Into, Kv
+from kvorum.client.cluster.metadata import Prompt
 from kvorum.client.history.operation import Operation
 from kvorum.client.ops.planner import LookupBudget, LookupPlan
 from kvorum.client.policy import Consistency, check_consistency
@@ -97,7 +98,7 @@ class LookupCall(_Call):
         budget_is_default: whether the caller gave no budget, so the strong tier may extend it.
     """
 
-    tokens: Array
+    tokens: Prompt
     blocks: int
     budget_s: float | None
     lease_s: float
@@ -111,20 +112,28 @@ class LookupCall(_Call):
 
 @dataclass(slots=True)
 class FetchCall(_Call):
-    """One fetch. `partial` is what the caller's thread has already received."""
+    """One fetch.
+
+    Attributes:
+        partial: what the caller's thread has already received.
+        independent: whether blocks after a missing one are useful too.
+        after_send: work for the caller's thread while the node processes a request.
+    """
 
     hit: Hit
     destination: Destination
     layers: tuple[int, int] | None
     deadline: float
     partial: FetchOutcome | None = None
+    independent: bool = False
+    after_send: Callable[[], None] | None = None
 
 
 @dataclass(slots=True)
 class StoreCall(_Call):
     """One store of blocks `first_block` to `blocks`. Both dicts are keyed by chain position."""
 
-    tokens: Array
+    tokens: Prompt
     source: Source
     first_block: int
     blocks: int
@@ -354,7 +363,7 @@ class CallValidator:
         """Validate a fetch and open its destination."""
         hit = check_hit(hit, self._namespace, *self._digests)
         sizes = [block.size_bytes for block in hit.blocks]
-        limit_s = self._fetch_deadline_s(sum(sizes))
+        limit_s = self.fetch_deadline_s(sum(sizes))
         deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
         layers = check_layers(layers, self._fingerprint)
         destination = open_destination(into, self._fingerprint, sizes, layers)
@@ -379,9 +388,8 @@ class CallValidator:
         blocks = array.size // self._fingerprint.block_tokens
         first_block = check_first_block(first_block, blocks)
         source = open_source(kv, self._fingerprint, blocks - first_block)
-        limit_s = self._settings.store_deadline_s
-        if limit_s == DEFAULT_SETTINGS.store_deadline_s and blocks - first_block > 1:
-            limit_s *= max(1, sum(source.frame_sizes(0)) * (blocks - first_block) / _GIB)
+        count = blocks - first_block
+        limit_s = self.store_deadline_s(sum(source.frame_sizes(0)) * count if count > 1 else 0)
         deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
         writer = require_writer(self._writer, self._fingerprint)
         return StoreCall(
@@ -402,12 +410,19 @@ class CallValidator:
         hit = check_hit(hit, self._namespace, *self._digests)
         layers = check_layers(layers, self._fingerprint)
         lease_s = check_lease(lease_s) or limits.LEASE_S_DEFAULT
-        deadline = time.monotonic() + self._fetch_deadline_s(
+        deadline = time.monotonic() + self.fetch_deadline_s(
             sum([one.size_bytes for one in hit.blocks])
         )
         return ViewCall(hit, layers, lease_s, verify=bool(verify), deadline=deadline)
 
-    def _fetch_deadline_s(self, size_bytes: int) -> float:
+    def fetch_deadline_s(self, size_bytes: int) -> float:
+        """Return the time limit of a fetch of this size."""
         limit_s = self._settings.fetch_deadline_s
         is_default = limit_s == DEFAULT_SETTINGS.fetch_deadline_s
+        return limit_s * max(1, size_bytes / _GIB) if is_default else limit_s
+
+    def store_deadline_s(self, size_bytes: int) -> float:
+        """Return the time limit of a store of this size."""
+        limit_s = self._settings.store_deadline_s
+        is_default = limit_s == DEFAULT_SETTINGS.store_deadline_s
         return limit_s * max(1, size_bytes / _GIB) if is_default else limit_s

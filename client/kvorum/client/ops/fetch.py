@@ -356,7 +356,13 @@ class FetchRunner:
         candidates = planner.fetch_candidates(
             meta, call.hit.blocks, previous.tried if previous else ()
         )
-        self._plan = FetchPlan(candidates, settings.attempts_max, planner.health.allows, meta.edges)
+        self._plan = FetchPlan(
+            candidates,
+            settings.attempts_max,
+            planner.health.allows,
+            meta.edges,
+            independent=call.independent,
+        )
         self._lock = threading.Lock()  # transfer threads also claim blocks
         self._running: dict[asyncio.Task[KvorumError | None], FetchAttempt] = {}
         self._bytes_by_zone: Counter[str] = Counter()

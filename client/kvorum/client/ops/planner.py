@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvorum.client.cluster.health import HealthTracker, NodeHealth
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import miss_reason_of
-from kvorum.client.ops.prefix import PrefixMerge, make_hit
+from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge, make_hit
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
@@ -265,7 +265,7 @@ class RequestPlanner:
 
     def announcements(self, meta: ClusterMetadata, chain: Chain) -> LookupRequests:
         """Return the requests that precede a store: they give each replica its segments' order."""
-        if meta.strong or len(chain.keys) <= meta.segment_blocks:
+        if meta.strong or chain.independent or len(chain.keys) <= meta.segment_blocks:
             return []
         query = LookupQuery.of(meta, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
         spans, members = self.lookup_spans(meta, chain)
@@ -413,7 +413,9 @@ class LookupPlan:
         self._edges = query.meta.edges
         self.edge_wait_s = _EDGE_WAIT_S_MAX
         self._deferred: dict[str, LookupResponse] = {}
-        self.merge = PrefixMerge(self.spans, self._edges)
+        self.merge = (IndependentMerge if chain.independent else PrefixMerge)(
+            self.spans, self._edges
+        )
         self.sent_at: dict[str, float] = {}
         self.pending: list[str] = []
         self._planner = planner
@@ -591,6 +593,8 @@ class LookupPlan:
     def hit(self, chain: Chain, located: ShmLocations | None = None) -> Hit:
         """Return the result."""
         meta, merge = self.query.meta, self.merge
+        if isinstance(merge, IndependentMerge):
+            return merge.hit(meta, chain, tuple(self._transports))
         hit = make_hit(meta, chain, merge, self._leases, tuple(self._transports), located)
         if not meta.strong:
             return hit
@@ -641,8 +645,8 @@ class FetchPlan:
     """Decides which replica to read each block of a fetch from, and when the fetch is over.
 
     Only the contiguous prefix is useful, so nothing is requested beyond a block that no replica can
-    deliver. `allows` returns whether a node's breaker admits requests. Each of `edges` is tried at
-    most once, which does not count towards `attempts_max`.
+    deliver, unless the blocks are `independent`. `allows` returns whether a node's breaker admits
+    requests. Each of `edges` is tried at most once, which does not count towards `attempts_max`.
     """
 
     def __init__(
@@ -651,8 +655,11 @@ class FetchPlan:
         attempts_max: int,
         allows: Callable[[str], bool],
         edges: Collection[str] = (),
+        *,
+        independent: bool = False,
     ) -> None:
         self._edges = edges
+        self._independent = independent
         self._blocks = [_Block(list(nodes)) for nodes in candidates]
         self._attempts_max = attempts_max
         self._allows = allows
@@ -665,9 +672,10 @@ class FetchPlan:
             if block.received or block.in_flight or (block.untried and now < block.not_before):
                 continue
             node = self._next(block)
-            if node is None:
+            if node is not None:
+                by_node[node].append(position)
+            elif not self._independent:
                 break
-            by_node[node].append(position)
         return dict(by_node)
 
     def _next(self, block: _Block) -> str | None:
@@ -694,22 +702,24 @@ class FetchPlan:
 
     def next_retry_at(self) -> float:
         """Return when the next delayed retry within the reachable prefix is due, or infinity."""
-        reachable = takewhile(lambda b: b.received or b.in_flight or b.untried, self._blocks)
-        waiting = (b.not_before for b in reachable if not (b.received or b.in_flight))
+        waiting = (b.not_before for b in self._reachable() if not (b.received or b.in_flight))
         return min(waiting, default=float("inf"))
 
     def finished(self) -> bool:
         """Return whether the prefix cannot grow any further."""
-        for block in self._blocks:
-            if not block.received:
-                return not block.in_flight and not block.untried
-        return True
+        return all(block.received for block in self._reachable())
+
+    def _reachable(self) -> Iterable[_Block]:
+        """Return the useful blocks that have arrived or still may."""
+        select = filter if self._independent else takewhile
+        return select(lambda b: b.received or b.in_flight or b.untried, self._blocks)
 
     def prefix(self) -> tuple[int, MissReason | None]:
-        """Return the length of the received prefix and why the next block is missing."""
+        """Return the number of useful blocks received, and why the first other one is missing."""
         for position, block in enumerate(self._blocks):
             if not block.received:
-                return position, MissReason.TIMEOUT if block.in_flight else block.reason
+                count = len(self.received()) if self._independent else position
+                return count, MissReason.TIMEOUT if block.in_flight else block.reason
         return len(self._blocks), None
 
     def received(self) -> frozenset[int]:

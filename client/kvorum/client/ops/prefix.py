@@ -102,7 +102,7 @@ class PrefixMerge:
         """Return the replicas of the first missing block that were not queried yet."""
         if self.complete:
             return []
-        replicas = self._spans[self._at].replicas
+        replicas = self._wanted()
         untried = [node for node in replicas if node not in queried and node not in self._failures]
         if self._edges and replicas[0] in self._edges and untried == list(replicas[1:]):
             return untried[:1]  # after an edge, the nearest replica is a first choice
@@ -113,19 +113,23 @@ class PrefixMerge:
         if self.complete:
             return False
         known = self._responses.keys() | self._failures.keys()
-        return not known.isdisjoint(self._spans[self._at].replicas)
+        return not known.isdisjoint(self._wanted())
 
     def awaited(self, pending: Collection[str]) -> list[str]:
         """Return the pending nodes that may hold the first missing block."""
         if self.complete:
             return []
-        return [node for node in self._spans[self._at].replicas if node in pending]
+        return [node for node in self._wanted() if node in pending]
+
+    def _wanted(self) -> Sequence[str]:
+        """Return the nodes whose response may improve an incomplete result."""
+        return self._spans[self._at].replicas
 
     def reason(self) -> MissReason | None:
         """Return why the first missing block is missing; None if every block was found."""
         if self.complete:
             return None
-        index = len(self.found)
+        index = self._first_missing()
         replicas = [node for node in self._spans[self._at].replicas if node not in self._edges]
         reasons = {self._failures[node] for node in replicas if node in self._failures}
         for node, blocks in self._responses.items():
@@ -137,6 +141,9 @@ class PrefixMerge:
         return next(
             (reason for reason in REASON_PRIORITY if reason in reasons), MissReason.NODE_DOWN
         )
+
+    def _first_missing(self) -> int:
+        return len(self.found)
 
     def _advance(self) -> None:
         while not self.complete:
@@ -170,6 +177,45 @@ class PrefixMerge:
             if best is None:
                 return
             self.found.append(PrefixBlock(best, tuple(nodes)))
+
+
+class IndependentMerge(PrefixMerge):
+    """Accumulates responses for independent blocks, one per span: a miss ends nothing."""
+
+    def __init__(self, spans: Sequence[Span], edges: Collection[str] = ()) -> None:
+        super().__init__(spans, edges)
+        self._missing = list(range(len(spans)))
+        self._present: dict[int, PrefixBlock] = {}
+
+    @property
+    def complete(self) -> bool:
+        """Whether every block was found."""
+        return not self._missing
+
+    def add(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
+        """Add a response with one entry per block; None where the node is not a replica."""
+        self._responses[node] = blocks
+        for index, info in enumerate(blocks):
+            if info is not None and info.miss is None:
+                self._present.setdefault(index, PrefixBlock(info, (node,)))
+        self._missing = [index for index in self._missing if index not in self._present]
+        self._at = self._missing[0] if self._missing else 0
+
+    def _wanted(self) -> Sequence[str]:
+        return list({node: None for at in self._missing for node in self._spans[at].replicas})
+
+    def _first_missing(self) -> int:
+        return self._at
+
+    def hit(self, meta: ClusterMetadata, chain: Chain, transports: tuple[str, ...]) -> Hit:
+        """Return the blocks that were found, whose indices may have gaps."""
+        keys = chain.keys
+        blocks = tuple(
+            LocatedBlock(at, keys[at], slot_of(keys[at]), group, size_bytes, parts, nodes)
+            for at, ((_, group, size_bytes, parts, _), nodes) in sorted(self._present.items())
+        )
+        tokens, digest = chain.tokens * len(blocks) // len(keys), meta.fingerprint_digest
+        return Hit(tokens, blocks, self.reason(), None, meta.namespace, digest, (), transports)
 
 
 def make_hit(

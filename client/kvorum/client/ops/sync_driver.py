@@ -66,7 +66,7 @@ class SyncDriver:
             meta, chain, call.budget_s, time.monotonic()
         )
         query = LookupQuery.of(meta, chain, call.lease_s)
-        if len(chain.keys) > meta.segment_blocks:
+        if len(chain.keys) > meta.segment_blocks or chain.independent:
             return self._lookup_rounds(call, budget, LookupPlan(self._planner, query, chain), chain)
         replicas, sent_at = meta.readers_of(slot_of(chain.keys[0])), time.monotonic()
         if meta.offload is not None:
@@ -320,6 +320,7 @@ class _SyncFetch:
             conn, timeouts, range(len(blocks)), blocks, sink, self._range_done
         )
         self.bulk_get = BulkGet(conn, request, timeouts, wait_s)
+        self.bulk_get.after_send = call.after_send
         self.bulk_get.run()
 
     def _done(self, at: int, outcome: MissReason | bool) -> None:

@@ -23,6 +23,7 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
+    FingerprintError,
     InternalError,
     KvorumError,
     UnavailableError,
@@ -67,7 +68,7 @@ class _Item:
         """Validate the item's header against the request."""
         sizes = tuple(header.frame_sizes)
         wanted = self.expected.frame_sizes
-        if header.group != self.expected.group:
+        if self.expected.group not in (0, header.group):
             raise ChecksumError(
                 f"part group mismatch: expected {self.expected.group}, got {header.group}",
                 field="header.group",
@@ -151,6 +152,8 @@ class GetAssembler:
                 self._end(item, miss)
                 return
             self._place(item, chunk, data)
+        except FingerprintError:
+            self._end(item, MissReason.FINGERPRINT)
         except KvorumError:
             self.corrupt += 1
             self._end(item, MissReason.CHECKSUM)

@@ -57,7 +57,7 @@ class LookupQuery(NamedTuple):
     ) -> Self:
         """Return the lookup of a prompt, up to `LOOKUP_BLOCKS_MAX` blocks."""
         keys, size, lease_ms = chain.keys, meta.segment_blocks, round(lease_s * 1000)
-        if len(keys) <= size:
+        if len(keys) <= size or chain.independent:
             return cls(meta, keys, lease_ms, consistency)
         mode = LookupMode.USE if meta.strong else LookupMode.PEEK
         keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
@@ -166,7 +166,7 @@ class PutContext(NamedTuple):
         return cache_pb2.PutItem(
             block=common_pb2.BlockRef(key=chain.keys[index], slot=chain.slot(index)),
             parent=chain.parent(index),
-            index=index,
+            index=0 if chain.independent else index,
             part=self.part,
             parts=self.meta.fingerprint.parts,
             frame_sizes=sizes,
@@ -191,10 +191,10 @@ class PutContext(NamedTuple):
                 segment, slot = index // size, slot_of(chain.keys[index - index % size])
             sizes = source.frame_sizes(index - first)
             pieces = source.runs(index - first)
-            parent = chain.parent(index)
+            parent, depth = chain.parent(index), 0 if chain.independent else index
             items.append(
                 bulk.PutItem(
-                    chain.keys[index], parent, index, slot, part, parts, sizes, b"", 0, codec, 0,
+                    chain.keys[index], parent, depth, slot, part, parts, sizes, b"", 0, codec, 0,
                     sum(sizes),
                 )
             )  # fmt: skip

@@ -392,19 +392,20 @@ class Connection:
         deadline: float,
         wait_s: float,
         watched: Timeouts | None = None,
+        after_send: Callable[[], None] | None = None,
     ) -> UniformParts | None:
         """Send a GET or VIEW of `count` items and wait up to `wait_s` for the response to start.
 
         Fast path: if one frame describes all items and they are uniform, return it without its
         payload; `unread` undoes that. Otherwise return None and leave the response unread. `frames`
         is the expected number of layer frames per item. With `watched`, the wait continues under
-        those limits.
+        those limits. `after_send` runs while the node processes the request.
         """
         frame = self.frame(opcode, 0, handle, count, body, deadline)
         # Read at most one response frame, so that no payload lands in the buffer.
         items = min(count, limits.BULK_REPLY_ITEMS_MAX)
         into = self.buffer[: answer_bytes(items, frames)]
-        got = self.received = self.stream.request(frame, into, wait_s)
+        got = self.received = self.stream.request(frame, into, wait_s, after_send)
         if not got and watched is not None:
             got = self.received = self.stream.receive_any(into, watched)
         if not got:

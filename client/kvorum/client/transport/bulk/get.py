@@ -31,7 +31,7 @@ from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import CHECK_S, Timeouts
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums, crc32c
-from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1.bulk import (
     LAST,
@@ -120,7 +120,7 @@ def view_responses(
 class GetItems(Sequence[GetItem]):
     """Lazily built request items for the same part and layer range of each block.
 
-    `frames` is (0, 0) for all layers. `groups` holds the expected part group of each block.
+    `frames` is (0, 0) for all layers. `groups` holds each block's expected group, or 0 for any.
     """
 
     def __init__(self, blocks: Sequence[LocatedBlock], part: int, frames: tuple[int, int]) -> None:
@@ -221,6 +221,7 @@ class BulkGet:
         corrupt: number of items with a wrong header or checksum.
         corrupt_items: the items with a wrong checksum, which are reported to the node.
         progress_at: when the last bytes arrived.
+        after_send: runs after each request is sent, while the node processes it.
     """
 
     def __init__(
@@ -232,6 +233,7 @@ class BulkGet:
         self.progress_at = _now()
         self.begun = self.complete = False
         self.first_byte_s = 0.0
+        self.after_send: Callable[[], None] | None = None
         self.transport = conn.transport_name
         self._conn = conn
         self._request = request
@@ -261,7 +263,9 @@ class BulkGet:
             body = whole.items.packed(incarnation, view_ms)
         frames = 1 if sizes is None else len(sizes)
         wait_s = min(self._first_wait_s, timeouts.wait_s())
-        same = conn.request_parts(opcode, handle, count, frames, body, timeouts.deadline, wait_s)
+        same = conn.request_parts(
+            opcode, handle, count, frames, body, timeouts.deadline, wait_s, None, self.after_send
+        )
         if same is None:
             return None
         if shared is None or (same.generation and shared.contains(same)):
@@ -337,11 +341,12 @@ class BulkGet:
         if sizes is not None and sizes != repeated(same.frame_bytes, same.frames):
             return None
         begin, end = same.first, same.first + len(same.groups)
-        if same.groups != whole.items.groups[begin:end]:
+        groups = whole.items.groups[begin:end]
+        if same.groups != groups and any(groups):
             return None
         try:
             return request.destination.place(begin, end, same.frames * same.frame_bytes)
-        except ChecksumError:
+        except (ChecksumError, FingerprintError):
             return None
 
     def _receive_uniform(self, same: UniformParts, runs: list[memoryview]) -> None:
@@ -423,7 +428,7 @@ class BulkGet:
         request = self._request
         position = request.positions[index]
         try:
-            if part.group != request.items[index].group:
+            if request.items[index].group not in (0, part.group):
                 raise ChecksumError(
                     f"expected group {request.items[index].group}, got {part.group}", field="group"
                 )
@@ -437,6 +442,9 @@ class BulkGet:
                 self._done(index, outcome=False)
                 return False
             request.destination.begin(position, part.size, part.codec, part.frame_sizes)
+        except FingerprintError:
+            self._done(index, MissReason.FINGERPRINT)
+            return False
         except KvorumError:
             self.corrupt += 1
             self._done(index, MissReason.CHECKSUM)

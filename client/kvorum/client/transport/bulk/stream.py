@@ -187,9 +187,17 @@ class SocketStream:
             return True
         return bool(self._poll.poll(max(seconds, 0.0) * 1000))
 
-    def request(self, frame: bytes, into: memoryview, wait_s: float) -> int:
-        """`send_short` followed by `receive_response`."""
+    def request(
+        self,
+        frame: bytes,
+        into: memoryview,
+        wait_s: float,
+        after_send: Callable[[], None] | None = None,
+    ) -> int:
+        """`send_short`, `after_send` and `receive_response`."""
         self.send_short(frame)
+        if after_send is not None:
+            after_send()
         return self.receive_response(into, wait_s)
 
     def receive_response(self, into: memoryview, wait_s: float) -> int:

@@ -1,0 +1,267 @@
+"""`KeyedStore`: KV for engines that address it by opaque keys instead of tokens.
+
+A value is stored as pieces of up to `PIECE_BYTES`, each an independent block with a trailer:
+
+    layout   8 bytes   digest of the value's size and of the caller's description of its layout
+    write    8 bytes   random for each put of several pieces, so that two puts never mix; else 0
+    padding            first piece only: a byte per further piece, so a lookup learns their number
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import threading
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from kvorum.client.admin import AsyncAdmin
+from kvorum.client.buffers.tensors import slice_runs
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.ops.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.settings import Tls
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.fingerprint import Fingerprint
+
+_LOG: Final = logging.getLogger(__name__)
+
+PIECE_BYTES: Final = 8 << 20
+"""Payload per block: small enough for a staging area, and for a fragmented arena."""
+
+_TAG_BYTES: Final = 8
+_TRAILER_BYTES: Final = 2 * _TAG_BYTES
+_TRANSFERS_MAX: Final = 2
+"""Concurrent transfers in each direction, so that loads never wait for stores."""
+
+
+class Value(NamedTuple):
+    """The caller's memory for one key.
+
+    Attributes:
+        key: identifies the KV within the namespace.
+        runs: flat views of bytes, in order.
+        layout: describes the bytes, for example by shape and dtype. A get with another one misses.
+    """
+
+    key: bytes
+    runs: Sequence[memoryview]
+    layout: str = ""
+
+
+def keyed_fingerprint(model: str, page_format: str) -> Fingerprint:
+    """Return the fingerprint of a `KeyedStore`, from the model and the engine's format as text."""
+    return Fingerprint(
+        model=model[-limits.NAME_CHARS_MAX :],
+        weights_revision=hashlib.sha3_256(model.encode()).hexdigest(),  # the name may be cut
+        tokenizer="in the key",
+        adapter=f"keyed-v1 {page_format}",
+        kv_dtype="uint8",
+        layout="opaque",
+        layers=1,
+        kv_heads=1,
+        head_size=1,
+        rope="none",
+        tp_size=1,
+        pp_size=1,
+        cp_size=1,
+        block_tokens=limits.SEGMENT_TOKENS,
+        codec_class="lossless",
+    )
+
+
+class KeyedStore:
+    """Batched access to values by key. Thread-safe; a cluster failure is a miss and never raises.
+
+    Bytes move directly between the nodes and the caller's memory. At most `settings.memory_bytes`
+    are in transfer at once, or one piece per transfer if that is more.
+
+    Attributes:
+        client: the underlying client.
+        tokens_per_key: tokens in a value; scales the lookup budget and the metrics.
+
+    Raises:
+        KvorumError: see `ConnectorSettings.open_client`.
+    """
+
+    def __init__(
+        self, settings: ConnectorSettings, fingerprint: Fingerprint, tokens_per_key: int
+    ) -> None:
+        self.client = settings.open_client(fingerprint)
+        self.tokens_per_key = tokens_per_key
+        self._settings = settings
+        self._ops = OpaqueOps(self.client)
+        self._batch_bytes = settings.memory_bytes // (2 * _TRANSFERS_MAX)
+        self._reads = threading.BoundedSemaphore(_TRANSFERS_MAX)
+        self._writes = threading.BoundedSemaphore(_TRANSFERS_MAX)
+
+    def exists(self, keys: Sequence[bytes]) -> list[bool]:
+        """Return whether each value is present, and lease those that are."""
+        return [size > 0 for size in self.sizes(keys)]
+
+    def sizes(self, keys: Sequence[bytes]) -> list[int]:
+        """Like `exists`, but return each value's size in bytes; 0 if it is missing."""
+        heads = self._lookup([_name(key, 0) for key in keys], self.tokens_per_key)
+        counts = [_piece_count(size) for size in heads]
+        names = [_name(key, at) for key, n in zip(keys, counts, strict=True) for at in range(1, n)]
+        tails, sizes = iter(self._lookup(names, 0)), []
+        for head, count in zip(heads, counts, strict=True):
+            pieces = [head, *(next(tails) for _ in range(1, count))]
+            overhead = count * _TRAILER_BYTES + count - 1
+            sizes.append(sum(pieces) - overhead if all(pieces) else 0)
+        return sizes
+
+    def get(self, values: Sequence[Value]) -> list[bool]:
+        """Fill each value's runs and return whether they are valid; a miss may leave any bytes.
+
+        Raises:
+            InvalidArgumentError: a value is empty or read-only.
+        """
+        if any(run.readonly for value in values for run in value.runs):
+            raise InvalidArgumentError("a buffer is read-only", field="values", limit="writable")
+        split = [_split(value) for value in values]
+        found = self._transfer(self._ops.fetch, self._reads, split)
+        for at, (tag, pieces) in enumerate(split):
+            expected = tag + pieces[0].runs[-1][_TAG_BYTES:_TRAILER_BYTES]
+            if found[at] and any(one.runs[-1][:_TRAILER_BYTES] != expected for one in pieces):
+                found[at] = False
+                if pieces[0].runs[-1][:_TAG_BYTES] != tag:
+                    _warn_once(self.client.namespace, values[at].layout)
+        return found
+
+    def put(self, values: Sequence[Value]) -> list[bool]:
+        """Store or replace values and return whether each was accepted.
+
+        Raises:
+            InvalidArgumentError: a value is empty.
+        """
+        split = [_split(value) for value in values]
+        for tag, pieces in split:
+            trailer = tag + (os.urandom(_TAG_BYTES) if len(pieces) > 1 else bytes(_TAG_BYTES))
+            for piece in pieces:
+                piece.runs[-1][:_TRAILER_BYTES] = trailer
+        return self._transfer(self._ops.store, self._writes, split)
+
+    def delete(self, keys: Sequence[bytes]) -> bool:
+        """Delete values; return False if the cluster did not confirm it for all of them."""
+        heads = self._lookup([_name(key, 0) for key in keys], 0, lease_s=0.0)
+        names = [
+            _name(key, at)
+            for key, head in zip(keys, heads, strict=True)
+            for at in range(_piece_count(head))
+        ]
+        try:
+            self._ops.delete(names)
+        except KvorumError as error:
+            _LOG.warning("delete failed: keys=%d: %s", len(keys), error)
+            return False
+        return True
+
+    def clear(self) -> None:
+        """Invalidate every value of the namespace.
+
+        Raises:
+            KvorumError: values may still be readable.
+        """
+        settings = self._settings
+        ca, cert, key = settings.tls_ca, settings.tls_cert, settings.tls_key
+        tls = Tls.from_files(ca=ca, cert=cert, key=key) if ca or cert else None
+
+        async def invalidate() -> None:
+            async with AsyncAdmin(settings.endpoints, token=settings.token_file, tls=tls) as admin:
+                await admin.invalidate(self.client.namespace)
+
+        self.client.run(invalidate())
+
+    def close(self) -> None:
+        """Close the client. No other call may be running."""
+        self.client.close()
+
+    def _lookup(
+        self, names: Sequence[bytes], tokens_each: int, lease_s: float = limits.LEASE_S_DEFAULT
+    ) -> list[int]:
+        sizes: list[int] = []
+        for begin in range(0, len(names), limits.BATCH_ITEMS_MAX):
+            batch = names[begin : begin + limits.BATCH_ITEMS_MAX]
+            sizes += self._ops.lookup(batch, tokens_each * len(batch), lease_s)
+        return sizes
+
+    def _transfer(
+        self,
+        operation: Callable[[Sequence[OpaqueBlock], int], Collection[int]],
+        slots: threading.BoundedSemaphore,
+        values: Sequence[_Split],
+    ) -> list[bool]:
+        """Run `operation` on all pieces; return for each value whether all of its succeeded."""
+        pieces = [piece for value in values for piece in value.pieces]
+        done: list[bool] = []
+        for batch in _batches(pieces, self._batch_bytes):
+            tokens = max(self.tokens_per_key * len(values) * len(batch) // len(pieces), 1)
+            try:
+                with slots:
+                    positions = operation(batch, tokens)
+            except KvorumError as error:
+                _LOG.debug("transfer failed: blocks=%d: %s", len(batch), error)
+                positions = ()
+            done += [at in positions for at in range(len(batch))]
+        if len(pieces) == len(values):
+            return done
+        outcomes = iter(done)
+        return [all([next(outcomes) for _ in value.pieces]) for value in values]  # noqa: C419  # consumes all
+
+
+class _Split(NamedTuple):
+    """A value's layout digest, and its pieces. The last run of each is a blank trailer."""
+
+    tag: bytes
+    pieces: list[OpaqueBlock]
+
+
+def _split(value: Value) -> _Split:
+    key, runs, layout = value
+    size = sum(map(len, runs))
+    if not size:
+        raise InvalidArgumentError("a value is empty", field="values", limit="at least 1 byte")
+    count, pieces = -(-size // PIECE_BYTES), []
+    for at in range(count):
+        begin, end = at * PIECE_BYTES, min((at + 1) * PIECE_BYTES, size)
+        trailer = memoryview(bytearray(_TRAILER_BYTES + (0 if at else count - 1)))
+        payload = runs if count == 1 else slice_runs(runs, begin, end)
+        pieces.append(OpaqueBlock(_name(key, at), [*payload, trailer], end - begin + len(trailer)))
+    return _Split(_layout_tag(size, layout), pieces)
+
+
+def _name(key: bytes, piece: int) -> bytes:
+    return piece.to_bytes(4, "little") + key
+
+
+def _piece_count(first_piece_bytes: int) -> int:
+    return 1 + max(first_piece_bytes - PIECE_BYTES - _TRAILER_BYTES, 0)
+
+
+@lru_cache(maxsize=64)
+def _layout_tag(size: int, layout: str) -> bytes:
+    return hashlib.blake2b(f"{size} {layout}".encode(), digest_size=_TAG_BYTES).digest()
+
+
+@lru_cache(maxsize=64)
+def _warn_once(namespace: str, layout: str) -> None:
+    _LOG.warning(
+        "a value was stored with another layout and counts as a miss: namespace=%s expected=%s; "
+        "give engines with different KV layouts different namespaces",
+        namespace,
+        layout,
+    )
+
+
+def _batches(pieces: Sequence[OpaqueBlock], bytes_max: int) -> Iterator[Sequence[OpaqueBlock]]:
+    begin = size = 0
+    for at, piece in enumerate(pieces):
+        if at > begin and (size + piece.size > bytes_max or at - begin == limits.BATCH_ITEMS_MAX):
+            yield pieces[begin:at]
+            begin, size = at, 0
+        size += piece.size
+    if pieces:
+        yield pieces[begin:]
